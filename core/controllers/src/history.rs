@@ -99,11 +99,13 @@ impl History {
     /// The revisions of `parent`, after the present template got one of its own if it had none, and the highest number.
     ///
     /// # Errors
-    /// A conflict if another template has its name: the parent's count of collisions is then raised, for another name next time.
+    /// A conflict if another template has its name: the parent's count of collisions is then raised, for another name next time,
+    /// and that write is noted in `parent_writes`.
     pub(crate) async fn of<P: Revised>(
         &self,
         parent: &Parent<'_, P>,
         template: &PodTemplateSpec,
+        parent_writes: &OwnWrites<ObjectKey>,
     ) -> Result<Revisions> {
         let Parent {
             key,
@@ -142,7 +144,10 @@ impl History {
                 });
                 Arc::new(renumbered.await?)
             }
-            None => Arc::new(self.make(parent, template, data, highest + 1).await?),
+            None => Arc::new(
+                self.make(parent, template, data, highest + 1, parent_writes)
+                    .await?,
+            ),
         };
         self.own.wrote(key, version_of(&*present));
         Ok(Revisions { present, past: all })
@@ -154,6 +159,7 @@ impl History {
         template: &PodTemplateSpec,
         data: Value,
         revision: i64,
+        parent_writes: &OwnWrites<ObjectKey>,
     ) -> Result<ControllerRevision> {
         let Parent { key, object, .. } = parent;
         let collisions = P::clone(object).collisions().unwrap_or(0);
@@ -190,7 +196,7 @@ impl History {
                 let raised = self.writer.amend_status(*object, |p| {
                     *p.collisions() = Some(collisions + 1);
                 });
-                raised.await?;
+                parent_writes.wrote(key, version_of(&raised.await?));
                 Err(Error::conflict("name a revision of", key))
             }
             None => Err(taken),

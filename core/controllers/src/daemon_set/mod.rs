@@ -165,7 +165,7 @@ impl ControlLoop for DaemonSets {
         };
         self.pods.settled(&parent).await?;
         let pods = self.pods.claim(&parent, |_| true).await?;
-        let revisions = self.history.of(&parent, &spec.template).await?;
+        let revisions = self.history.of(&parent, &spec.template, &self.own).await?;
         let hash = self.history.hash_of(&revisions.present)?;
         let at = now(&cx.env);
         let mut plan = plan::plan(&set, &self.nodes.list(), &pods, hash, at);

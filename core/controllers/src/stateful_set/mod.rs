@@ -99,7 +99,7 @@ impl ControlLoop for StatefulSets {
             .pods
             .claim(&parent, |p| ordinal(p, &key.name).is_some())
             .await?;
-        let revisions = self.history.of(&parent, &spec.template).await?;
+        let revisions = self.history.of(&parent, &spec.template, &self.own).await?;
         let known = set
             .status
             .as_ref()
