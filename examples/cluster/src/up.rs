@@ -49,14 +49,14 @@ pub(crate) async fn run(args: Up) -> Outcome {
             " and its pods; the data stay"
         }
     );
-    asked.cancelled().await;
+    let ended = until_ended(&running.0, &asked).await;
     println!("\nending ...");
     stop(running, !args.keep).await;
     if !args.keep {
         down::purge(&env, &data).await?;
     }
     data.release();
-    Ok(())
+    ended
 }
 
 /// A master until it is told to end. What runs goes on.
@@ -65,13 +65,18 @@ pub(crate) async fn serve(args: Server) -> Outcome {
     let asked = asked_to_end(&env);
     let data = DataDir::open(&args.data.data_dir)?;
     let running = start(&env, &args, &data, &asked).await?;
-    let ended = luthier::env::select! {
-        () = asked.cancelled() => Ok(()),
-        why = running.0.lost() => Err(why),
-    };
+    let ended = until_ended(&running.0, &asked).await;
     stop(running, false).await;
     data.release();
     ended
+}
+
+/// Waits until the end is asked for, or fails when the store stops before.
+async fn until_ended(master: &Master, asked: &Cancel) -> Outcome {
+    luthier::env::select! {
+        () = asked.cancelled() => Ok(()),
+        why = master.lost() => Err(why),
+    }
 }
 
 async fn start(
