@@ -5,11 +5,12 @@ use crate::{
     admission::DefaultTolerations,
     authentication::Authenticator,
     cache,
+    computed::{Computed, Served},
     kinds::Table,
     nodes::NodeDialer,
     registry::{self, ServiceRanges},
     sealing::Sealer,
-    server::Server,
+    server::{Figures, Server},
 };
 use futures::FutureExt;
 use luthier_env::{Cancel, Env};
@@ -47,6 +48,8 @@ pub struct Builder {
     loopback: bool,
     dialer: Option<Arc<dyn NodeDialer>>,
     port: u16,
+    computed: Vec<Box<dyn Computed>>,
+    metrics: Vec<Box<dyn Figures>>,
 }
 
 /// The server could not start.
@@ -75,6 +78,8 @@ impl ApiServer {
             loopback: false,
             dialer: None,
             port: 6443,
+            computed: vec![],
+            metrics: vec![],
         }
     }
 
@@ -104,6 +109,27 @@ impl Builder {
     /// Serves only the API groups for which `keep` is true; the core group is `""`.
     pub fn with_groups(mut self, keep: impl Fn(&str) -> bool) -> Self {
         self.kinds = self.kinds.with_groups(keep);
+        self
+    }
+
+    /// Serves PodGroups (`scheduling.k8s.io/v1alpha2`, alpha in Kubernetes 1.36), and lets `system:kube-scheduler` work with them.
+    pub fn with_pod_groups(mut self) -> Self {
+        self.kinds = self.kinds.with_pod_groups();
+        self
+    }
+
+    /// Serves a kind whose objects are worked out when they are read.
+    pub fn with_computed(mut self, kind: impl Computed) -> Self {
+        self.computed.push(Box::new(kind));
+        self
+    }
+
+    /// Adds to `/metrics` what `metrics` displays at that time, which must be in Prometheus' text format.
+    pub fn with_metrics(
+        mut self,
+        metrics: impl fmt::Display + fmt::Debug + Send + Sync + 'static,
+    ) -> Self {
+        self.metrics.push(Box::new(metrics));
         self
     }
 
@@ -161,12 +187,12 @@ impl Builder {
     /// Reads the store, makes what a new cluster begins with, and is ready for requests when this returns.
     ///
     /// # Errors
-    /// If the environment runs no tasks any more.
+    /// If the environment runs no tasks any more, or the definition of a [`Computed`] kind cannot be read.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         let Self {
             env,
             store,
-            kinds,
+            mut kinds,
             authenticator,
             sealer,
             ranges,
@@ -174,7 +200,12 @@ impl Builder {
             loopback,
             dialer,
             port,
+            computed,
+            metrics,
         } = self;
+        let computed: Result<Vec<_>, _> = computed.into_iter().map(Served::new).collect();
+        let computed = computed.map_err(BuildError)?;
+        computed.iter().for_each(|c| kinds.insert(c.kind.clone()));
         let authenticator = match authenticator {
             Some(given) => given,
             None => {
@@ -193,6 +224,8 @@ impl Builder {
         );
         server.tolerations = tolerations;
         server.loopback = loopback;
+        server.computed = computed;
+        server.other_metrics = metrics;
         let server = Arc::new(server);
         let cancel = Cancel::new();
         let tending = [

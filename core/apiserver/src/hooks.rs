@@ -370,5 +370,10 @@ pub fn unseal(
 pub fn kinds(server: &Server, view: &View) -> Table {
     let definitions = view.resource("apiextensions.k8s.io", "customresourcedefinitions");
     let definitions: Vec<Tree> = definitions.iter().map(|object| object.tree()).collect();
-    custom::with_definitions(&server.kinds(), &definitions)
+    let mut table = custom::with_definitions(&server.kinds(), &definitions);
+    server
+        .computed
+        .iter()
+        .for_each(|c| table.insert(c.kind.clone()));
+    table
 }

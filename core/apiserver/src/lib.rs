@@ -51,6 +51,7 @@ pub mod authorization;
 pub mod body;
 pub mod cache;
 mod client;
+mod computed;
 mod conversion;
 pub mod custom;
 mod descriptions;
@@ -77,4 +78,5 @@ pub mod validation;
 pub mod wire;
 
 pub use api::{ApiServer, BuildError, Builder};
+pub use computed::Computed;
 pub use identity::Identity;

@@ -45,6 +45,9 @@ pub struct Server {
     pub closing: Cancel,
     /// Told when definitions of custom resources have changed, and the view has them
     pub(crate) redefined: tokio::sync::Notify,
+    pub(crate) computed: Vec<crate::computed::Served>,
+    /// Of other parts of this process
+    pub(crate) other_metrics: Vec<Box<dyn Figures>>,
     kinds: RwLock<Arc<Table>>,
     uids: Mutex<Rng>,
     suffixes: Mutex<Rng>,
@@ -52,6 +55,10 @@ pub struct Server {
     /// The store's lease for new events, and until when it is taken for them.
     event_lease: Mutex<Option<(LeaseId, Duration)>>,
 }
+
+/// Writes itself in Prometheus' text format.
+pub(crate) trait Figures: fmt::Display + fmt::Debug + Send + Sync {}
+impl<T: fmt::Display + fmt::Debug + Send + Sync> Figures for T {}
 
 /// How long a read waits for the cache to be as new as the store.
 const FRESH: Duration = Duration::from_secs(3);
@@ -79,6 +86,8 @@ impl Server {
             ranges,
             tolerations: DefaultTolerations::default(),
             loopback: false,
+            computed: vec![],
+            other_metrics: vec![],
             dialer,
             draws: Mutex::new(env.rng("apiserver/allocation")),
             kinds: RwLock::new(Arc::new(kinds)),
@@ -190,6 +199,7 @@ impl Server {
                 all.len()
             );
         }
+        out.extend(self.other_metrics.iter().map(ToString::to_string));
         let revision = view.revision();
         out + &format!(
             "# HELP luthier_apiserver_revision Revision of the store that the cache has reached.\n# TYPE luthier_apiserver_revision gauge\nluthier_apiserver_revision {revision}\n"

@@ -9,8 +9,22 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Kubernetes' 69 cluster roles and 50 bindings, and 7 roles and bindings in kube-system and kube-public.
 pub(crate) fn objects() -> Vec<Initial> {
+    read(TABLE)
+}
+
+/// What the scheduler may do where PodGroups are served. A role of its own, since they may be turned on in a cluster that has its roles.
+pub(crate) fn for_pod_groups() -> Vec<Initial> {
+    read(
+        "role * luthier:pod-group-scheduler
+  get,list,watch scheduling.k8s.io podgroups
+  patch,update scheduling.k8s.io podgroups/status
+binding * luthier:pod-group-scheduler luthier:pod-group-scheduler User=system:kube-scheduler",
+    )
+}
+
+fn read(table: &'static str) -> Vec<Initial> {
     let mut found: Vec<Initial> = Vec::new();
-    for line in TABLE.lines().filter(|l| !l.starts_with('#')) {
+    for line in table.lines().filter(|l| !l.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match (line.starts_with(' '), &words[..]) {
             (true, rule) => {

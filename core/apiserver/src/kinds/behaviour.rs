@@ -14,7 +14,7 @@ pub struct Behaviour {
 }
 
 /// `c` create on update, `u` unconditional update, `g` generation, `d` returns what it deleted.
-const ROWS: [(&str, &str, &str); 59] = [
+const ROWS: [(&str, &str, &str); 60] = [
     ("", "configmaps", "u"),
     ("", "endpoints", "cu"),
     ("", "events", "cu"),
@@ -95,6 +95,7 @@ const ROWS: [(&str, &str, &str); 59] = [
     ("resource.k8s.io", "resourceclaims", "ud"),
     ("resource.k8s.io", "resourceclaimtemplates", "ud"),
     ("resource.k8s.io", "resourceslices", "ugd"),
+    ("scheduling.k8s.io", "podgroups", "u"),
     ("scheduling.k8s.io", "priorityclasses", "ug"),
     ("storage.k8s.io", "csidrivers", "d"),
     ("storage.k8s.io", "csinodes", "d"),

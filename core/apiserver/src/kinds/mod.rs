@@ -170,24 +170,36 @@ impl Kind {
     }
 }
 
-/// All stable kinds of Kubernetes 1.36. They are read once, when first asked for.
+static KINDS: &str = concat!(include_str!("kinds.txt"), include_str!("alpha.txt"));
+
+/// All kinds that are built in, alpha ones too. They are read once, when first asked for.
 pub(crate) static BUILTIN: LazyLock<Table> =
-    LazyLock::new(|| read::table(include_str!("kinds.txt"), include_str!("defaults.txt")));
+    LazyLock::new(|| read::table(KINDS, include_str!("defaults.txt")));
 
 /// What is published about a type, by its name in OpenAPI: `gvk=` (`apps/v1/DeploymentList`) or `unions=` (JSON).
 pub(crate) fn published(name: &str, key: &str) -> Option<&'static str> {
-    read::published(include_str!("kinds.txt"), name, key)
+    read::published(KINDS, name, key)
 }
 
 /// The name in OpenAPI of the type that is published as this group, version and kind.
 pub(crate) fn published_as(kind: &str) -> Option<String> {
-    read::published_as(include_str!("kinds.txt"), kind)
+    read::published_as(KINDS, kind)
 }
 
 impl Table {
     /// A table of all stable kinds of Kubernetes 1.36.
     pub fn builtin() -> Self {
-        BUILTIN.clone()
+        let mut stable = BUILTIN.clone();
+        stable.retain(|kind| !kind.version.contains("alpha"));
+        stable
+    }
+
+    /// The table with PodGroup of `scheduling.k8s.io/v1alpha2`.
+    #[must_use]
+    pub fn with_pod_groups(mut self) -> Self {
+        let versions = BUILTIN.versions("scheduling.k8s.io", "podgroups");
+        versions.for_each(|kind| self.insert(kind.clone()));
+        self
     }
 
     /// The table without the groups for which `keep` is false.

@@ -13,7 +13,8 @@ pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
     let kinds = server.kinds();
     let view = server.view();
     let definitions = view.resource("apiextensions.k8s.io", "customresourcedefinitions");
-    let definitions: Vec<Tree> = definitions.iter().map(|object| object.tree()).collect();
+    let mut definitions: Vec<Tree> = definitions.iter().map(|object| object.tree()).collect();
+    definitions.extend(server.computed.iter().map(|c| c.definition.clone()));
     let source = Source {
         kinds: &kinds,
         definitions: &definitions,

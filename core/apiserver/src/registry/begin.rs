@@ -21,7 +21,15 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
         IpAddr::V6(a) => IpAddr::V6((u128::from(a) + 1).into()),
     };
     let (kinds, view) = (server.kinds(), server.view());
-    for new in initial::objects(first, port) {
+    let mut objects = initial::objects(first, port);
+    if kinds
+        .versions("scheduling.k8s.io", "podgroups")
+        .next()
+        .is_some()
+    {
+        objects.extend(crate::authorization::bootstrap::for_pod_groups());
+    }
+    for new in objects {
         let Some(kind) = kinds.resource(new.group, new.version, new.resource) else {
             continue;
         };

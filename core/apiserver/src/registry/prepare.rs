@@ -160,6 +160,7 @@ fn kept_by_status(call: &Call) -> &'static [&'static str] {
         "admissionregistration.k8s.io/validatingadmissionpolicies"
         | "networking.k8s.io/servicecidrs"
         | "resource.k8s.io/resourceclaims"
+        | "scheduling.k8s.io/podgroups"
         | "storage.k8s.io/volumeattachments"
         | "flowcontrol.apiserver.k8s.io/flowschemas"
         | "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations" => &ALL,

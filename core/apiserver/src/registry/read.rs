@@ -5,9 +5,19 @@ use crate::{
     http::Answer,
     status::{Result, Status, go_quote},
 };
+use std::sync::Arc;
 
 impl Call {
     pub(super) async fn get(&self) -> Result<Answer> {
+        if let Some(computed) = self
+            .server
+            .computed
+            .iter()
+            .find(|c| Arc::ptr_eq(&c.kind, &self.kind))
+        {
+            let object = computed.get(&self.server, self.namespace(), self.name());
+            return self.answer(200, object.await?);
+        }
         if let Some(asked) = self.request.query.some("resourceVersion") {
             let revision = version(asked).map_err(|message| Status::new(500, "", message))?;
             self.server.reached(revision).await?;

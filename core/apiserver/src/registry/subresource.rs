@@ -48,8 +48,7 @@ impl Call {
     pub(super) fn kind_of(&self, sub: &str) -> Result<Kind> {
         let missing = || Status::internal(format!("no type for {sub}"));
         let sub = self.kind.subresource(sub).ok_or_else(missing)?;
-        let kinds = crate::kinds::Table::builtin();
-        let any = kinds.iter().next().ok_or_else(missing)?;
+        let any = crate::kinds::BUILTIN.iter().next().ok_or_else(missing)?;
         let package = match &*sub.group {
             "" => "core",
             group => group.split('.').next().unwrap_or(group),

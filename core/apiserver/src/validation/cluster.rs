@@ -405,3 +405,20 @@ fn flow_subject(subject: &Spot<'_>, errors: &mut Errors) {
         }
     }
 }
+
+pub(super) fn pod_group(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
+    let spec = new.get("spec");
+    if let Some(old) = old {
+        for field in ["podGroupTemplateRef", "schedulingPolicy"] {
+            errors.unchanged(&spec.get(field), &old.get("spec").get(field));
+        }
+        return;
+    }
+    let policy = spec.get("schedulingPolicy");
+    let gang = policy.get("gang");
+    if gang.exists() == policy.get("basic").exists() {
+        errors.invalid(&policy, "must specify exactly one of: `basic`, `gang`");
+    } else if gang.exists() {
+        errors.positive(&gang.get("minCount"));
+    }
+}
