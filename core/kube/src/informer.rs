@@ -1,6 +1,6 @@
 use crate::{ApiError, ObjectKey, controller_of, key_of, version_of};
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
 use kube::{
     Api, Client, Resource,
     api::{ListParams, WatchEvent, WatchParams},
@@ -14,7 +14,10 @@ use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -51,6 +54,7 @@ struct Inner {
 
 struct Started {
     cache: Box<dyn Any + Send + Sync>,
+    optional: Arc<AtomicBool>,
     task: Task<()>,
 }
 
@@ -84,6 +88,18 @@ impl Informers {
         self.selected("", "")
     }
 
+    /// Like [`all`](Self::all), for a kind that not every server has: while it is not served, the cache is empty and holds up no loop.
+    pub fn optional<K: Kept<DynamicType = ()>>(&self) -> Objects<K> {
+        let objects = self.all();
+        let started = self
+            .0
+            .started
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        started[&name_of::<K>("", "")].optional.store(true, Relaxed);
+        objects
+    }
+
     /// The objects that a field selector chooses.
     pub fn fields<K: Kept<DynamicType = ()>>(&self, fields: &str) -> Objects<K> {
         self.selected(fields, "")
@@ -91,7 +107,7 @@ impl Informers {
 
     /// The objects that a field selector and a label selector choose; an empty one chooses all.
     pub fn selected<K: Kept<DynamicType = ()>>(&self, fields: &str, labels: &str) -> Objects<K> {
-        let name = format!("{}?{fields}&{labels}", K::url_path(&(), None));
+        let name = name_of::<K>(fields, labels);
         self.start(name, Api::all(self.0.client.clone()), fields, labels)
     }
 
@@ -125,7 +141,9 @@ impl Informers {
             return cache.clone();
         }
         let cache = Arc::new(indexed::<K>());
+        let optional = Arc::<AtomicBool>::default();
         let watch = Watch {
+            optional: optional.clone(),
             env: self.0.env.clone(),
             api,
             cache: cache.clone(),
@@ -139,11 +157,16 @@ impl Informers {
             name,
             Started {
                 cache: Box::new(cache.clone()),
+                optional,
                 task,
             },
         );
         cache
     }
+}
+
+fn name_of<K: Kept<DynamicType = ()>>(fields: &str, labels: &str) -> String {
+    format!("{}?{fields}&{labels}", K::url_path(&(), None))
 }
 
 fn indexed<K: Kept>() -> Shared<ObjectKey, K> {
@@ -182,6 +205,8 @@ struct Watch<K> {
     cache: Arc<Shared<ObjectKey, K>>,
     fields: Option<String>,
     labels: Option<String>,
+    /// A kind that is not served has no objects.
+    optional: Arc<AtomicBool>,
     rng: Rng,
     name: String,
 }
@@ -220,12 +245,35 @@ impl<K: Kept> Watch<K> {
                 End::NoInitialEvents => streaming = false,
                 End::Failed(e) => {
                     tracing::debug!(watch = self.name, "watch failed: {e}");
+                    if self.optional.load(Relaxed) && self.is_unserved().await {
+                        version = None;
+                        self.cache.retain(&BTreeSet::new());
+                        self.cache.set_synced();
+                    }
                     failures = (failures + 1).min(6);
                     let longest = Duration::from_millis(250 << failures);
                     let wait = longest.mul_f64(0.5 + self.rng.unit() / 2.0);
                     self.env.sleep(wait).await;
                 }
             }
+        }
+    }
+
+    /// Asks discovery: a request for the kind itself may be forbidden before it is found to lead nowhere.
+    async fn is_unserved(&self) -> bool {
+        let (group, plural) = self.api.resource_url().rsplit_once('/').unwrap_or_default();
+        let Ok(request) = http::Request::get(group).body(vec![]) else {
+            return false;
+        };
+        match self
+            .api
+            .clone()
+            .into_client()
+            .request::<APIResourceList>(request)
+            .await
+        {
+            Ok(served) => served.resources.iter().all(|r| r.name != plural),
+            Err(e) => e.is_not_found(),
         }
     }
 

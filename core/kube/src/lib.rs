@@ -44,7 +44,7 @@
 //!
 //! # Caveats
 //! An informer keeps whole objects, of all namespaces: its user must be allowed to list and watch them there. A loop does not
-//! begin before all it reads has been read once, so a kind that the server does not know holds it up.
+//! begin before all it reads has been read once, so a kind that the server does not know holds it up, unless it is [`Informers::optional`].
 
 mod amount;
 mod error;
