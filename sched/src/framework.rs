@@ -1,19 +1,23 @@
 use crate::{
-    Cure, Decision, Event, Explanation, NodeId, NodeSet, PodInfo, PodUid, Reason, Rejection,
-    Scheduler, Snapshot,
+    Answer, Cure, Decision, Event, Explanation, NodeId, NodeSet, PodInfo, PodUid, Reason,
+    Rejection, Scheduler, Snapshot, Ticket,
 };
 use kept::{Kept, Memory, Plugins};
 use std::sync::Arc;
 use tried::Attempts;
 
+mod activity;
+mod asking;
 mod choice;
 mod explaining;
 mod extension;
 mod kept;
+mod no_room;
 mod preemption;
 mod scalar;
 mod tried;
 
+pub use activity::Activity;
 pub use choice::TieBreak;
 pub use extension::{FilterPlugin, Prepared, Scope, ScorePlugin};
 pub use preemption::Room;
@@ -29,6 +33,8 @@ pub struct Framework {
     /// In percent. 0: by the size of the cluster.
     sample: usize,
     ties: TieBreak,
+    activity: Activity,
+    questions: asking::Questions,
     /// How many nodes are tried for preemption: so many percent, and no fewer than this. `None`: nobody has to make room.
     tried: Option<(usize, usize)>,
     filters: Vec<Box<dyn FilterPlugin>>,
@@ -47,6 +53,8 @@ impl Default for Framework {
         Self {
             sample: 100,
             ties: TieBreak::default(),
+            activity: Activity::default(),
+            questions: asking::Questions::default(),
             tried: Some((10, 100)),
             filters: vec![],
             scores: vec![],
@@ -63,12 +71,14 @@ impl Default for Framework {
 impl Framework {
     /// Adds a filter after those that are there.
     pub fn filter(mut self, plugin: impl FilterPlugin + 'static) -> Self {
+        let plugin = self.activity.trace(plugin.name(), plugin);
         self.filters.push(Box::new(plugin));
         self
     }
 
     /// Adds a score that counts `weight` times.
     pub fn score(mut self, plugin: impl ScorePlugin + 'static, weight: i64) -> Self {
+        let plugin = self.activity.trace(plugin.name(), plugin);
         self.scores.push((Box::new(plugin), weight));
         self
     }
@@ -378,17 +388,18 @@ fn outside_of(plugins: &[&str]) -> Reason {
 
 impl Scheduler for Framework {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        if pods.iter().any(|pod| self.questions.concern(pod)) {
+            if let [pod] = pods {
+                return self.ask(pod.clone(), cluster);
+            }
+            let mut why = Rejection::of(cluster.nodes().len());
+            why.refuse_pod(Self::OUTSIDE, "these pods must be placed one by one");
+            return Decision::Wait(why);
+        }
         if let [pod] = pods {
             return match self.place_one(pod, cluster) {
                 Ok(node) => Decision::Bind(node),
-                Err(why) => match self.make_room(pod, cluster, &why) {
-                    Some(Room { node, victims, .. }) => Decision::Preempt {
-                        node,
-                        victims: victims.iter().map(|v| v.uid.clone()).collect(),
-                        why,
-                    },
-                    None => Decision::Wait(why),
-                },
+                Err(why) => Decision::by_room(self.make_room(pod, cluster, &why).as_ref(), why),
             };
         }
         let mut trial = std::mem::take(&mut self.trial);
@@ -397,7 +408,7 @@ impl Scheduler for Framework {
         for pod in pods {
             match self.place_one(pod, &trial) {
                 Ok(node) => {
-                    trial.place(pod, node);
+                    self.reserve(pod, node, &mut trial);
                     places.push(node);
                 }
                 Err(why) => {
@@ -408,6 +419,21 @@ impl Scheduler for Framework {
         }
         self.trial = trial;
         Decision::Group(places)
+    }
+
+    fn resume(&mut self, ticket: Ticket, answer: Answer, cluster: &Snapshot) -> Decision {
+        self.answered(ticket, answer, cluster)
+    }
+
+    fn describe(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
+        match self.why_no_room(pod, cluster, why) {
+            Some(preemption) if why.nodes() > 0 => format!("{why} {preemption}"),
+            _ => why.to_string(),
+        }
+    }
+
+    fn activity(&self) -> Activity {
+        self.activity.clone()
     }
 
     fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId, cluster: &mut Snapshot) {
@@ -431,7 +457,7 @@ impl Scheduler for Framework {
         let refused = |name| why.plugins().any(|p| p == name);
         let mut blamed = self.filters.iter().filter(|f| refused(f.name())).peekable();
         // With nobody to blame there was no node at all, or the refusal is another scheduler's
-        blamed.peek().is_none() || blamed.any(|f| f.may_help(pod, event))
+        blamed.peek().is_none() || refused(Self::OUTSIDE) || blamed.any(|f| f.may_help(pod, event))
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {

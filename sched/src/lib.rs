@@ -76,15 +76,15 @@ pub mod testing;
 pub use explanation::{Explanation, Remedy, Verdict};
 pub use first_fit::FirstFit;
 pub use framework::{
-    FilterPlugin, Framework, NodeFilter, Prepared, ReasonId, Room, Scalar, Scope, ScorePlugin,
-    TieBreak,
+    Activity, FilterPlugin, Framework, NodeFilter, Prepared, ReasonId, Room, Scalar, Scope,
+    ScorePlugin, TieBreak,
 };
 pub use label_map::LabelMap;
 pub use node::{Effect, NodeId, NodeInfo, Taint};
 pub use node_set::NodeSet;
 pub use peers::{Budget, PodSelector, PodTerm, PreferredPods, Spread};
 pub use pod::{HostPort, PodInfo, PodUid, Protocol, Toleration, TolerationOperator};
-pub use queue::{Attempt, Queue, Standing};
+pub use queue::{Attempt, Backoff, Pending, Queue, Standing};
 pub use rejection::{Cure, Reason, Rejection};
 pub use resources::Resources;
 pub use scheduler::{Answer, Decision, Event, Scheduler, Ticket};

@@ -14,6 +14,7 @@ use std::{
 /// 4 s and so on up to 10 s; when nobody else is waiting it need not rest.
 #[derive(Debug, Default)]
 pub struct Queue {
+    backoff: Backoff,
     pods: BTreeMap<PodUid, Entry>,
     active: BTreeSet<Rank>,
     resting: BTreeSet<(Mono, Rank)>,
@@ -26,9 +27,38 @@ pub struct Queue {
     leaving: BTreeSet<(u64, PodUid)>,
 }
 
-/// The first rest; it doubles with each refusal.
-const REST: Duration = Duration::from_secs(1);
-const LONGEST_REST: Duration = Duration::from_secs(10);
+/// How long a pod rests between attempts.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Backoff {
+    /// After its first refusal; it doubles with each further one. 1 s by default.
+    pub initial: Duration,
+    /// At most. 10 s by default.
+    pub max: Duration,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self {
+            initial: Duration::from_secs(1),
+            max: Duration::from_secs(10),
+        }
+    }
+}
+
+/// How many pods are in each part of a [`Queue`], without those that are being placed.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Pending {
+    /// Waiting for their turn.
+    pub active: usize,
+    /// Resting after a refusal or a failure.
+    pub backoff: usize,
+    /// Waiting for an event.
+    pub unschedulable: usize,
+    /// Held by gates.
+    pub gated: usize,
+}
+
 /// Those who wait for an event are tried again after this all the same.
 const PATIENCE: Duration = Duration::from_secs(300);
 /// Beyond it, whoever is being placed is taken to have missed something.
@@ -40,6 +70,7 @@ type Rank = (Reverse<i32>, Mono, PodUid);
 #[derive(Debug)]
 struct Entry {
     pod: Arc<PodInfo>,
+    added: Mono,
     /// When it was added, or refused last.
     since: Mono,
     why: Rejection,
@@ -79,9 +110,19 @@ pub struct Attempt {
     pub pod: Arc<PodInfo>,
     /// From 1.
     pub number: u32,
+    /// When the pod came into the queue, or lost its last gate.
+    pub added: Mono,
 }
 
 impl Queue {
+    /// An empty queue whose pods rest so.
+    pub fn new(backoff: Backoff) -> Self {
+        Self {
+            backoff,
+            ..Self::default()
+        }
+    }
+
     /// Adds a pod, or says anew what it is like. `judge` says whether the change may help it if it was refused.
     pub fn put(&mut self, now: Mono, pod: Arc<PodInfo>, judge: &dyn Scheduler) {
         let uid = pod.uid.clone();
@@ -90,6 +131,7 @@ impl Queue {
             let entry = Entry {
                 rank: (Reverse(pod.priority), now, uid.clone()),
                 pod,
+                added: now,
                 since: now,
                 why: Rejection::default(),
                 attempts: 0,
@@ -111,7 +153,10 @@ impl Queue {
         }
         let old = std::mem::replace(&mut entry.pod, pod);
         let next = match entry.standing {
-            Standing::Gated if entry.pod.gates.is_empty() => self.after_rest(now, &uid),
+            Standing::Gated if entry.pod.gates.is_empty() => {
+                entry.added = now;
+                self.after_rest(now, &uid)
+            }
             Standing::Waiting => {
                 let change = Event::Changed { old };
                 match judge.may_help(&entry.pod, &entry.why, &change) {
@@ -135,17 +180,25 @@ impl Queue {
     pub fn pop(&mut self) -> Option<Attempt> {
         let first = self.active.first().map(|(_, _, uid)| uid);
         let uid = first.or_else(|| self.resting.first().map(|(_, (_, _, uid))| uid))?;
-        let uid = uid.clone();
+        self.take(&uid.clone())
+    }
+
+    /// Pops a pod out of turn, for instance with the rest of its gang. `None` if it is not there, is gated, or is being placed.
+    pub fn take(&mut self, uid: &PodUid) -> Option<Attempt> {
         let seen = self.missed + self.events.len() as u64;
-        let entry = self.pods.get_mut(&uid)?;
+        let entry = self.pods.get_mut(uid)?;
+        if matches!(entry.standing, Standing::Gated | Standing::Leaving) {
+            return None;
+        }
         entry.attempts += 1;
         entry.left = Some((seen, entry.pod.clone()));
-        self.stand(&uid, Standing::Leaving);
-        let entry = self.pods.get(&uid)?;
-        Some(Attempt {
+        let attempt = Attempt {
             pod: entry.pod.clone(),
             number: entry.attempts,
-        })
+            added: entry.added,
+        };
+        self.stand(uid, Standing::Leaving);
+        Some(attempt)
     }
 
     /// A popped pod fits nowhere. If something that may help happened meanwhile, it is tried again after a rest.
@@ -247,12 +300,25 @@ impl Queue {
     pub fn next_rested(&self) -> Option<Mono> {
         let first = [self.resting.first(), self.failed.first()];
         let until = first.into_iter().flatten().map(|(until, _)| *until).min()?;
-        Some(until + REST)
+        Some(until + Duration::from_secs(1))
     }
 
     /// Where a pod stands, and why it was refused last.
     pub fn standing(&self, pod: &PodUid) -> Option<(Standing, &Rejection)> {
         self.pods.get(pod).map(|e| (e.standing, &e.why))
+    }
+
+    /// How many pods stand where.
+    pub fn pending(&self) -> Pending {
+        let (active, unschedulable) = (self.active.len(), self.waiting.len());
+        let backoff = self.resting.len() + self.failed.len();
+        let gated = self.pods.len() - active - backoff - unschedulable - self.leaving.len();
+        Pending {
+            active,
+            backoff,
+            unschedulable,
+            gated,
+        }
     }
 
     /// Every pod, by uid.
@@ -272,8 +338,11 @@ impl Queue {
         if count == 0 {
             return Standing::Active;
         }
-        let rest = REST * 2_u32.pow((count - 1).min(10));
-        let until = whole_second(entry.since + rest.min(LONGEST_REST));
+        let rest = self
+            .backoff
+            .initial
+            .saturating_mul(2_u32.saturating_pow(count - 1));
+        let until = whole_second(entry.since + rest.min(self.backoff.max));
         if until < whole_second(now) {
             Standing::Active
         } else {

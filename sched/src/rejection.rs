@@ -1,4 +1,4 @@
-use crate::{NodeId, NodeSet};
+use crate::{NodeId, NodeSet, PodInfo, Snapshot};
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// Why a plugin refuses a node.
@@ -12,6 +12,12 @@ pub struct Reason {
 }
 
 impl Reason {
+    /// A reason whose text is made at run time.
+    pub fn new(text: impl Into<Cow<'static, str>>, cure: Cure) -> Self {
+        let text = text.into();
+        Self { text, cure }
+    }
+
     /// A reason whose text is known when the program is compiled.
     pub const fn fixed(text: &'static str, cure: Cure) -> Self {
         Self {
@@ -113,6 +119,14 @@ impl Rejection {
         curable.iter().for_each(|r| nodes.union(&r.nodes));
         hopeless.iter().for_each(|r| nodes.subtract(&r.nodes));
         nodes
+    }
+
+    /// Whether `pod`, refused so, waits for preempted pods to end on the node that was nominated for it.
+    pub fn awaits_victims(&self, pod: &PodInfo, cluster: &Snapshot) -> bool {
+        let node = pod.nominated.as_ref().and_then(|name| cluster.node(name));
+        let node = node.filter(|node| self.is_curable(*node));
+        let mut there = node.into_iter().flat_map(|node| cluster.pods(node));
+        there.any(|p| p.giving_way && p.priority < pod.priority)
     }
 
     /// Whether ending pods may make room on `node`.

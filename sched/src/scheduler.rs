@@ -1,4 +1,6 @@
-use crate::{Claim, Explanation, NodeId, NodeInfo, PodInfo, PodUid, Rejection, Snapshot};
+use crate::{
+    Activity, Claim, Explanation, NodeId, NodeInfo, PodInfo, PodUid, Rejection, Room, Snapshot,
+};
 use std::{fmt, sync::Arc};
 
 /// Decides where pods run.
@@ -35,6 +37,16 @@ pub trait Scheduler: fmt::Debug + Send + 'static {
         true
     }
 
+    /// What people are told of a pod that must wait because of `why`: one line, for its status and its events.
+    fn describe(&mut self, _pod: &PodInfo, why: &Rejection, _cluster: &Snapshot) -> String {
+        why.to_string()
+    }
+
+    /// Shows which plugin is at work, so that one that panics or hangs can be named. By default it shows none.
+    fn activity(&self) -> Activity {
+        Activity::default()
+    }
+
     /// What speaks for and against each node, in the order of their ids. Costs far more than a decision: for people and for tests.
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation;
 }
@@ -65,6 +77,27 @@ pub enum Decision {
         /// The nodes that would do.
         candidates: Vec<NodeId>,
     },
+    /// Something outside must agree to a preemption first; [`Answer::Rooms`] comes by [`Scheduler::resume`].
+    AskToPreempt {
+        /// To be handed back.
+        ticket: Ticket,
+        /// Where room could be made, and at whose cost.
+        rooms: Vec<Room>,
+    },
+}
+
+impl Decision {
+    /// For a pod that fits nowhere as it is: preempt if there is `room`, else wait.
+    pub(crate) fn by_room(room: Option<&Room>, why: Rejection) -> Self {
+        match room {
+            Some(room) => Self::Preempt {
+                node: room.node,
+                victims: room.victims.iter().map(|v| v.uid.clone()).collect(),
+                why,
+            },
+            None => Self::Wait(why),
+        }
+    }
 }
 
 /// Names an open question of a scheduler.
@@ -77,8 +110,12 @@ pub struct Ticket(pub u64);
 pub enum Answer {
     /// These nodes are left, with points to add to each one's own.
     Nodes(Vec<(NodeId, i64)>),
-    /// None will do, and why.
+    /// None of the candidates will do, and why, node by node.
+    Rejected(Rejection),
+    /// The pod is not to be placed now, on any node, and why.
     Refused(String),
+    /// These ways to make room are left; their victims may have been changed.
+    Rooms(Vec<Room>),
 }
 
 /// A change in the cluster that may let a waiting pod run.

@@ -163,6 +163,11 @@ impl Snapshot {
         before.into_iter().for_each(|n| self.free_if_unused(n));
     }
 
+    /// The node on which room is kept for a pod.
+    pub fn nomination(&self, pod: &PodUid) -> Option<NodeId> {
+        self.state.nominated.get(pod).map(|(_, node)| *node)
+    }
+
     /// By node, the pods for which room is being made there and to which `pod` must yield it: those that are no less important.
     pub fn rivals(&self, pod: &PodInfo) -> BTreeMap<NodeId, Vec<Arc<PodInfo>>> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();

@@ -126,7 +126,7 @@ impl Framework {
     fn search(&mut self, pod: &PodInfo, cluster: &Snapshot, why: &Rejection) -> Option<Search> {
         let (percent, least) = self.tried?;
         let possible = why.curable();
-        if pod.patient || possible.is_empty() || is_being_served(pod, cluster, &possible) {
+        if pod.patient || possible.is_empty() || why.awaits_victims(pod, cluster) {
             return None;
         }
         let mut scratch = Rejection::default();
@@ -233,16 +233,6 @@ impl Framework {
         self.trial = trial;
         !fits.is_empty()
     }
-}
-
-/// Whether pods are ending for it already on the node that was chosen for it.
-fn is_being_served(pod: &PodInfo, cluster: &Snapshot, possible: &NodeSet) -> bool {
-    let node = pod.nominated.as_ref().and_then(|name| cluster.node(name));
-    node.filter(|node| possible.contains(*node))
-        .is_some_and(|node| {
-            let mut pods = cluster.pods(node).iter();
-            pods.any(|p| p.giving_way && p.priority < pod.priority)
-        })
 }
 
 /// Those whose end would break a budget, if all of `pods` were to end in this order, and the others.

@@ -1,0 +1,57 @@
+use super::Framework;
+use crate::{Cure, NodeSet, PodInfo, Reason, Rejection, Snapshot};
+
+const PLUGIN: &str = "DefaultPreemption";
+const NOT_HELPFUL: Reason = Reason::fixed("Preemption is not helpful for scheduling", Cure::None);
+const NO_VICTIMS: Reason =
+    Reason::fixed("No preemption victims found for incoming pod", Cure::None);
+
+impl Framework {
+    /// Why preemption does not help `pod`, which was refused with `why`, as kube-scheduler reports it. `None` where preemption is off.
+    pub fn why_no_room(
+        &mut self,
+        pod: &PodInfo,
+        cluster: &Snapshot,
+        why: &Rejection,
+    ) -> Option<String> {
+        self.tried?;
+        let mut possible = why.curable();
+        possible.intersect(cluster.nodes());
+        if pod.patient {
+            return Some("preemption: not eligible due to preemptionPolicy=Never.".into());
+        }
+        if why.awaits_victims(pod, cluster) {
+            return Some(
+                "preemption: not eligible due to a terminating pod on the nominated node.".into(),
+            );
+        }
+        let mut left = Rejection::of(cluster.nodes().len());
+        let mut hopeless = cluster.nodes().clone();
+        hopeless.subtract(&possible);
+        left.refuse(PLUGIN, &NOT_HELPFUL, &hopeless);
+        let mut without_victims = NodeSet::default();
+        let mut trial = None;
+        for node in possible.iter() {
+            let lower = cluster
+                .pods(node)
+                .iter()
+                .filter(|p| p.priority < pod.priority);
+            if lower.clone().next().is_none() {
+                without_victims.insert(node);
+                continue;
+            }
+            let trial = trial.get_or_insert_with(|| cluster.fork());
+            trial.follow(cluster);
+            for victim in lower {
+                trial.remove_pod(&victim.uid, node);
+            }
+            let mut here = Rejection::default();
+            let fits = self.among(pod, trial, &NodeSet::from_iter([node]), &mut here);
+            without_victims.union(&fits);
+            here.forget(&hopeless);
+            left.extend(&here);
+        }
+        left.refuse(PLUGIN, &NO_VICTIMS, &without_victims);
+        Some(format!("preemption: {left}"))
+    }
+}
