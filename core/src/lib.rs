@@ -55,6 +55,7 @@
 mod cache;
 mod control_loop;
 mod elect;
+mod failure;
 mod metrics;
 mod queue;
 mod runner;
@@ -65,6 +66,7 @@ pub mod testing;
 pub use cache::{Cache, Delta, Shared};
 pub use control_loop::{ControlLoop, Ctx, Key, Next, Retry};
 pub use elect::{Elector, Leadership, lead};
+pub use failure::{error_chain, panic_message};
 pub use metrics::{LoopMetrics, Metrics};
 pub use runner::{Observer, Options, Outcome, Reconciled, Report, Runner};
 pub use sources::Sources;

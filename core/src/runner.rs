@@ -1,5 +1,5 @@
 use crate::{
-    ControlLoop, Ctx, Metrics, Next, Retry, Sources,
+    ControlLoop, Ctx, Metrics, Next, Retry, Sources, error_chain, panic_message,
     queue::{End, Queue},
     sources::Trigger,
 };
@@ -10,7 +10,6 @@ use futures::{
 };
 use luthier_env::{Cancel, Env, HashMap, Task};
 use std::{
-    any::Any,
     collections::BTreeMap,
     fmt::{self, Debug},
     panic::AssertUnwindSafe,
@@ -431,9 +430,9 @@ impl<L: ControlLoop> Running<L> {
                         Retry::After(d) => End::RetryAfter(d),
                         Retry::Terminal => End::Terminal,
                     };
-                    (end, Outcome::Error(chain(&e)))
+                    (end, Outcome::Error(error_chain(&e)))
                 }
-                Ok(Err(panic)) => (End::Backoff, Outcome::Panic(message(&*panic))),
+                Ok(Err(panic)) => (End::Backoff, Outcome::Panic(panic_message(&*panic))),
                 Err(_) => (End::Backoff, Outcome::TimeLimit),
             };
             Ended {
@@ -490,26 +489,6 @@ impl<L: ControlLoop> Running<L> {
             self.free.push(slot);
         }
     }
-}
-
-fn message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|s| (*s).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_default()
-}
-
-/// An error with its causes, each told once.
-fn chain(e: &dyn std::error::Error) -> String {
-    let mut text = e.to_string();
-    let mut cause = e.source();
-    while let Some(c) = cause {
-        let said = c.to_string();
-        if !text.contains(&said) {
-            text = format!("{text}: {said}");
-        }
-        cause = c.source();
-    }
-    text
 }
 
 #[cfg(test)]

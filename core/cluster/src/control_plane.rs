@@ -1,4 +1,4 @@
-use crate::{Error, Leading, Role};
+use crate::{Error, Leading, Role, explanations::Explanations};
 use kube::Client;
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{Metrics, Observer, Report};
@@ -7,6 +7,7 @@ use luthier_kube::Informers;
 use luthier_kubelet::Kubelet;
 use luthier_pki::Authority;
 use luthier_runtime::ContainerRuntime;
+use luthier_sched_kube::Profiles;
 use luthier_store::{MemoryStore, Store};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -33,7 +34,7 @@ pub struct Builder {
     configure: Option<Configure>,
     controllers: Option<luthier_controllers::Options>,
     authority: Option<Arc<Authority>>,
-    scheduler: bool,
+    scheduler: Option<Profiles>,
     election: Option<(String, Duration)>,
     observer: Option<Observer>,
 }
@@ -57,7 +58,7 @@ impl ControlPlane {
             configure: None,
             controllers: Some(luthier_controllers::Options::default()),
             authority: None,
-            scheduler: true,
+            scheduler: Some(Profiles::default()),
             election: None,
             observer: None,
         }
@@ -153,10 +154,18 @@ impl Builder {
         }
     }
 
-    /// Runs no scheduler.
+    /// Places pods by these profiles. If they honour PodGroups, the API serves them.
+    pub fn with_scheduler(self, profiles: Profiles) -> Self {
+        Self {
+            scheduler: Some(profiles),
+            ..self
+        }
+    }
+
+    /// Runs no scheduler, and serves no explanations of one.
     pub fn without_scheduler(self) -> Self {
         Self {
-            scheduler: false,
+            scheduler: None,
             ..self
         }
     }
@@ -193,7 +202,16 @@ impl Builder {
             observer,
         } = self;
         let store = store.unwrap_or_else(|| Arc::new(MemoryStore::new(&env)));
-        let mut builder = ApiServer::builder(env.clone(), store);
+        let (stop, metrics) = (Cancel::new(), Metrics::default());
+        let mut builder = ApiServer::builder(env.clone(), store).with_metrics(metrics.clone());
+        if let Some(profiles) = &scheduler {
+            builder = builder
+                .with_computed(Explanations::new(env.clone(), profiles.clone()))
+                .with_metrics(profiles.metrics().clone());
+            if profiles.pod_groups() {
+                builder = builder.with_pod_groups();
+            }
+        }
         if let Some(configure) = configure {
             builder = configure(builder);
         }
@@ -202,11 +220,10 @@ impl Builder {
             .await
             .map_err(|e| Error::new("the API server", e))?;
 
-        let (stop, metrics) = (Cancel::new(), Metrics::default());
         let roles = controllers
             .map(|options| Role::Controllers(options, authority))
             .into_iter()
-            .chain(scheduler.then_some(Role::Scheduler));
+            .chain(scheduler.map(Role::Scheduler));
         // The loops delete and update objects of every kind, custom ones too, so they may do everything. One copy of each
         // kind, read as them, serves the scheduler too.
         let loops = Identity::new("system:kube-controller-manager").group("system:masters");
@@ -216,7 +233,7 @@ impl Builder {
             let name = role.name();
             let identity = match role {
                 Role::Controllers(..) => loops.clone(),
-                Role::Scheduler => Identity::new("system:kube-scheduler"),
+                Role::Scheduler(_) => Identity::new("system:kube-scheduler"),
             };
             let client = api.client(identity);
             let mut part = Leading::new(env.clone(), role, client, informers.clone())

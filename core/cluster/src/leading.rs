@@ -4,7 +4,7 @@ use luthier_core::{Leadership, Metrics, Observer, Options, Report, Runner, lead}
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, LeaseElector, ObjectKey, fenced};
 use luthier_pki::Authority;
-use luthier_sched_kube::Scheduling;
+use luthier_sched_kube::{Profiles, Scheduling};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 /// What one leader at a time does for a cluster.
@@ -13,8 +13,8 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 pub enum Role {
     /// The control loops, as their options choose. An authority signs the certificates of nodes that join.
     Controllers(luthier_controllers::Options, Option<Arc<Authority>>),
-    /// The scheduler.
-    Scheduler,
+    /// The scheduler, for the pods that name one of these profiles.
+    Scheduler(Profiles),
 }
 
 impl Role {
@@ -22,7 +22,7 @@ impl Role {
     pub fn name(&self) -> &'static str {
         match self {
             Role::Controllers(..) => "kube-controller-manager",
-            Role::Scheduler => "kube-scheduler",
+            Role::Scheduler(_) => "kube-scheduler",
         }
     }
 
@@ -34,8 +34,10 @@ impl Role {
                 parts.authority.clone_from(authority);
                 luthier_controllers::register(runner, &parts);
             }
-            Role::Scheduler => {
-                runner.add(Scheduling::new(env, client, informers), Options::default());
+            Role::Scheduler(profiles) => {
+                let scheduling =
+                    Scheduling::with_profiles(env, client, informers, profiles.clone());
+                runner.add(scheduling, Options::default());
             }
         }
     }
@@ -49,6 +51,7 @@ pub struct Leading {
     client: Client,
     informers: Informers,
     election: Option<(String, Duration)>,
+    lease: ObjectKey,
     metrics: Metrics,
     observer: Option<Observer>,
 }
@@ -66,6 +69,7 @@ impl Leading {
     /// `client` writes, `informers` read. Nothing runs before [`run`](Self::run).
     pub fn new(env: Env, role: Role, client: Client, informers: Informers) -> Self {
         Self {
+            lease: ObjectKey::new("kube-system", role.name()),
             env,
             role,
             client,
@@ -84,6 +88,11 @@ impl Leading {
         }
     }
 
+    /// Is elected by this Lease instead of the role's own, to work beside those that have that one.
+    pub fn with_lease(self, lease: ObjectKey) -> Self {
+        Self { lease, ..self }
+    }
+
     /// Counts into `metrics`.
     pub fn with_metrics(self, metrics: Metrics) -> Self {
         Self { metrics, ..self }
@@ -99,7 +108,7 @@ impl Leading {
         let Some((holder, term)) = self.election.clone() else {
             return self.runner(None).run(cancel).await;
         };
-        let lease = ObjectKey::new("kube-system", self.role.name());
+        let lease = self.lease.clone();
         let elector =
             LeaseElector::new(self.env.clone(), self.client.clone(), lease, holder).with_term(term);
         lead(self.env.clone(), elector, cancel, |term| {

@@ -35,6 +35,7 @@
 
 mod control_plane;
 mod error;
+mod explanations;
 mod join;
 mod leading;
 

@@ -118,7 +118,7 @@ fn freeze_a_leader(role: Role, begun: fn(&Pod) -> bool) {
         let env = world.env;
         let builder = ControlPlane::builder(env.clone());
         let cluster = match role {
-            Role::Scheduler => builder.without_scheduler(),
+            Role::Scheduler(_) => builder.without_scheduler(),
             _ => builder.without_controllers(),
         };
         let cluster = cluster.start().await.expect("starts");
@@ -189,5 +189,5 @@ fn frozen_control_loops_write_nothing_after_another_took_over() {
 #[test]
 fn a_frozen_scheduler_writes_nothing_after_another_took_over() {
     let is_bound = |pod: &Pod| pod.spec.as_ref().is_some_and(|s| s.node_name.is_some());
-    freeze_a_leader(Role::Scheduler, is_bound);
+    freeze_a_leader(Role::Scheduler(Default::default()), is_bound);
 }

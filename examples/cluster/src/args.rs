@@ -115,6 +115,12 @@ pub(crate) struct Server {
     /// No scheduler in this process
     #[arg(long)]
     pub(crate) disable_scheduler: bool,
+    /// A KubeSchedulerConfiguration for the scheduler: profiles, plugins, extenders
+    #[arg(long, value_name = "FILE", conflicts_with = "disable_scheduler")]
+    pub(crate) scheduler_config: Option<PathBuf>,
+    /// Serve PodGroups (scheduling.k8s.io/v1alpha2), and place the pods of a gang together or not at all
+    #[arg(long)]
+    pub(crate) enable_pod_groups: bool,
     /// No control loops in this process
     #[arg(long)]
     pub(crate) disable_controller_manager: bool,
@@ -315,19 +321,28 @@ pub(crate) struct Controllers {
     #[command(flatten)]
     pub(crate) loops: LoopOptions,
     #[command(flatten)]
-    pub(crate) election: Election,
+    pub(crate) part: Part,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Scheduler {
+    /// A KubeSchedulerConfiguration: profiles, plugins, extenders. Its clientConnection.kubeconfig goes before --kubeconfig
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Place the pods of a PodGroup together or not at all. The API server must serve that kind
+    #[arg(long)]
+    pub(crate) enable_pod_groups: bool,
     #[command(flatten)]
     pub(crate) api: Kubeconfig,
     #[command(flatten)]
-    pub(crate) election: Election,
+    pub(crate) part: Part,
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Election {
+pub(crate) struct Part {
+    /// Serve /metrics and /healthz there, over plain HTTP and to anyone
+    #[arg(long, value_name = "IP:PORT")]
+    pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
     /// How long a leader may be silent before another takes over
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration)]
     pub(crate) leader_elect_lease_duration: Duration,
@@ -339,6 +354,9 @@ pub(crate) enum Explain {
     Pod {
         /// The pod's name
         name: String,
+        /// The pod's namespace
+        #[arg(short, long, value_name = "NAME", default_value = "default")]
+        namespace: String,
         #[command(flatten)]
         question: Question,
     },
@@ -346,9 +364,9 @@ pub(crate) enum Explain {
 
 #[derive(Args, Debug)]
 pub(crate) struct Question {
-    /// The pod's namespace
-    #[arg(short, long, value_name = "NAME", default_value = "default")]
-    pub(crate) namespace: String,
+    /// Judge by this KubeSchedulerConfiguration
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) api: Kubeconfig,
 }
@@ -361,7 +379,7 @@ pub(crate) enum Simulate {
         #[arg(required = true)]
         nodes: Vec<String>,
         #[command(flatten)]
-        api: Kubeconfig,
+        question: Question,
     },
 }
 

@@ -10,6 +10,7 @@ mod etcd;
 mod machine;
 mod master;
 mod member;
+mod monitoring;
 mod parts;
 mod peers;
 mod progress;

@@ -4,7 +4,7 @@ use crate::{
     Outcome,
     args::{LoopOptions, Server, StoreKind},
     data_dir::DataDir,
-    datastore, machine, peers,
+    datastore, machine, parts, peers,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
@@ -55,6 +55,8 @@ impl Master {
         let services = cidrs("--service-cidr", &args.service_cidr)?;
         let ports = ports(&args.service_node_port_range)?;
         let controllers = controllers(&args.loops)?;
+        let (_, profiles) = parts::scheduler_config(args.scheduler_config.as_deref())?;
+        let pod_groups = args.enable_pod_groups;
         let listener = listen(args.bind_address, args.https_listen_port).await?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let join = peers::join(env, &args.masters, data).await?;
@@ -93,7 +95,11 @@ impl Master {
         );
         let mut builder = ControlPlane::builder(env.clone())
             .with_store(store)
-            .with_api(move |api| {
+            .with_scheduler(profiles.with_pod_groups(pod_groups))
+            .with_api(move |mut api| {
+                if pod_groups {
+                    api = api.with_pod_groups(); // for a scheduler elsewhere too
+                }
                 api.with_authenticator(authenticator)
                     .with_default_toleration_seconds(not_ready, unreachable)
                     .with_loopback_endpoints(node_ip.is_loopback())

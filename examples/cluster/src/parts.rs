@@ -2,15 +2,23 @@
 
 use crate::{
     Outcome,
-    args::{Controllers, Election, Kubeconfig, Scheduler},
+    args::{Controllers, Kubeconfig, Part, Scheduler},
     machine::{self, asked_to_end},
-    master,
+    master, monitoring,
 };
 use kube::{
     Client, Config,
     config::{KubeConfigOptions, Kubeconfig as File},
 };
-use luthier::{Leading, Role, env::Env, kube::Informers, pki::Directory};
+use luthier::{
+    Leading, Role,
+    core::Metrics,
+    env::Env,
+    kube::{Informers, ObjectKey},
+    pki::Directory,
+    sched_kube::{Configuration, Profiles},
+};
+use std::path::Path;
 
 pub(crate) async fn controllers(args: Controllers) -> Outcome {
     let env = Env::real();
@@ -22,32 +30,86 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
         options = options.with_root_ca(pki.authority().certificate_pem());
         authority = Some(pki.authority().clone());
     }
+    let role = Role::Controllers(options, authority);
+    let lease = ObjectKey::new("kube-system", role.name());
+    run(env, role, Some(lease), &args.api, &args.part).await
+}
+
+pub(crate) async fn scheduler(mut args: Scheduler) -> Outcome {
+    let (configuration, profiles) = scheduler_config(args.config.as_deref())?;
+    if let Some(path) = configuration.kubeconfig() {
+        args.api.kubeconfig = path.into();
+    }
+    let role = Role::Scheduler(profiles.with_pod_groups(args.enable_pod_groups));
     run(
-        env,
-        Role::Controllers(options, authority),
+        Env::real(),
+        role,
+        configuration.lease(),
         &args.api,
-        &args.election,
+        &args.part,
     )
     .await
 }
 
-pub(crate) async fn scheduler(args: Scheduler) -> Outcome {
-    run(Env::real(), Role::Scheduler, &args.api, &args.election).await
+/// What a KubeSchedulerConfiguration says; the default without one.
+pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, Profiles)> {
+    let Some(path) = path else {
+        return Ok(Default::default());
+    };
+    let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    let read = Configuration::parse(&text)
+        .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
+    read.map_err(|mistakes| {
+        let mistakes = Vec::from_iter(mistakes.iter()).join("\n  ");
+        format!(
+            "{} is not a valid scheduler configuration:\n  {mistakes}",
+            path.display()
+        )
+    })
 }
 
-async fn run(env: Env, role: Role, api: &Kubeconfig, election: &Election) -> Outcome {
+/// Without a `lease` there is no election.
+async fn run(
+    env: Env,
+    role: Role,
+    lease: Option<ObjectKey>,
+    api: &Kubeconfig,
+    args: &Part,
+) -> Outcome {
     let client = client(api).await?;
     client
         .apiserver_version()
         .await
         .map_err(|e| format!("the API does not answer: {e}"))?;
-    let name = role.name();
-    let holder = format!("{}_{}", machine::name(), env.rng("holder").uuid());
+    if matches!(&role, Role::Scheduler(profiles) if profiles.pod_groups()) {
+        let served = client
+            .list_api_group_resources("scheduling.k8s.io/v1alpha2")
+            .await;
+        served.map_err(|e| {
+            format!("--enable-pod-groups: the API does not serve scheduling.k8s.io/v1alpha2: {e}")
+        })?;
+    }
+    let (name, metrics) = (role.name(), Metrics::default());
+    if let Some(address) = args.metrics_bind_address {
+        let (role, loops) = (role.clone(), metrics.clone());
+        let text = move || match &role {
+            Role::Scheduler(profiles) => format!("{loops}{}", profiles.metrics()),
+            _ => loops.to_string(),
+        };
+        monitoring::serve(&env, address, text).await?;
+    }
     let informers = Informers::new(env.clone(), client.clone());
-    let part = Leading::new(env.clone(), role, client, informers)
-        .with_election(holder, election.leader_elect_lease_duration);
+    let mut part = Leading::new(env.clone(), role, client, informers).with_metrics(metrics);
+    let mut doing = "runs without an election".to_owned();
+    if let Some(lease) = lease {
+        doing = format!("stands for election by the Lease {lease}");
+        let holder = format!("{}_{}", machine::name(), env.rng("holder").uuid());
+        part = part
+            .with_lease(lease)
+            .with_election(holder, args.leader_elect_lease_duration);
+    }
     let end = env.spawn(name, part.run(asked_to_end(&env)));
-    eprintln!("{name} stands for election; Ctrl-C ends it");
+    eprintln!("{name} {doing}; Ctrl-C ends it");
     end.await.map(drop).map_err(|e| e.to_string())
 }
 

@@ -5,7 +5,10 @@ mod mistakes;
 mod plugins;
 mod validation;
 
+use crate::{DEFAULT_SCHEDULER, Profiles, extender::Extenders, profiles::Profile};
+pub(crate) use file::{ExtenderFile, TlsFile};
 use file::{File, ProfileFile};
+use luthier_kube::ObjectKey;
 use luthier_sched::{FilterPlugin, Framework, ScorePlugin};
 pub use mistakes::Mistakes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -40,9 +43,9 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 /// ```
 ///
 /// # What has no effect here
-/// `leaderElection`, `clientConnection`, `parallelism` and the debugging switches are read, and left to whoever runs the scheduler. Extenders are
-/// checked but not called. Plugins are ours at the extension points that decide: preFilter, filter, postFilter, preScore and score; scheduling gates, the
-/// order of the queue and binding are always as by default.
+/// `parallelism`, the debugging switches, the times in `leaderElection` and the rates in `clientConnection` are read and not used. Plugins are
+/// chosen at the extension points that decide: preFilter, filter, postFilter, preScore and score. Scheduling gates, the order of the queue and
+/// binding are always as by default.
 #[derive(Clone)]
 pub struct Configuration {
     file: File,
@@ -157,7 +160,8 @@ impl Configuration {
         }
     }
 
-    /// Adds a plugin that profiles can name. `make` is given the arguments that a profile has for it.
+    /// Adds a plugin that profiles can name. `make` is given the arguments that a profile has for it; it is called anew for each
+    /// term of leadership and after a panic, and must not fail with arguments that it took once.
     pub fn with_plugin(
         mut self,
         name: &str,
@@ -167,7 +171,7 @@ impl Configuration {
         self
     }
 
-    /// For each profile its name, which pods have as `schedulerName`, and its scheduler.
+    /// For each profile its name, which pods have as `schedulerName`, and its scheduler, without extenders.
     ///
     /// # Errors
     /// When a profile names a plugin that is not there, or one that does not do what is asked of it.
@@ -175,15 +179,9 @@ impl Configuration {
         let mut wrong = Mistakes::default();
         let mut all = vec![];
         for profile in &self.file.profiles {
-            let name = profile.scheduler_name.as_deref();
-            let name = name.unwrap_or("default-scheduler");
-            let share = profile.percentage_of_nodes_to_score;
-            let share = share.or(self.file.percentage_of_nodes_to_score);
-            match plugins::framework(profile, &self.makers) {
-                Ok(framework) => {
-                    let share = share.unwrap_or(0).unsigned_abs();
-                    all.push((name.to_owned(), framework.with_sample(share)));
-                }
+            let name = profile.name();
+            match self.framework(profile) {
+                Ok(framework) => all.push((name.to_owned(), framework)),
                 Err(why) => wrong.say(format!("creating profile for scheduler name {name}: {why}")),
             }
         }
@@ -193,14 +191,84 @@ impl Configuration {
         }
     }
 
-    /// How long a pod rests after its first refusal, and at most.
-    pub fn rests(&self) -> (Duration, Duration) {
-        let seconds =
-            |said: Option<i64>, or| Duration::from_secs(said.map_or(or, i64::unsigned_abs));
-        (
-            seconds(self.file.pod_initial_backoff_seconds, 1),
-            seconds(self.file.pod_max_backoff_seconds, 10),
-        )
+    /// All that a [`Scheduling`](crate::Scheduling) loop needs of it. With extenders this must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// As [`schedulers`](Self::schedulers), and when an extender's address, timeout or certificates cannot be read.
+    pub fn profiles(&self) -> Result<Profiles, Mistakes> {
+        let mut wrong = self.schedulers().err().unwrap_or_default();
+        let extenders = Extenders::new(&self.file.extenders).map_err(|why| wrong.say(why));
+        let (Ok(extenders), true) = (extenders, wrong.is_empty()) else {
+            return Err(wrong);
+        };
+        let seconds = |said: Option<i64>, or| {
+            said.map_or(or, |s| {
+                Duration::from_secs(s.unsigned_abs().min(u32::MAX.into()))
+            })
+        };
+        let each = self.file.profiles.iter().map(|file| {
+            let (all, own, extenders) = (self.clone(), file.clone(), extenders.clone());
+            let mut profile = Profile::new(file.name(), move || {
+                let (framework, extenders) = (all.framework(&own), extenders.clone());
+                let framework =
+                    framework.expect("its plugins were made from these arguments before");
+                framework.asking_for(move |pod| extenders.concern(pod))
+            });
+            let timeout = file.args("VolumeBinding")["bindTimeoutSeconds"].as_i64();
+            profile.volume_timeout = seconds(timeout, profile.volume_timeout);
+            profile
+        });
+        let mut profiles = Profiles::of(each.collect());
+        profiles.extenders = extenders;
+        let backoff = &mut profiles.backoff;
+        backoff.initial = seconds(self.file.pod_initial_backoff_seconds, backoff.initial);
+        backoff.max = seconds(self.file.pod_max_backoff_seconds, backoff.max);
+        Ok(profiles)
+    }
+
+    /// The Lease by which one of several such schedulers is elected. `None` with `leaderElect: false`.
+    ///
+    /// Unless `leaderElection` names it, it is `kube-system/kube-scheduler`, or has the first profile's name where none is the
+    /// `default-scheduler`: a second scheduler then does not stand by for the first.
+    pub fn lease(&self) -> Option<ObjectKey> {
+        let election = self.file.leader_election.as_ref().unwrap_or(&Value::Null);
+        let name = match self
+            .file
+            .profiles
+            .iter()
+            .any(|p| p.name() == DEFAULT_SCHEDULER)
+        {
+            true => "kube-scheduler",
+            false => self.file.profiles[0].name(),
+        };
+        let namespace = election["resourceNamespace"]
+            .as_str()
+            .unwrap_or("kube-system");
+        let name = election["resourceName"].as_str().unwrap_or(name);
+        (election["leaderElect"] != false).then(|| ObjectKey::new(namespace, name))
+    }
+
+    /// The path in `clientConnection.kubeconfig`.
+    pub fn kubeconfig(&self) -> Option<&str> {
+        let path = self.file.client_connection.as_ref()?["kubeconfig"].as_str();
+        path.filter(|path| !path.is_empty())
+    }
+
+    fn framework(&self, profile: &ProfileFile) -> Result<Framework, String> {
+        let managed = self
+            .file
+            .extenders
+            .iter()
+            .flat_map(|e| &e.managed_resources);
+        let ignored: Vec<_> = managed
+            .filter(|r| r.ignored_by_scheduler)
+            .map(|r| &*r.name)
+            .collect();
+        let share = profile
+            .percentage_of_nodes_to_score
+            .or(self.file.percentage_of_nodes_to_score);
+        let framework = plugins::framework(profile, &self.makers, &ignored)?;
+        Ok(framework.with_sample(share.unwrap_or(0).unsigned_abs()))
     }
 }
 

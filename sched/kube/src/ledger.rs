@@ -1,29 +1,46 @@
-use crate::{pod_info, terms::budget};
+use crate::{
+    Profiles,
+    dispatcher::{Dispatcher, Progress},
+    order::Order,
+    pod::scheduler_name,
+    pod_info,
+    terms::budget,
+};
+use gangs::Gangs;
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, Pod},
     policy::v1::PodDisruptionBudget,
     storage::v1::CSINode,
 };
 use luthier_core::Delta;
-use luthier_env::Mono;
+use luthier_env::{Cancel, Mono};
 use luthier_kube::key_of;
 use luthier_sched::{
-    Answer, Decision, Event, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Provision, Queue,
-    Rejection, Scheduler, Snapshot,
+    Event, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
 };
+use round::Round;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
 
+mod conclusion;
+mod gangs;
+mod round;
 mod storage;
 
 /// What the scheduler knows, and what follows from it. No call, no clock, no task.
 #[derive(Debug)]
 pub(crate) struct Ledger {
-    name: String,
-    scheduler: Box<dyn Scheduler>,
+    /// What is to be done, oldest first.
+    pub(crate) orders: VecDeque<Order>,
+    /// Pods that are not to be tried for now.
+    pub(crate) suspended: BTreeSet<PodUid>,
+    profiles: Profiles,
+    scheduler: Dispatcher,
+    round: Option<Round>,
+    gangs: Gangs,
     cluster: Snapshot,
     queue: Queue,
     placed: BTreeMap<PodUid, Placed>,
@@ -39,28 +56,8 @@ pub(crate) struct Ledger {
 struct Placed {
     pod: Arc<PodInfo>,
     node: NodeId,
-    /// Decided, and not yet seen there.
-    assumed: bool,
-}
-
-/// Something to be done in the world.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Order {
-    Bind {
-        pod: Arc<PodInfo>,
-        node: String,
-        /// What must be done for its claims first.
-        provisions: Vec<Provision>,
-    },
-    /// Nothing is done with the pod, and this is why.
-    Tell { pod: Arc<PodInfo>, why: String },
-    /// Make room for the pod.
-    End {
-        victims: Vec<Arc<PodInfo>>,
-        pod: Arc<PodInfo>,
-        node: String,
-        why: String,
-    },
+    /// Decided, and not yet seen there; it withdraws the binding.
+    assumed: Option<Cancel>,
 }
 
 /// Everything that a decision looks at.
@@ -82,12 +79,16 @@ const KINDS: [&str; 11] = [
 const SWEEP: Duration = Duration::from_secs(30);
 
 impl Ledger {
-    pub(crate) fn new(name: String, scheduler: Box<dyn Scheduler>) -> Self {
+    pub(crate) fn new(profiles: &Profiles) -> Self {
         Self {
-            name,
-            scheduler,
+            orders: VecDeque::new(),
+            suspended: BTreeSet::new(),
+            profiles: profiles.clone(),
+            scheduler: Dispatcher::new(profiles),
+            round: None,
+            gangs: Gangs::default(),
             cluster: Snapshot::default(),
-            queue: Queue::default(),
+            queue: Queue::new(profiles.backoff),
             placed: BTreeMap::new(),
             unread: KINDS.into(),
             drivers: BTreeMap::new(),
@@ -95,83 +96,51 @@ impl Ledger {
         }
     }
 
-    /// The next thing to do, now that it is `now`. Nothing before the whole cluster is known. `peers` says who does the same work as a pod.
-    pub(crate) fn next(
-        &mut self,
-        now: Mono,
-        peers: impl Fn(&PodInfo) -> PodSelector,
-    ) -> Option<Order> {
-        if !self.unread.is_empty() {
-            return None;
+    /// Takes one step towards the next [`orders`](Self::orders), and says whether there was one to take. None is before the whole cluster is known.
+    /// `peers` says who does the same work as a pod.
+    pub(crate) fn step(&mut self, now: Mono, peers: impl Fn(&PodInfo) -> PodSelector) -> bool {
+        if !self.unread.is_empty() || self.round.as_ref().is_some_and(Round::is_asking) {
+            return false;
+        }
+        if let Some(round) = self.round.take() {
+            self.advance(now, round);
+            return true;
         }
         self.queue.rested(now);
         if now - self.swept >= SWEEP {
             self.queue.forgotten(now);
             self.swept = now;
         }
-        let mut pod = self.queue.pop()?.pod;
-        if pod.spread.is_empty() {
-            Arc::make_mut(&mut pod).peers = peers(&pod);
-        }
-        let mut decision = self
-            .scheduler
-            .schedule(std::slice::from_ref(&pod), &self.cluster);
-        if let Decision::Ask { ticket, .. } = decision {
-            let answer = Answer::Refused("there is nobody to ask".into());
-            decision = self.scheduler.resume(ticket, answer, &self.cluster);
-        }
-        Some(match decision {
-            Decision::Bind(node) => {
-                self.cluster.nominate(&pod, None);
-                self.scheduler.reserve(&pod, node, &mut self.cluster);
-                let placed = Placed {
-                    pod: pod.clone(),
-                    node,
-                    assumed: true,
-                };
-                self.placed.insert(pod.uid.clone(), placed);
-                let provisions = self.cluster.storage().provisions(&pod.uid);
-                Order::Bind {
-                    provisions: provisions.cloned().collect(),
-                    node: self.cluster.name(node).to_owned(),
-                    pod,
-                }
-            }
-            Decision::Preempt { node, victims, why } => {
-                self.cluster.nominate(&pod, Some(node));
-                let text = why.to_string();
-                self.queue.refused(now, &pod.uid, why, &*self.scheduler);
-                let placed = victims.iter().filter_map(|uid| self.placed.get(uid));
-                Order::End {
-                    victims: placed.map(|p| p.pod.clone()).collect(),
-                    node: self.cluster.name(node).to_owned(),
-                    pod,
-                    why: text,
-                }
-            }
-            Decision::Wait(why) => self.refuse(now, pod, why),
-            _ => self.refuse(now, pod, Rejection::default()),
-        })
+        let Some(first) = self.queue.pop() else {
+            return false;
+        };
+        self.begin(now, first, peers);
+        true
     }
 
-    fn refuse(&mut self, now: Mono, pod: Arc<PodInfo>, why: Rejection) -> Order {
-        let text = why.to_string();
-        self.queue.refused(now, &pod.uid, why, &*self.scheduler);
-        Order::Tell { pod, why: text }
+    /// Whether it is between two steps of one round, where the cluster is to stay as it is.
+    pub(crate) fn is_deciding(&self) -> bool {
+        self.round.as_ref().is_some_and(|round| !round.is_asking())
     }
 
-    /// How long [`next`](Self::next) has nothing to do if nothing happens.
+    /// How long [`step`](Self::step) has nothing to do if nothing happens.
     pub(crate) fn idle(&self, now: Mono) -> Duration {
-        let rested = self.queue.next_rested().map(|at| at - now);
-        rested.unwrap_or(SWEEP).min(SWEEP)
+        // A rest that is over and was not seen to is held up by a call: that is no reason to spin
+        let rested = self.queue.next_rested().map(|at| at.max(now) - now);
+        rested.map_or(SWEEP, |left| left.clamp(Duration::from_millis(100), SWEEP))
     }
 
-    /// A binding failed: the pod's room is free again, and it is tried again.
-    pub(crate) fn unbound(&mut self, now: Mono, pod: &PodUid) {
-        if self.placed.get(pod).is_some_and(|p| p.assumed) {
-            self.leave(now, pod);
-            self.queue.failed(now, pod);
-        }
+    pub(crate) fn progress(&self) -> &Progress {
+        self.scheduler.progress()
+    }
+
+    /// Brings the gauges up to date.
+    pub(crate) fn count(&self) {
+        let mut pending = self.queue.pending();
+        pending.gated += self.gangs.parked.len();
+        self.profiles
+            .metrics()
+            .sizes(pending, self.cluster.nodes().len(), self.placed.len());
     }
 
     /// All there is of a kind has been told.
@@ -208,9 +177,12 @@ impl Ledger {
             Delta::Upsert { new, .. } => self.set_node(now, self.node_with_drivers(&new)),
             Delta::Delete(old) => {
                 let name = old.metadata.name.as_deref().unwrap_or_default();
-                self.cluster.remove_node(name);
+                let node = self.cluster.remove_node(name);
+                let pods = node.iter().flat_map(|node| self.cluster.pods(*node));
+                let assumed = pods.filter_map(|pod| self.placed.get(&pod.uid)?.assumed.as_ref());
+                assumed.for_each(Cancel::cancel);
                 let event = Event::NodeRemoved(Arc::new(self.node_with_drivers(&old)));
-                self.queue.event(now, event, &*self.scheduler);
+                self.queue.event(now, event, &self.scheduler);
             }
             _ => self.told("nodes"),
         }
@@ -229,7 +201,7 @@ impl Ledger {
             None => Event::NodeAdded(new.clone()),
         };
         self.cluster.set_node(new);
-        self.queue.event(now, event, &*self.scheduler);
+        self.queue.event(now, event, &self.scheduler);
     }
 
     pub(crate) fn pod_changed(&mut self, now: Mono, delta: Delta<Pod>) {
@@ -248,29 +220,35 @@ impl Ledger {
 
     fn upsert(&mut self, now: Mono, pod: &Pod) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-        let spec = pod.spec.as_ref();
         let info = Arc::new(pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
             return self.gone(now, &info.uid);
         }
+        let ours = self.scheduler.assign(&info.uid, scheduler_name(pod));
+        if info.node_name.is_none() && (!ours || pod.metadata.deletion_timestamp.is_some()) {
+            return self.gone(now, &info.uid);
+        }
+        self.enrol(now, pod, &info);
         if let Some(node) = info.node_name.clone() {
             self.cluster.nominate(&info, None);
             self.queue.remove(&info.uid);
+            self.gangs.parked.remove(&info.uid);
             return self.seen(now, info, &node);
         }
-        let ours = spec
-            .and_then(|s| s.scheduler_name.as_deref())
-            .unwrap_or("default-scheduler");
-        if ours != self.name || pod.metadata.deletion_timestamp.is_some() {
-            self.queue.remove(&info.uid);
-        } else {
-            // One that the API has not heard of yet stays
-            if let Some(node) = &info.nominated {
-                let node = self.cluster.slot(node);
-                self.cluster.nominate(&info, Some(node));
-            }
-            self.queue.put(now, info, &*self.scheduler);
+        if let Some(parked) = self.gangs.parked.get_mut(&info.uid) {
+            *parked = info;
+            return;
         }
+        // One that the API has not heard of yet stays
+        if let Some(node) = info
+            .nominated
+            .as_ref()
+            .filter(|_| !self.placed.contains_key(&info.uid))
+        {
+            let node = self.cluster.slot(node);
+            self.cluster.nominate(&info, Some(node));
+        }
+        self.queue.put(now, info, &self.scheduler);
     }
 
     /// A pod is on a node, whoever put it there.
@@ -278,7 +256,7 @@ impl Ledger {
         let before = self.placed.get_mut(&pod.uid);
         let event = match before {
             Some(p) if p.pod == pod => return,
-            Some(p) if p.assumed => Event::PodPlaced(pod.clone()),
+            Some(p) if p.assumed.is_some() => Event::PodPlaced(pod.clone()),
             Some(p) => Event::PodResized {
                 old: p.pod.clone(),
                 new: pod.clone(),
@@ -293,26 +271,42 @@ impl Ledger {
         let placed = Placed {
             pod: pod.clone(),
             node,
-            assumed: false,
+            assumed: None,
         };
         self.placed.insert(pod.uid.clone(), placed);
-        self.queue.event(now, event, &*self.scheduler);
+        self.queue.event(now, event, &self.scheduler);
     }
 
     fn gone(&mut self, now: Mono, pod: &PodUid) {
         if let Some(pod) = self.queue.remove(pod) {
-            self.cluster.nominate(&pod, None);
+            self.denominate(now, &pod);
         }
         self.leave(now, pod);
+        self.gangs.leave(pod);
+        self.scheduler.forget(pod);
+    }
+
+    /// Gives the room that was kept for a pod to whoever waits.
+    fn denominate(&mut self, now: Mono, pod: &Arc<PodInfo>) {
+        if self.cluster.nomination(&pod.uid).is_some() {
+            self.cluster.nominate(pod, None);
+            self.queue
+                .event(now, Event::PodRemoved(pod.clone()), &self.scheduler);
+        }
     }
 
     fn leave(&mut self, now: Mono, pod: &PodUid) {
         if let Some(p) = self.placed.remove(pod) {
+            p.assumed.iter().for_each(Cancel::cancel);
             self.scheduler.release(pod, p.node, &mut self.cluster);
             self.queue
-                .event(now, Event::PodRemoved(p.pod), &*self.scheduler);
+                .event(now, Event::PodRemoved(p.pod), &self.scheduler);
         }
     }
+}
+
+pub(crate) fn node_gone(name: &str) -> String {
+    format!("node \"{name}\" was deleted before the pod was bound to it")
 }
 
 fn uid(pod: &Pod) -> PodUid {

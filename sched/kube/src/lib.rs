@@ -25,10 +25,14 @@
 //!
 //! # Invariants
 //! - A pod counts on its node from the decision until the binding fails or the pod goes, never twice and never not at all.
-//! - At most [`Scheduling::IN_FLIGHT`] calls are on their way; decisions wait while there are so many.
+//! - Decisions wait while [`Scheduling::IN_FLIGHT`] calls are on their way. Calls about one pod are made one after the other.
+//! - Plugins run on a thread for blocking work, many decisions at a time. One that panics or hangs is named to its pod, and others go on.
 //! - A pod of another `schedulerName` is counted where it runs, and otherwise left alone.
 //!
 //! # What is here
+//! [`Profiles`] are the schedulers of one loop, with their extenders, gangs (PodGroup) and [`Metrics`]. [`Picture`] and [`PodExplanation`] say
+//! why and what if. `examples/second-scheduler.rs` runs alone in front of any API server.
+//!
 //! Every decision of kube-scheduler's default profile, and those of other profiles by [`Configuration`]. Volumes are found or asked for, as
 //! their claims wait for the pod's node, before the pod is bound.
 //!
@@ -37,12 +41,18 @@
 //! number is limited.
 
 mod config;
+mod dispatcher;
+mod explanation;
+mod extender;
 #[cfg(feature = "golden")]
 pub mod golden;
 mod ledger;
+mod metrics;
 mod node;
+mod order;
 mod picture;
 mod pod;
+mod profiles;
 mod provisioning;
 mod requests;
 mod scheduling;
@@ -51,7 +61,10 @@ mod terms;
 mod workloads;
 
 pub use config::{Configuration, Mistakes, Plugin};
+pub use explanation::{NodeVerdict, PodExplanation, Shortage};
+pub use metrics::Metrics;
 pub use node::node_info;
 pub use picture::Picture;
 pub use pod::pod_info;
+pub use profiles::{DEFAULT_SCHEDULER, Profiles};
 pub use scheduling::{Cycle, Scheduling};

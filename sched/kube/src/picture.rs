@@ -1,4 +1,7 @@
-use crate::{node_info, pod_info, storage, terms::budget, workloads::Workloads};
+use crate::{
+    DEFAULT_SCHEDULER, Profiles, dispatcher::Dispatcher, node_info, pod::scheduler_name, pod_info,
+    storage, terms::budget, workloads::Workloads,
+};
 use futures::try_join;
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},
@@ -12,7 +15,7 @@ use k8s_openapi::api::{
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
 use luthier_core::Shared;
 use luthier_kube::{ApiError, ObjectKey, Objects, key_of};
-use luthier_sched::{NodeId, PodInfo, Snapshot};
+use luthier_sched::{NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
@@ -34,6 +37,8 @@ pub struct Picture {
     cluster: Snapshot,
     /// With the node that it is on.
     pods: BTreeMap<ObjectKey, (Arc<PodInfo>, Option<NodeId>)>,
+    /// Of the pods that name another than the default.
+    scheduler_names: BTreeMap<PodUid, String>,
 }
 
 /// Everything that a scheduler looks at, as the API lists it.
@@ -129,6 +134,25 @@ impl Picture {
         self.cluster
     }
 
+    /// A scheduler that judges each pod by its own among `profiles`, and those of unknown schedulers by the first. It asks no extender.
+    pub fn scheduler(&self, profiles: &Profiles) -> impl Scheduler + use<> {
+        self.dispatcher(profiles)
+    }
+
+    pub(crate) fn dispatcher(&self, profiles: &Profiles) -> Dispatcher {
+        let mut dispatcher = Dispatcher::offline(profiles);
+        for (pod, _) in self.pods.values() {
+            dispatcher.assign(&pod.uid, self.scheduler_name(&pod.uid));
+        }
+        dispatcher
+    }
+
+    pub(crate) fn scheduler_name(&self, pod: &PodUid) -> &str {
+        self.scheduler_names
+            .get(pod)
+            .map_or(DEFAULT_SCHEDULER, |name| name)
+    }
+
     /// A pod, and where it is.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<(&Arc<PodInfo>, Option<NodeId>)> {
         let (pod, node) = self.pods.get(&ObjectKey::new(namespace, name))?;
@@ -157,7 +181,7 @@ impl Lists {
             cluster.set_budget(key_of(pdb).to_string(), Some(budget(pdb)));
         }
         self.store(&mut cluster);
-        let mut pods = BTreeMap::new();
+        let (mut pods, mut scheduler_names) = (BTreeMap::new(), BTreeMap::new());
         for pod in &self.pods {
             let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
             if matches!(phase, Some("Succeeded" | "Failed")) {
@@ -171,9 +195,16 @@ impl Lists {
                 let node = cluster.slot(node);
                 cluster.nominate(&info, Some(node));
             }
+            if scheduler_name(pod) != DEFAULT_SCHEDULER {
+                scheduler_names.insert(info.uid.clone(), scheduler_name(pod).to_owned());
+            }
             pods.insert(key_of(pod), (info, node));
         }
-        Picture { cluster, pods }
+        Picture {
+            cluster,
+            pods,
+            scheduler_names,
+        }
     }
 
     fn store(&self, cluster: &mut Snapshot) {

@@ -87,6 +87,12 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     with_volumes(info, pod, spec)
 }
 
+/// Who is to place a pod.
+pub(crate) fn scheduler_name(pod: &Pod) -> &str {
+    let name = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
+    name.unwrap_or(crate::DEFAULT_SCHEDULER)
+}
+
 /// What not every kubelet can do (KEP-5328).
 fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
     let containers = spec.init_containers.iter().flatten();

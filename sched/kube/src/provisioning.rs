@@ -1,6 +1,9 @@
 //! What must be true of a pod's claims before the pod is bound.
 
-use crate::storage::{SELECTED_NODE, claim};
+use crate::{
+    scheduling::caches::Caches,
+    storage::{SELECTED_NODE, claim},
+};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use kube::{
@@ -14,19 +17,18 @@ use luthier_sched::{ClaimRef, Provision};
 use serde_json::json;
 use std::time::Duration;
 
-/// Claims that are not met by then have their pod placed anew.
-const PATIENCE: Duration = Duration::from_secs(600);
-
 /// Carries out what was decided for a pod's claims, and waits for whoever gives them their volumes.
 ///
 /// # Errors
-/// When a volume went to another claim meanwhile, none could be made, or it takes longer than ten minutes.
+/// When a volume went to another claim meanwhile, none could be made, or it takes longer than `patience`.
 pub(crate) async fn provision(
     env: &Env,
     client: &Client,
-    claims: &Objects<PersistentVolumeClaim>,
-    volumes: &Objects<PersistentVolume>,
+    Caches {
+        claims, volumes, ..
+    }: &Caches,
     provisions: &[Provision],
+    patience: Duration,
 ) -> Result<(), String> {
     for provision in provisions {
         let done = match provision {
@@ -42,8 +44,8 @@ pub(crate) async fn provision(
             Provision::Make { claim, node } => (claim, Some(&**node)),
             _ => continue,
         };
-        let met = env.timeout(PATIENCE, met(claims, of, node)).await;
-        met.map_err(|_| format!("binding volumes: {} has none after ten minutes", of.name))??;
+        let met = env.timeout(patience, met(claims, of, node)).await;
+        met.map_err(|_| format!("binding volumes: {} has none after {patience:?}", of.name))??;
     }
     Ok(())
 }

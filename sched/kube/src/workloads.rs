@@ -3,6 +3,7 @@ use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},
     core::v1::{Pod, ReplicationController, Service},
 };
+use luthier_core::{Key, Sources};
 use luthier_kube::{ObjectKey, Objects, controller_of};
 use luthier_sched::{Operator, PodSelector, Requirement};
 use std::collections::BTreeMap;
@@ -17,6 +18,14 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
+    /// Holds a loop back until all of it has been read. Its changes start nothing.
+    pub(crate) fn await_in<K: Key>(&self, sources: &mut Sources<K>) {
+        sources.watch(&*self.services, |_| vec![]);
+        sources.watch(&*self.controllers, |_| vec![]);
+        sources.watch(&*self.replica_sets, |_| vec![]);
+        sources.watch(&*self.stateful_sets, |_| vec![]);
+    }
+
     /// The pods of the Services that `pod` belongs to, and of its controller.
     pub(crate) fn peers(&self, pod: &Pod) -> PodSelector {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();

@@ -18,7 +18,7 @@ pub(super) struct File {
     pub(super) pod_initial_backoff_seconds: Option<i64>,
     pub(super) pod_max_backoff_seconds: Option<i64>,
     pub(super) profiles: Vec<ProfileFile>,
-    pub(super) extenders: Vec<Extender>,
+    pub(super) extenders: Vec<ExtenderFile>,
     pub(super) delay_cache_until_active: Option<bool>,
 }
 
@@ -29,6 +29,20 @@ pub(super) struct ProfileFile {
     pub(super) percentage_of_nodes_to_score: Option<i32>,
     pub(super) plugins: Plugins,
     pub(super) plugin_config: Vec<PluginConfig>,
+}
+
+impl ProfileFile {
+    pub(super) fn name(&self) -> &str {
+        self.scheduler_name
+            .as_deref()
+            .unwrap_or(crate::DEFAULT_SCHEDULER)
+    }
+
+    /// A plugin's arguments; null where there are none.
+    pub(super) fn args(&self, plugin: &str) -> &Value {
+        let own = self.plugin_config.iter().find(|c| c.name == plugin);
+        own.map_or(&Value::Null, |c| &c.args)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -106,27 +120,48 @@ pub(super) struct PluginConfig {
 /// A server that has a say in where pods go.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Extender {
-    pub(super) url_prefix: String,
-    pub(super) filter_verb: String,
-    pub(super) preempt_verb: String,
-    pub(super) prioritize_verb: String,
-    pub(super) weight: i64,
-    pub(super) bind_verb: String,
+pub(crate) struct ExtenderFile {
+    pub(crate) url_prefix: String,
+    pub(crate) filter_verb: String,
+    pub(crate) preempt_verb: String,
+    pub(crate) prioritize_verb: String,
+    pub(crate) weight: i64,
+    pub(crate) bind_verb: String,
     #[serde(rename = "enableHTTPS")]
-    pub(super) enable_https: bool,
-    pub(super) tls_config: Option<Value>,
-    pub(super) http_timeout: Option<String>,
-    pub(super) node_cache_capable: bool,
-    pub(super) managed_resources: Vec<ManagedResource>,
-    pub(super) ignorable: bool,
+    pub(crate) enable_https: bool,
+    pub(crate) tls_config: Option<TlsFile>,
+    pub(crate) http_timeout: Option<String>,
+    pub(crate) node_cache_capable: bool,
+    pub(crate) managed_resources: Vec<ManagedResource>,
+    pub(crate) ignorable: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct ManagedResource {
-    pub(super) name: String,
-    pub(super) ignored_by_scheduler: bool,
+pub(crate) struct ManagedResource {
+    pub(crate) name: String,
+    pub(crate) ignored_by_scheduler: bool,
+}
+
+/// How an extender is verified, and what it is shown. Data are PEM in base64, and go before files.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct TlsFile {
+    pub(crate) insecure: bool,
+    pub(crate) server_name: Option<String>,
+    pub(crate) cert_file: Option<String>,
+    pub(crate) key_file: Option<String>,
+    pub(crate) ca_file: Option<String>,
+    pub(crate) cert_data: Option<String>,
+    pub(crate) key_data: Option<String>,
+    pub(crate) ca_data: Option<k8s_openapi::ByteString>,
+}
+
+impl std::fmt::Debug for TlsFile {
+    /// Without the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TlsFile").finish_non_exhaustive()
+    }
 }
 
 /// Arguments of plugins carry these two if somebody wrote them.

@@ -103,14 +103,19 @@ fn at(own: &PluginSet, all: &[PluginRef], does: impl Fn(&str) -> bool) -> Vec<St
         .collect()
 }
 
+/// `ignored`: resources that extenders count; they replace the profile's `ignoredResources`.
 pub(super) fn framework(
     profile: &ProfileFile,
     makers: &BTreeMap<String, Maker>,
+    ignored: &[&str],
 ) -> Result<Framework, String> {
-    let args = |name: &str| {
-        let all = profile.plugin_config.iter();
-        let own = all.filter(|c| c.name == name).map(|c| &c.args).next();
-        own.unwrap_or(&Value::Null)
+    let mut fit = profile.args("NodeResourcesFit").clone();
+    if !ignored.is_empty() {
+        fit["ignoredResources"] = ignored.into();
+    }
+    let args = |name: &str| match name {
+        "NodeResourcesFit" => &fit,
+        name => profile.args(name),
     };
     let all = merged(&profile.plugins.multi_point);
     let mut made = BTreeMap::<String, Plugin>::new();
@@ -132,7 +137,7 @@ pub(super) fn framework(
         match (ours, made.get(name)) {
             (Some((.., points)), _) => points.contains(&point),
             (None, Some(plugin)) => match point {
-                "preFilter" | "filter" => plugin.filter.is_some(),
+                "preFilter" | "filter" | "reserve" => plugin.filter.is_some(),
                 "preScore" | "score" => plugin.score.is_some(),
                 _ => false,
             },

@@ -2,7 +2,7 @@
 
 use super::{
     file::{
-        BalancedArgs, DeviceArgs, Extender, File, FitArgs, NodeAffinityArgs, PodAffinityArgs,
+        BalancedArgs, DeviceArgs, ExtenderFile, File, FitArgs, NodeAffinityArgs, PodAffinityArgs,
         Point, PreemptionArgs, ProfileFile, ResourceWeight, SpreadArgs, VolumeArgs, weights,
     },
     mistakes::Mistakes,
@@ -367,7 +367,7 @@ fn volumes(args: &VolumeArgs, path: &str, wrong: &mut Mistakes) {
 
 fn devices(_: &DeviceArgs, _: &str, _: &mut Mistakes) {}
 
-fn extenders(extenders: &[Extender], wrong: &mut Mistakes) {
+fn extenders(extenders: &[ExtenderFile], wrong: &mut Mistakes) {
     let mut managed = BTreeSet::new();
     for (i, extender) in extenders.iter().enumerate() {
         let path = format!("extenders[{i}]");

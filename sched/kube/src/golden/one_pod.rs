@@ -1,4 +1,5 @@
 use super::{cluster, incoming, read, same, workloads};
+use crate::explanation::code;
 use luthier_sched::{Cure, Framework, PodInfo, Room, Scheduler, Snapshot, Verdict};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeSet, sync::Arc};
@@ -103,6 +104,15 @@ fn preemption(
         )?;
     }
     let mut rooms = framework.rooms(pod, cluster, &why);
+    if let Some(reasons) = expect["status"]["reasons"]
+        .as_array()
+        .filter(|_| rooms.is_empty())
+    {
+        let theirs: Vec<_> = reasons.iter().filter_map(Value::as_str).collect();
+        let theirs = format!("{why} {}", theirs.join(", "));
+        let ours = framework.describe(pod, &why, cluster);
+        same("preemption.status", &ours.into(), &theirs.into())?;
+    }
     rooms.sort_by_key(|room| cluster.name(room.node));
     let candidates = rooms.iter().map(|room| room_of(room, cluster));
     let candidates = candidates.collect::<Vec<_>>().into();
@@ -119,13 +129,6 @@ pub(super) fn room_of(room: &Room, cluster: &Snapshot) -> Value {
     json!({
         "node": cluster.name(room.node), "victims": victims, "pdbViolations": room.violations,
     })
-}
-
-fn code(cure: Cure) -> &'static str {
-    match cure {
-        Cure::Preemption => "Unschedulable",
-        _ => "UnschedulableAndUnresolvable",
-    }
 }
 
 fn or_empty(value: &Value, empty: Value) -> Value {

@@ -29,7 +29,7 @@ impl Ledger {
         let now_is = there.then(|| claim.clone());
         self.cluster.set_claim(namespace, name, now_is);
         let event = Event::ClaimChanged(Arc::new(claim));
-        self.queue.event(now, event, &*self.scheduler);
+        self.queue.event(now, event, &self.scheduler);
     }
 
     pub(crate) fn volume_changed(&mut self, now: Mono, delta: Delta<PersistentVolume>) {
@@ -137,6 +137,6 @@ impl Ledger {
 
     fn storage_changed(&mut self, now: Mono) {
         self.queue
-            .event(now, Event::StorageChanged, &*self.scheduler);
+            .event(now, Event::StorageChanged, &self.scheduler);
     }
 }

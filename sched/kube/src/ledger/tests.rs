@@ -1,5 +1,4 @@
 use super::*;
-use luthier_sched::plugins;
 use serde_json::json;
 
 fn pod(name: &str, uid: &str, node: Option<&str>) -> Arc<Pod> {
@@ -32,8 +31,7 @@ fn at(s: u64) -> Mono {
 }
 
 fn ledger(nodes: &[&str]) -> Ledger {
-    let framework = Box::new(plugins::kubernetes());
-    let mut ledger = Ledger::new("default-scheduler".into(), framework);
+    let mut ledger = Ledger::new(&Profiles::default());
     for name in nodes {
         ledger.node_changed(at(0), upsert(&node(name)));
     }
@@ -42,13 +40,21 @@ fn ledger(nodes: &[&str]) -> Ledger {
 }
 
 fn next(ledger: &mut Ledger, now: u64) -> Option<Order> {
-    ledger.next(at(now), |_| PodSelector::default())
+    while ledger.orders.is_empty() && ledger.step(at(now), |_| PodSelector::default()) {}
+    ledger.orders.pop_front()
+}
+
+/// The binding of pod `a` fails. Returns what it is told.
+fn refuse_a(ledger: &mut Ledger, now: u64) -> String {
+    let pod = Arc::new(pod_info(&pod("a", "1", None)));
+    ledger.unbound(at(now), &pod, "refused".into());
+    said(ledger.orders.pop_front())
 }
 
 fn said(order: Option<Order>) -> String {
     match order {
-        Some(Order::Bind { pod, node, .. }) => format!("{} on {node}", pod.name),
-        Some(Order::Tell { pod, why }) => format!("{}: {why}", pod.name),
+        Some(Order::Bind(a)) => format!("{} on {}", a.attempt.pod.name, a.node),
+        Some(Order::Tell(notice)) => format!("{}: {}", notice.pod.name, notice.message),
         other => format!("{other:?}"),
     }
 }
@@ -59,10 +65,11 @@ fn an_assumed_pod_counts_until_its_binding_fails() {
     l.pod_changed(at(0), upsert(&pod("a", "1", None)));
     l.pod_changed(at(1), upsert(&pod("b", "2", None)));
     assert_eq!(said(next(&mut l, 1)), "a on n1");
-    let full = "b: 0/1 nodes are available: 1 Insufficient cpu.";
+    let full = "b: 0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, \
+        preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.";
     assert_eq!(said(next(&mut l, 1)), full);
-    assert_eq!(next(&mut l, 1), None);
-    l.unbound(at(2), &PodUid("1".into()));
+    assert!(next(&mut l, 1).is_none());
+    assert_eq!(refuse_a(&mut l, 2), "a: refused");
     assert_eq!(said(next(&mut l, 5)), "b on n1");
     assert_eq!(said(next(&mut l, 5)), full.replacen('b', "a", 1));
 }
@@ -72,10 +79,10 @@ fn a_binding_that_failed_and_yet_arrived_is_counted_once() {
     let mut l = ledger(&["n1", "n2"]);
     l.pod_changed(at(0), upsert(&pod("a", "1", None)));
     assert!(said(next(&mut l, 0)).starts_with("a on"));
-    l.unbound(at(1), &PodUid("1".into()));
+    assert_eq!(refuse_a(&mut l, 1), "a: refused");
     l.pod_changed(at(1), upsert(&pod("a", "1", Some("n2"))));
-    l.unbound(at(1), &PodUid("1".into()));
-    assert_eq!(next(&mut l, 60), None);
+    assert_eq!(refuse_a(&mut l, 1), "None");
+    assert!(next(&mut l, 60).is_none());
     assert_eq!(l.cluster.cpu().requested, [0, 600]);
     l.pod_changed(at(2), Delta::Delete(pod("a", "1", None)));
     assert_eq!(l.cluster.cpu().requested, [0, 0]);
@@ -101,7 +108,7 @@ fn pods_of_others_are_counted_but_not_placed() {
     let mut other = (*pod("a", "1", None)).clone();
     other.spec.as_mut().unwrap().scheduler_name = Some("mine".into());
     l.pod_changed(at(0), upsert(&Arc::new(other)));
-    assert_eq!(next(&mut l, 0), None);
+    assert!(next(&mut l, 0).is_none());
     l.pod_changed(at(0), upsert(&pod("a", "1", Some("n1"))));
     l.pod_changed(at(0), upsert(&pod("b", "2", None)));
     assert!(said(next(&mut l, 0)).contains("Insufficient cpu"));

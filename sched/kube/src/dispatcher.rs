@@ -1,0 +1,222 @@
+//! Several profiles as one scheduler, from which no panic escapes.
+
+use crate::Profiles;
+use luthier_sched::{
+    Activity, Answer, Decision, Event, Explanation, NodeId, PodInfo, PodUid, Rejection, Scheduler,
+    Snapshot, Ticket,
+};
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+/// Hands each pod to the scheduler of its profile. One that panics is replaced, and [`take_fault`](Self::take_fault) tells of it.
+#[derive(Debug)]
+pub(crate) struct Dispatcher {
+    profiles: Profiles,
+    schedulers: Vec<Box<dyn Scheduler>>,
+    /// The pods of any profile but the first, which also counts those of foreign schedulers.
+    assigned: BTreeMap<PodUid, usize>,
+    /// The pod of the last decision, which an answer is about.
+    last: Option<Arc<PodInfo>>,
+    /// There is nobody to ask: every question is answered with yes.
+    offline: bool,
+    fault: Option<String>,
+    progress: Progress,
+}
+
+/// What a [`Dispatcher`] is doing, for another thread to see.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress(Arc<Mutex<Doing>>);
+
+#[derive(Debug, Default)]
+struct Doing {
+    steps: u64,
+    pod: Option<Arc<PodInfo>>,
+    /// By profile.
+    activities: Vec<Activity>,
+}
+
+impl Progress {
+    /// Something has begun, for a pod or for none.
+    pub(crate) fn step(&self, pod: Option<&Arc<PodInfo>>) {
+        let mut doing = self.lock();
+        doing.steps += 1;
+        doing.pod = pod.cloned();
+    }
+
+    pub(crate) fn steps(&self) -> u64 {
+        self.lock().steps
+    }
+
+    pub(crate) fn pod(&self) -> Option<Arc<PodInfo>> {
+        self.lock().pod.clone()
+    }
+
+    /// Who has been called and has not returned, as the subject of a sentence.
+    pub(crate) fn culprit(&self) -> String {
+        let plugin = self.lock().activities.iter().find_map(Activity::plugin);
+        plugin.map_or("the scheduler".into(), |name| format!("plugin \"{name}\""))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Doing> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Dispatcher {
+    pub(crate) fn new(profiles: &Profiles) -> Self {
+        let schedulers: Vec<_> = profiles.each.iter().map(|p| (p.make)()).collect();
+        let progress = Progress::default();
+        progress.lock().activities = schedulers.iter().map(|s| s.activity()).collect();
+        Self {
+            profiles: profiles.clone(),
+            schedulers,
+            assigned: BTreeMap::new(),
+            last: None,
+            offline: false,
+            fault: None,
+            progress,
+        }
+    }
+
+    /// One that asks no extender.
+    pub(crate) fn offline(profiles: &Profiles) -> Self {
+        Self {
+            offline: true,
+            ..Self::new(profiles)
+        }
+    }
+
+    pub(crate) fn progress(&self) -> &Progress {
+        &self.progress
+    }
+
+    /// Notes a pod's `schedulerName`, and says whether it is one of ours.
+    pub(crate) fn assign(&mut self, pod: &PodUid, name: &str) -> bool {
+        let profile = self.profiles.find(name);
+        if let Some(profile @ 1..) = profile {
+            self.assigned.insert(pod.clone(), profile);
+        }
+        profile.is_some()
+    }
+
+    pub(crate) fn forget(&mut self, pod: &PodUid) {
+        self.assigned.remove(pod);
+    }
+
+    pub(crate) fn profile_name(&self, pod: &PodUid) -> &str {
+        &self.profiles.each[self.profile(pod)].name
+    }
+
+    /// The panic since this was asked last, if there was one.
+    pub(crate) fn take_fault(&mut self) -> Option<String> {
+        self.fault.take()
+    }
+
+    fn profile(&self, pod: &PodUid) -> usize {
+        self.assigned.get(pod).copied().unwrap_or(0)
+    }
+
+    fn catch<T>(&self, result: std::thread::Result<T>) -> Result<T, String> {
+        result.map_err(|panic| {
+            let said = luthier_core::panic_message(&*panic);
+            let fault = format!("{} panicked: {said}", self.progress.culprit());
+            tracing::error!("{fault}");
+            fault
+        })
+    }
+
+    fn call<T>(
+        &mut self,
+        pod: &PodUid,
+        call: impl FnOnce(&mut dyn Scheduler) -> T,
+    ) -> Result<T, String> {
+        let profile = self.profile(pod);
+        let result = catch_unwind(AssertUnwindSafe(|| call(&mut *self.schedulers[profile])));
+        self.catch(result).inspect_err(|fault| {
+            self.fault = Some(fault.clone());
+            // Its caches may be half written
+            self.schedulers[profile] = (self.profiles.each[profile].make)();
+            self.progress.lock().activities[profile] = self.schedulers[profile].activity();
+        })
+    }
+
+    fn decide(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        cluster: &Snapshot,
+        call: impl FnOnce(&mut dyn Scheduler) -> Decision,
+    ) -> Decision {
+        self.progress.step(Some(pod));
+        self.last = Some(pod.clone());
+        match self.call(&pod.uid, call) {
+            Ok(Decision::Ask { ticket, candidates }) if self.offline => {
+                let all = candidates.into_iter().map(|node| (node, 0)).collect();
+                self.resume(ticket, Answer::Nodes(all), cluster)
+            }
+            Ok(Decision::AskToPreempt { ticket, rooms }) if self.offline => {
+                self.resume(ticket, Answer::Rooms(rooms), cluster)
+            }
+            Ok(decision) => decision,
+            Err(fault) => {
+                let mut why = Rejection::of(cluster.nodes().len());
+                why.refuse_pod(FAULT, fault);
+                Decision::Wait(why)
+            }
+        }
+    }
+}
+
+/// Stands in for a plugin's name where a panic is the reason.
+const FAULT: &str = "SchedulerError";
+
+impl Scheduler for Dispatcher {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        self.decide(&pods[0], cluster, |s| s.schedule(pods, cluster))
+    }
+
+    fn resume(&mut self, ticket: Ticket, answer: Answer, cluster: &Snapshot) -> Decision {
+        match self.last.take() {
+            Some(pod) => self.decide(&pod, cluster, |s| s.resume(ticket, answer, cluster)),
+            None => Decision::Wait(Rejection::default()),
+        }
+    }
+
+    fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId, cluster: &mut Snapshot) {
+        self.progress.step(Some(pod));
+        let failed = self
+            .call(&pod.uid, |s| s.reserve(pod, node, cluster))
+            .is_err();
+        if failed && !cluster.pods(node).iter().any(|p| p.uid == pod.uid) {
+            cluster.place(pod, node);
+        }
+    }
+
+    fn release(&mut self, pod: &PodUid, node: NodeId, cluster: &mut Snapshot) {
+        if self.call(pod, |s| s.release(pod, node, cluster)).is_err() {
+            cluster.remove_pod(pod, node);
+        }
+    }
+
+    fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        let scheduler = &self.schedulers[self.profile(&pod.uid)];
+        let hint = catch_unwind(AssertUnwindSafe(|| scheduler.may_help(pod, why, event)));
+        self.catch(hint).unwrap_or(true)
+    }
+
+    fn describe(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
+        let text = self.call(&pod.uid, |s| s.describe(pod, why, cluster));
+        text.unwrap_or_else(|_| why.to_string())
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        self.call(&pod.uid, |s| s.explain(pod, cluster))
+            .unwrap_or_else(|fault| {
+                let mut explanation = Explanation::default();
+                explanation.pod = Some((FAULT, fault));
+                explanation
+            })
+    }
+}

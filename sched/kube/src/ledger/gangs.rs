@@ -1,0 +1,115 @@
+//! Pods that start together or not at all: PodGroups (KEP-4671).
+
+use super::Ledger;
+use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
+use luthier_core::Delta;
+use luthier_env::Mono;
+use luthier_kube::{ObjectKey, key_of};
+use luthier_sched::{PodInfo, PodUid};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Gangs {
+    groups: BTreeMap<ObjectKey, Gang>,
+    group_of: BTreeMap<PodUid, ObjectKey>,
+    /// Members of incomplete gangs, which are kept out of the queue.
+    pub(super) parked: BTreeMap<PodUid, Arc<PodInfo>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Gang {
+    /// So many must run, or none. `None`: the PodGroup is not there.
+    pub(super) min_count: Option<usize>,
+    /// Those that are placed or could be: not gated, not ending.
+    pub(super) members: BTreeSet<PodUid>,
+}
+
+impl Gang {
+    /// Why it cannot be tried yet.
+    pub(super) fn incomplete(&self, name: &str) -> Option<String> {
+        match self.min_count {
+            None => Some(format!("waiting for PodGroup \"{name}\" to be created")),
+            Some(least) if self.members.len() < least => Some(format!(
+                "waiting for PodGroup \"{name}\" to have {least} pods (minCount)"
+            )),
+            Some(_) => None,
+        }
+    }
+}
+
+impl Gangs {
+    pub(super) fn of(&self, pod: &PodUid) -> Option<(&ObjectKey, &Gang)> {
+        self.groups.get_key_value(self.group_of.get(pod)?)
+    }
+
+    pub(super) fn leave(&mut self, pod: &PodUid) {
+        self.parked.remove(pod);
+        if let Some(group) = self.group_of.remove(pod) {
+            self.change(&group, |gang| gang.members.remove(pod));
+        }
+    }
+
+    fn change<T>(&mut self, group: &ObjectKey, change: impl FnOnce(&mut Gang) -> T) -> T {
+        let gang = self.groups.entry(group.clone()).or_default();
+        let result = change(gang);
+        if gang.min_count.is_none() && gang.members.is_empty() {
+            self.groups.remove(group);
+        }
+        result
+    }
+}
+
+impl Ledger {
+    pub(crate) fn group_changed(&mut self, now: Mono, delta: Delta<PodGroup>) {
+        let (group, min_count) = match delta {
+            Delta::Upsert { new, .. } => {
+                let gang = new.spec.scheduling_policy.gang.as_ref();
+                let least = gang.map_or(1, |gang| gang.min_count.max(1).unsigned_abs());
+                (key_of(&*new), Some(least as usize))
+            }
+            Delta::Delete(old) => (key_of(&*old), None),
+            _ => return,
+        };
+        let before = self.gangs.change(&group, |gang| {
+            std::mem::replace(&mut gang.min_count, min_count)
+        });
+        if before != min_count {
+            self.unpark(now, &group);
+        }
+    }
+
+    /// Counts a pod among the members of its group, or no longer.
+    pub(super) fn enrol(&mut self, now: Mono, pod: &Pod, info: &PodInfo) {
+        let group = pod.spec.as_ref().and_then(|s| s.scheduling_group.as_ref());
+        let name = group.and_then(|g| g.pod_group_name.as_deref());
+        let Some(name) = name.filter(|_| self.profiles.pod_groups()) else {
+            return;
+        };
+        if pod.metadata.deletion_timestamp.is_some() || !info.gates.is_empty() {
+            return self.gangs.leave(&info.uid);
+        }
+        let group = ObjectKey::new(&*info.namespace, name);
+        let completed = self.gangs.change(&group, |gang| {
+            gang.members.insert(info.uid.clone()) && gang.min_count == Some(gang.members.len())
+        });
+        if completed {
+            self.unpark(now, &group);
+        }
+        self.gangs.group_of.insert(info.uid.clone(), group);
+    }
+
+    fn unpark(&mut self, now: Mono, group: &ObjectKey) {
+        let members = self
+            .gangs
+            .groups
+            .get(group)
+            .into_iter()
+            .flat_map(|gang| &gang.members);
+        for pod in members.filter_map(|uid| self.gangs.parked.remove(uid)) {
+            self.queue.put(now, pod, &self.scheduler);
+        }
+    }
+}

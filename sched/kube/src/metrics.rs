@@ -1,0 +1,190 @@
+use luthier_sched::Pending;
+use prometheus_client::{
+    encoding::text::encode_registry,
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::Gauge,
+        histogram::{Histogram, exponential_buckets},
+    },
+    registry::{Metric, Registry},
+};
+use std::{fmt, sync::Arc, time::Duration};
+
+/// What a scheduler has done, under the names and labels of kube-scheduler's metrics. Clones share it; `Display` writes Prometheus' text format.
+#[derive(Clone, Debug)]
+pub struct Metrics(Arc<Families>);
+
+type By<const N: usize, M> = Family<[(&'static str, String); N], M>;
+
+#[derive(Debug)]
+struct Families {
+    attempts: By<2, Counter>,
+    attempt_duration: By<2, Histogram>,
+    algorithm_duration: Histogram,
+    pod_attempts: Histogram,
+    pod_duration: By<1, Histogram>,
+    group_attempts: By<2, Counter>,
+    preemptions: Counter,
+    victims: Histogram,
+    pending: By<1, Gauge>,
+    cache_size: By<1, Gauge>,
+    registry: Registry,
+}
+
+/// How an attempt ended: the label `result`.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum Ended {
+    Scheduled,
+    Unschedulable,
+    Error,
+}
+
+impl Ended {
+    fn labels(self, profile: &str) -> [(&'static str, String); 2] {
+        let result = match self {
+            Self::Scheduled => "scheduled",
+            Self::Unschedulable => "unschedulable",
+            Self::Error => "error",
+        };
+        [("profile", profile.into()), ("result", result.into())]
+    }
+}
+
+fn doubling(first: f64, buckets: u16) -> Histogram {
+    Histogram::new(exponential_buckets(first, 2.0, buckets))
+}
+
+fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let mut registry = Registry::with_prefix("scheduler");
+        let r = &mut registry;
+        Self(Arc::new(Families {
+            attempts: add(
+                r,
+                "schedule_attempts",
+                "Attempts to place a pod",
+                By::default(),
+            ),
+            attempt_duration: add(
+                r,
+                "scheduling_attempt_duration_seconds",
+                "One attempt, with its binding",
+                By::new_with_constructor(|| doubling(0.001, 15)),
+            ),
+            algorithm_duration: add(
+                r,
+                "scheduling_algorithm_duration_seconds",
+                "The decision of one attempt",
+                doubling(0.001, 15),
+            ),
+            pod_attempts: add(
+                r,
+                "pod_scheduling_attempts",
+                "Attempts until a pod was bound",
+                doubling(1.0, 5),
+            ),
+            pod_duration: add(
+                r,
+                "pod_scheduling_sli_duration_seconds",
+                "From entering the queue to being bound",
+                By::new_with_constructor(|| doubling(0.01, 20)),
+            ),
+            group_attempts: add(
+                r,
+                "podgroup_schedule_attempts",
+                "Attempts to place a gang",
+                By::default(),
+            ),
+            preemptions: add(
+                r,
+                "preemption_attempts",
+                "Preemptions begun",
+                Counter::default(),
+            ),
+            victims: add(
+                r,
+                "preemption_victims",
+                "Pods ended by one preemption",
+                doubling(1.0, 7),
+            ),
+            pending: add(
+                r,
+                "pending_pods",
+                "Pods in each part of the queue",
+                By::default(),
+            ),
+            cache_size: add(
+                r,
+                "cache_size",
+                "Nodes, and pods counted on them",
+                By::default(),
+            ),
+            registry,
+        }))
+    }
+}
+
+impl Metrics {
+    pub(crate) fn decided(&self, took: Duration) {
+        self.0.algorithm_duration.observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn attempted(&self, profile: &str, ended: Ended, took: Duration) {
+        let labels = ended.labels(profile);
+        self.0.attempts.get_or_create(&labels).inc();
+        self.0
+            .attempt_duration
+            .get_or_create(&labels)
+            .observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn gang_attempted(&self, profile: &str, ended: Ended) {
+        self.0
+            .group_attempts
+            .get_or_create(&ended.labels(profile))
+            .inc();
+    }
+
+    pub(crate) fn bound(&self, attempts: u32, waited: Duration) {
+        self.0.pod_attempts.observe(attempts.into());
+        let attempts = match attempts {
+            ..15 => attempts.to_string(),
+            _ => "15+".into(),
+        };
+        let duration = self.0.pod_duration.get_or_create(&[("attempts", attempts)]);
+        duration.observe(waited.as_secs_f64());
+    }
+
+    pub(crate) fn preempted(&self, victims: usize) {
+        self.0.preemptions.inc();
+        self.0.victims.observe(victims as f64);
+    }
+
+    pub(crate) fn sizes(&self, pending: Pending, nodes: usize, pods: usize) {
+        let (queues, caches) = ((&self.0.pending, "queue"), (&self.0.cache_size, "type"));
+        for ((family, label), value, count) in [
+            (queues, "active", pending.active),
+            (queues, "backoff", pending.backoff),
+            (queues, "unschedulable", pending.unschedulable),
+            (queues, "gated", pending.gated),
+            (caches, "nodes", nodes),
+            (caches, "pods", pods),
+        ] {
+            family
+                .get_or_create(&[(label, value.into())])
+                .set(count as i64);
+        }
+    }
+}
+
+impl fmt::Display for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        encode_registry(f, &self.0.registry)
+    }
+}
