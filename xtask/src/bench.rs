@@ -24,7 +24,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     });
     let steps = alone.unwrap_or_else(|| {
         let both = ["--package", "luthier-cli", "--package", "luthier-bench"];
-        let mut run = cargo(&["run", "--release", "--package", "luthier-bench", "--"]);
+        // Not `cargo run`: for one package alone cargo would choose other features, and build everything again
+        let mut run = Command::new(root().join("target/release/luthier-bench"));
         run.args(args);
         vec![
             cargo(&[&["build", "--release"][..], &both[..]].concat()),

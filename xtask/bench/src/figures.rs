@@ -12,6 +12,8 @@ struct Figure {
     unit: &'static str,
     /// It has to be below this.
     bar: Option<f64>,
+    /// It has to reach this.
+    floor: Option<f64>,
 }
 
 impl Figures {
@@ -27,6 +29,18 @@ impl Figures {
             value,
             unit,
             bar,
+            floor: None,
+        });
+    }
+
+    /// So many a second, and how many it has to be at least.
+    pub(crate) fn rate(&mut self, what: String, value: f64, floor: Option<f64>) {
+        self.0.push(Figure {
+            what,
+            value,
+            unit: "/s",
+            bar: None,
+            floor,
         });
     }
 
@@ -38,7 +52,7 @@ impl Figures {
     pub(crate) fn json(&self) -> String {
         let each = self.0.iter();
         let each = each
-            .map(|f| json!({ "what": f.what, "value": f.value, "unit": f.unit, "below": f.bar }));
+            .map(|f| json!({ "what": f.what, "value": f.value, "unit": f.unit, "below": f.bar, "atLeast": f.floor }));
         format!("{:#}\n", each.collect::<serde_json::Value>())
     }
 }
@@ -61,12 +75,20 @@ impl fmt::Display for Figures {
                 value,
                 unit,
                 bar,
+                floor,
             } = figure;
             write!(f, "{what:widest$}  {:>8} {unit:8}", digits(*value))?;
             match bar {
                 Some(bar) if value < bar => write!(f, "  below {bar}: yes")?,
                 Some(bar) => write!(f, "  below {bar}: NO")?,
                 None => {}
+            }
+            if let Some(floor) = floor {
+                write!(
+                    f,
+                    "  at least {floor}: {}",
+                    if value >= floor { "yes" } else { "NO" }
+                )?;
             }
             writeln!(f)?;
         }

@@ -1,8 +1,7 @@
 use crate::{Outcome, figures::Figures, objects::deployment};
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, api::PostParams, runtime::wait::await_condition};
-use luthier::{ControlPlane, env::Env, runtime::Simulated};
-use luthier_sim::run as simulate;
+use luthier::{ControlPlane, env::Env, kubelet::Kubelet, runtime::Simulated};
 use serde_json::json;
 use std::time::Duration;
 
@@ -10,13 +9,14 @@ const NODES: usize = 1000;
 const DEPLOYMENTS: usize = 100;
 const REPLICAS: usize = 100;
 
-/// How long ten thousand pods on a thousand nodes take, in a simulation whose time stands still while it works.
+/// How long ten thousand pods on a thousand nodes take to be Ready.
 pub(crate) async fn run(figures: &mut Figures) -> Outcome {
     let env = Env::real();
     let begun = env.now();
-    let cluster = || simulate(1, async |world| become_ready(&world.env).await);
-    tokio::task::block_in_place(cluster)?;
+    let (cluster, kubelets) = become_ready(&env).await?;
     let took = (env.now() - begun).as_secs_f64();
+    futures::future::join_all(kubelets.into_iter().map(Kubelet::stop)).await;
+    cluster.stop().await;
     figures.add(
         "in process: 10,000 pods on 1,000 nodes",
         took,
@@ -26,7 +26,7 @@ pub(crate) async fn run(figures: &mut Figures) -> Outcome {
     Ok(())
 }
 
-async fn become_ready(env: &Env) -> Outcome {
+async fn become_ready(env: &Env) -> Outcome<(ControlPlane, Vec<Kubelet>)> {
     let cluster = ControlPlane::builder(env.clone()).start().await?;
     let mut kubelets = vec![];
     for i in 0..NODES {
@@ -49,5 +49,5 @@ async fn become_ready(env: &Env) -> Outcome {
         let done = await_condition(deployments.clone(), name, available);
         env.timeout(Duration::from_secs(600), done).await??;
     }
-    Ok(())
+    Ok((cluster, kubelets))
 }

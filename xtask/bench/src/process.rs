@@ -24,7 +24,7 @@ pub(crate) struct Up {
 }
 
 impl Up {
-    pub(crate) fn start(env: &Env) -> Outcome<Self> {
+    pub(crate) fn start(env: &Env, flags: &[&str]) -> Outcome<Self> {
         let luthier = std::env::current_exe()?.with_file_name("luthier");
         let dir = tempfile::tempdir()?;
         let loopback = ["--bind-address", "127.0.0.1", "--node-ip", "127.0.0.1"];
@@ -33,6 +33,7 @@ impl Up {
             .args(["up", "--https-listen-port", "0", "--data-dir"])
             .arg(dir.path().join("data"))
             .args(loopback)
+            .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(fs::File::create(dir.path().join("errors"))?)

@@ -29,7 +29,7 @@ pub(crate) async fn run(figures: &mut Figures) -> Outcome {
     writes(figures, &env, "in process", &cluster.admin()).await?;
     cluster.stop().await;
 
-    let mut up = Up::start(&env)?;
+    let mut up = Up::start(&env, &[])?;
     let client = up.client(&env).await?;
     node(&env, &client).await?;
     writes(figures, &env, "HTTPS", &client).await?;
@@ -82,12 +82,7 @@ async fn writes(figures: &mut Figures, env: &Env, how: &str, client: &Client) ->
     let begun = env.now();
     create(client, 0..WRITES).await?;
     let created = env.now();
-    figures.add(
-        format!("{how}: pods created"),
-        rate(created - begun),
-        "/s",
-        None,
-    );
+    figures.rate(format!("{how}: pods created"), rate(created - begun), None);
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { "seen": "yes" } } }));
     let each = stream::iter((0..WRITES).map(Ok));
@@ -100,10 +95,9 @@ async fn writes(figures: &mut Figures, env: &Env, how: &str, client: &Client) ->
         }
     })
     .await?;
-    figures.add(
+    figures.rate(
         format!("{how}: pods updated"),
         rate(env.now() - created),
-        "/s",
         None,
     );
     Ok(())

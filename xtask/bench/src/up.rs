@@ -24,7 +24,7 @@ pub(crate) async fn idle(figures: &mut Figures) -> Outcome {
     let (mut api, mut ready, mut last) = (vec![], vec![], None);
     for _ in 0..5 {
         drop(last.take());
-        let mut up = Up::start(&env)?;
+        let mut up = Up::start(&env, &[])?;
         let client = up.client(&env).await?;
         api.push(env.now() - up.begun);
         node(&env, &client).await?;
@@ -69,7 +69,7 @@ pub(crate) async fn node(env: &Env, client: &Client) -> Outcome {
 /// From the creation of a Deployment until its pods, programs of the host, are Ready.
 pub(crate) async fn pods(figures: &mut Figures) -> Outcome {
     let env = Env::real();
-    let mut up = Up::start(&env)?;
+    let mut up = Up::start(&env, &[])?;
     let client = up.client(&env).await?;
     node(&env, &client).await?;
     let deployments = Api::<Deployment>::default_namespaced(client.clone());
