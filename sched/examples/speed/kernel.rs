@@ -1,9 +1,8 @@
 //! The least that rating all nodes for one pod takes, with nothing kept and nothing else around it.
 
-use crate::now;
+use crate::{NODES, now};
 use std::{hint::black_box, time::Duration};
 
-const NODES: usize = 5_000;
 const RUNS: usize = 400;
 
 /// How long one pod takes: whether it fits, how empty each node is then, and how balanced.
