@@ -57,6 +57,7 @@ mod explanation;
 mod first_fit;
 mod framework;
 mod label_map;
+mod lru;
 mod node;
 mod node_set;
 mod peers;

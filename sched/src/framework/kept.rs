@@ -4,29 +4,23 @@ use super::{
     Scope, ScorePlugin,
     choice::{self, TieBreak, bits},
 };
-use crate::{Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Stamp};
-use std::{collections::VecDeque, sync::Arc};
+use crate::{Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Stamp, lru::Lru};
+use std::sync::Arc;
 
 /// Answers for the kinds of pods that were seen lately.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    kept: Vec<Kept>,
+    kept: Lru<Kept, 24>,
     /// Pods that were seen once. What is worked out for all nodes pays when it is needed again.
-    once: VecDeque<Arc<PodInfo>>,
-    clock: u64,
+    once: Lru<Arc<PodInfo>, 24>,
     changes: Vec<Change>,
 }
-
-/// Beyond these, what was not needed for longest is forgotten.
-const MOST_KEPT: usize = 24;
-const MOST_ONCE: usize = 24;
 
 /// Everything about one kind of pods that does not depend on other nodes.
 #[derive(Debug)]
 pub(super) struct Kept {
     like: Arc<PodInfo>,
     at: Stamp,
-    used: u64,
     /// Of the filters that look at a node's pods: whether they have something to say.
     active: Vec<bool>,
     /// The nodes that will do as far as their pods do not matter.
@@ -70,36 +64,19 @@ impl Memory {
         cluster: &Snapshot,
         plugins: &mut Plugins<'_>,
     ) -> Option<Kept> {
-        self.clock += 1;
-        let known = self.kept.iter().position(|k| k.like.asks_like(pod));
-        let mut kept = match known {
-            Some(at) => {
-                let mut kept = self.kept.swap_remove(at);
-                match kept.update(cluster, plugins, &mut self.changes) {
-                    true => kept,
-                    false => Kept::new(pod, cluster, plugins)?,
-                }
+        if let Some(mut kept) = self.kept.take(|k| k.like.asks_like(pod)) {
+            if kept.update(cluster, plugins, &mut self.changes) {
+                return Some(kept);
             }
-            None => {
-                let Some(at) = self.once.iter().position(|p| p.asks_like(pod)) else {
-                    self.once.truncate(MOST_ONCE - 1);
-                    self.once.push_front(pod.clone());
-                    return None;
-                };
-                self.once.remove(at);
-                Kept::new(pod, cluster, plugins)?
-            }
-        };
-        kept.used = self.clock;
-        Some(kept)
+        } else if self.once.take(|p| p.asks_like(pod)).is_none() {
+            self.once.put(pod.clone());
+            return None;
+        }
+        Kept::new(pod, cluster, plugins)
     }
 
     pub(super) fn keep(&mut self, kept: Kept) {
-        if self.kept.len() >= MOST_KEPT {
-            let oldest = (0..self.kept.len()).min_by_key(|i| self.kept[*i].used);
-            self.kept.swap_remove(oldest.unwrap_or(0));
-        }
-        self.kept.push(kept);
+        self.kept.put(kept);
     }
 }
 
@@ -128,7 +105,6 @@ impl Kept {
         let mut kept = Self {
             like: pod.clone(),
             at: cluster.stamp(),
-            used: 0,
             active,
             open,
             fits,

@@ -1,7 +1,7 @@
 use super::domains::{Domains, Topology};
 use crate::{
     Change, Effect, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
-    Spread, Stamp, Toleration,
+    Spread, Stamp, Toleration, lru::Lru,
 };
 use std::sync::Arc;
 
@@ -11,18 +11,16 @@ pub(super) struct Groups {
     at: Option<Stamp>,
     changes: Vec<Change>,
     topology: Topology,
-    kept: Vec<Group>,
-    clock: u64,
+    kept: Lru<Group, 64>,
 }
 
 /// Pods of one namespace with some labels.
 #[derive(Debug)]
-pub(super) struct Group {
+struct Group {
     namespace: Arc<str>,
     pods: PodSelector,
-    pub(super) by_node: Vec<i64>,
-    places: Vec<Places>,
-    used: u64,
+    by_node: Vec<i64>,
+    places: Lru<Places, 64>,
 }
 
 /// Where pods of a group may be, and how many are in each place.
@@ -50,9 +48,6 @@ struct Terms {
     tolerations: Option<Vec<Toleration>>,
 }
 
-/// Beyond it, what nobody asked for longest is forgotten.
-const MOST: usize = 64;
-
 impl Group {
     fn has(&self, pod: &PodInfo) -> bool {
         !self.pods.is_empty()
@@ -66,7 +61,7 @@ impl Group {
             self.by_node.resize(node.index() + 1, 0);
         }
         self.by_node[node.index()] += pods;
-        for places in &mut self.places {
+        for places in self.places.iter_mut() {
             if places.admitted.contains(node)
                 && let Some(domain) = places.domains.of(node)
             {
@@ -109,38 +104,30 @@ impl Groups {
         self.at = Some(cluster.stamp());
     }
 
-    /// The pods that `spread` counts for `pod`, and the places that it knows. `known_by`: labels without which a node is no place.
+    /// By node the pods that `spread` counts for `pod`, and the places that it knows. `known_by`: labels without which a node is no place.
     pub(super) fn of(
         &mut self,
         pod: &PodInfo,
         spread: &Spread,
         known_by: &[Arc<str>],
         cluster: &Snapshot,
-    ) -> (&Group, &Places) {
-        self.clock += 1;
+    ) -> (&[i64], &mut Places) {
         let same = |g: &Group| g.namespace == pod.namespace && g.pods == spread.pods;
-        let at = self.kept.iter().position(same).unwrap_or_else(|| {
-            if self.kept.len() >= MOST {
-                let oldest = (0..MOST).min_by_key(|i| self.kept[*i].used);
-                self.kept.swap_remove(oldest.unwrap_or(0));
-            }
+        let group = self.kept.take(same).unwrap_or_else(|| {
             let mut group = Group {
                 namespace: pod.namespace.clone(),
                 pods: spread.pods.clone(),
                 by_node: vec![],
-                places: vec![],
-                used: 0,
+                places: Lru::default(),
             };
             let count = |i| {
                 let pods = cluster.pods(NodeId(i as u32)).iter();
                 pods.filter(|p| group.has(p)).count() as i64
             };
             group.by_node = (0..cluster.slots()).map(count).collect();
-            self.kept.push(group);
-            self.kept.len() - 1
+            group
         });
-        let group = &mut self.kept[at];
-        group.used = self.clock;
+        let group = self.kept.put(group);
         group.by_node.resize(cluster.slots(), 0);
         let terms = Terms {
             topology: spread.topology.clone(),
@@ -148,26 +135,11 @@ impl Groups {
             selector: pod.selector.clone().filter(|_| spread.heed_selector),
             tolerations: spread.heed_taints.then(|| pod.tolerations.clone()),
         };
-        let version = cluster.nodes_version();
-        let known = group.places.iter().position(|p| p.of == terms);
-        let which = match known {
-            Some(which) if group.places[which].version == version => which,
-            known => {
-                let places = places(terms, pod, cluster, &group.by_node, &mut self.topology);
-                match known {
-                    Some(which) => {
-                        group.places[which] = places;
-                        which
-                    }
-                    None => {
-                        group.places.truncate(MOST - 1);
-                        group.places.push(places);
-                        group.places.len() - 1
-                    }
-                }
-            }
-        };
-        (group, &group.places[which])
+        let known = group.places.take(|p| p.of == terms);
+        let places = known
+            .filter(|p| p.version == cluster.nodes_version())
+            .unwrap_or_else(|| places(terms, pod, cluster, &group.by_node, &mut self.topology));
+        (&group.by_node, group.places.put(places))
     }
 
     pub(super) fn domains(&mut self, cluster: &Snapshot, label: &Arc<str>) -> Arc<Domains> {

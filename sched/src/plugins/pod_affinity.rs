@@ -5,7 +5,7 @@ use super::{
 };
 use crate::{
     Change, Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodTerm, Prepared, Reason,
-    Rejection, ScorePlugin, Snapshot, Stamp,
+    Rejection, ScorePlugin, Snapshot, Stamp, lru::Lru,
 };
 use std::sync::Arc;
 
@@ -27,8 +27,7 @@ pub struct InterPodAffinity {
     /// Whom they need or want near them, or away, and how much.
     wishing: Terms<i64>,
     /// Pods that are all meant by several terms, which pods asked for lately.
-    asked: Vec<Asked>,
-    clock: u64,
+    asked: Lru<Asked, 64>,
     near: Vec<NodeSet>,
     /// The nodes that have all the labels which the pod's needs are about.
     known: Option<NodeSet>,
@@ -45,11 +44,7 @@ struct Asked {
     terms: Vec<PodTerm>,
     topology: Arc<str>,
     there: Presence,
-    used: u64,
 }
-
-/// Beyond it, what nobody asked for longest is forgotten.
-const MOST: usize = 64;
 
 impl Default for InterPodAffinity {
     fn default() -> Self {
@@ -80,8 +75,7 @@ impl InterPodAffinity {
             topology: Topology::default(),
             repelling: Terms::default(),
             wishing: Terms::default(),
-            asked: vec![],
-            clock: 0,
+            asked: Lru::default(),
             near: vec![],
             known: None,
             first: false,
@@ -132,7 +126,7 @@ impl InterPodAffinity {
         for wish in &pod.company {
             self.wishing.add(&wish.term, wish.weight, node, pods);
         }
-        for asked in &mut self.asked {
+        for asked in self.asked.iter_mut() {
             if asked.terms.iter().all(|t| means(t, pod, cluster)) {
                 asked.there.add(node, pods);
             }
@@ -141,13 +135,8 @@ impl InterPodAffinity {
 
     /// Where pods are that all of `terms` mean, and who is near them by `topology`.
     fn ask(&mut self, cluster: &Snapshot, topology: &Arc<str>, terms: &[PodTerm]) -> &Presence {
-        self.clock += 1;
         let same = |a: &Asked| a.topology == *topology && a.terms == terms;
-        let at = self.asked.iter().position(same).unwrap_or_else(|| {
-            if self.asked.len() >= MOST {
-                let oldest = (0..MOST).min_by_key(|i| self.asked[*i].used);
-                self.asked.swap_remove(oldest.unwrap_or(0));
-            }
+        let asked = self.asked.take(same).unwrap_or_else(|| {
             let mut there = Presence::new(topology);
             for (i, pods) in (0..cluster.slots()).map(|i| (i, cluster.pods(NodeId(i as u32)))) {
                 let meant = |pod: &&Arc<PodInfo>| terms.iter().all(|t| means(t, pod, cluster));
@@ -156,16 +145,13 @@ impl InterPodAffinity {
                     pods => there.add(NodeId(i as u32), pods as i64),
                 }
             }
-            self.asked.push(Asked {
+            Asked {
                 terms: terms.to_vec(),
                 topology: topology.clone(),
                 there,
-                used: 0,
-            });
-            self.asked.len() - 1
+            }
         });
-        let asked = &mut self.asked[at];
-        asked.used = self.clock;
+        let asked = self.asked.put(asked);
         asked.there.refresh(cluster, &mut self.topology);
         &asked.there
     }

@@ -189,7 +189,7 @@ impl ScorePlugin for PodTopologySpread {
         self.sums.clear();
         self.sums.resize(nodes.len(), 0.0);
         for spread in asked {
-            let (group, places) = self.groups.of(pod, &spread, &known_by, cluster);
+            let (by_node, places) = self.groups.of(pod, &spread, &known_by, cluster);
             let domains = &places.domains;
             let each_node = &*spread.topology == HOSTNAME;
             let scored = || nodes.iter().zip(&self.left_out).filter(|(_, out)| !**out);
@@ -208,7 +208,7 @@ impl ScorePlugin for PodTopologySpread {
             for (sum, node) in self.sums.iter_mut().zip(nodes) {
                 if let Some(place) = domains.of(*node) {
                     let count = match each_node {
-                        true => group.by_node[node.index()],
+                        true => by_node[node.index()],
                         false => places.there[place],
                     };
                     *sum += count as f64 * weight + allowed;
