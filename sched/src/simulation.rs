@@ -101,8 +101,7 @@ pub fn simulate(
                             .preempted
                             .push((gone.clone(), trial.name(node).to_owned()));
                         let again = anew(&gone);
-                        let less = |p: &Arc<PodInfo>| p.priority < again.priority;
-                        let at = queue.iter().position(less).unwrap_or(queue.len());
+                        let at = queue.partition_point(|p| p.priority >= again.priority);
                         queue.insert(at, again);
                     }
                 }
@@ -119,11 +118,13 @@ pub fn simulate(
     for (i, (pod, _)) in result.placed.iter().enumerate() {
         last.insert(pod.uid.clone(), i);
     }
-    let lost: Vec<_> = result.pending.iter().map(|(p, _)| p.uid.clone()).collect();
+    for (pod, _) in &result.pending {
+        last.remove(&pod.uid);
+    }
     let mut i = 0;
     result.placed.retain(|(pod, _)| {
         i += 1;
-        last.get(&pod.uid) == Some(&(i - 1)) && !lost.contains(&pod.uid)
+        last.get(&pod.uid) == Some(&(i - 1))
     });
     result.cluster = trial;
     result
