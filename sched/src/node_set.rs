@@ -31,7 +31,8 @@ impl NodeSet {
 
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|w| *w == 0)
+        // Without an early exit the compiler vectorises it
+        self.0.iter().fold(0, |any, w| any | w) == 0
     }
 
     /// Whether `node` is in it.
@@ -50,12 +51,21 @@ impl NodeSet {
         self.0[word] |= 1 << (node.0 % 64);
     }
 
-    /// Puts in those that are in `word`, of the 64 nodes that begin with `block * 64`.
-    pub(crate) fn insert_word(&mut self, block: usize, word: u64) {
-        if block >= self.0.len() {
-            self.0.resize(block + 1, 0);
+    /// Those of its nodes for which `margin` of their entries in two columns is negative.
+    pub(crate) fn where_negative(
+        &self,
+        (a, b): (&[i64], &[i64]),
+        margin: impl Fn(i64, i64) -> i64,
+    ) -> Self {
+        let mut found = self.clone();
+        for (block, word) in found.0.iter_mut().enumerate().filter(|(_, w)| **w != 0) {
+            let (a, b) = (&a[block * 64..], &b[block * 64..]);
+            *word &= match (a.first_chunk(), b.first_chunk()) {
+                (Some(a), Some(b)) if word.count_ones() > 8 => signs(a, b, &margin),
+                _ => bits(*word).fold(0, |all, i| all | u64::from(margin(a[i], b[i]) < 0) << i),
+            };
         }
-        self.0[block] |= word;
+        found
     }
 
     /// Takes `node` out.
@@ -72,8 +82,11 @@ impl NodeSet {
 
     /// Keeps only what is also in `other`.
     pub fn intersect(&mut self, other: &Self) {
-        for (i, w) in self.0.iter_mut().enumerate() {
-            *w &= other.0.get(i).copied().unwrap_or(0);
+        for (w, o) in self.0.iter_mut().zip(&other.0) {
+            *w &= o;
+        }
+        if let Some(beyond) = self.0.get_mut(other.0.len()..) {
+            beyond.fill(0);
         }
     }
 
@@ -96,18 +109,32 @@ impl NodeSet {
 
     /// The nodes, lowest first.
     pub fn iter(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.0.iter().enumerate().flat_map(|(i, word)| {
-            let mut rest = *word;
-            std::iter::from_fn(move || {
-                if rest == 0 {
-                    return None;
-                }
-                let bit = rest.trailing_zeros();
-                rest &= rest - 1;
-                Some(NodeId(i as u32 * 64 + bit))
-            })
-        })
+        let words = self.0.iter().enumerate();
+        words.flat_map(|(i, word)| bits(*word).map(move |bit| NodeId((i * 64 + bit) as u32)))
     }
+}
+
+/// The numbers of the bits that are set, lowest first.
+pub(crate) fn bits(mut word: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let bit = (word != 0).then(|| word.trailing_zeros() as usize);
+        word &= word.wrapping_sub(1);
+        bit
+    })
+}
+
+/// Bit `i` is the sign of `margin(a[i], b[i])`.
+fn signs(a: &[i64; 64], b: &[i64; 64], margin: impl Fn(i64, i64) -> i64) -> u64 {
+    // Baseline x86-64 can subtract and mask vectors of 64-bit integers, but not compare them
+    const BIT: [u64; 64] = {
+        let (mut all, mut i) = ([0; 64], 0);
+        while i < 64 {
+            all[i] = 1 << i;
+            i += 1;
+        }
+        all
+    };
+    (0..64).fold(0, |all, i| all | (margin(a[i], b[i]) >> 63) as u64 & BIT[i])
 }
 
 impl FromIterator<NodeId> for NodeSet {
@@ -124,6 +151,17 @@ impl FromIterator<NodeId> for NodeSet {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn columns_are_compared_alike_in_dense_sparse_and_partial_words() {
+        let a: Vec<_> = (0..200).map(|n| n * 7 % 11).collect();
+        let b: Vec<_> = (0..200).map(|n| n * 5 % 13).collect();
+        for step in [1, 3, 20] {
+            let nodes: NodeSet = (0..200).step_by(step).map(NodeId).collect();
+            let less = nodes.iter().filter(|n| a[n.index()] < b[n.index()]);
+            assert!(nodes.where_negative((&a, &b), |a, b| a - b).iter().eq(less));
+        }
+    }
 
     #[test]
     fn agrees_with_a_plain_set() {

@@ -10,6 +10,7 @@ mod node_affinity;
 mod node_name;
 mod node_ports;
 mod node_unschedulable;
+mod normalize;
 mod pod_affinity;
 mod presence;
 mod resources_balanced;
@@ -58,18 +59,4 @@ pub fn kubernetes() -> Framework {
         .score(InterPodAffinity::default(), 2)
         .score(BalancedAllocation::default(), 1)
         .score(ImageLocality, 1)
-}
-
-/// Scales points so that the highest becomes 100.
-fn up_to_100(points: &mut [i64]) {
-    let most = points.iter().copied().max().unwrap_or(0);
-    if most > 0 {
-        points.iter_mut().for_each(|p| *p = 100 * *p / most);
-    }
-}
-
-/// Scales points so that none becomes 100 and the highest 0.
-fn down_from_100(points: &mut [i64]) {
-    up_to_100(points);
-    points.iter_mut().for_each(|p| *p = 100 - *p);
 }

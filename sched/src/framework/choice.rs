@@ -1,4 +1,4 @@
-use crate::{NodeId, NodeSet, PodInfo, Snapshot};
+use crate::{NodeId, NodeSet, PodInfo, Snapshot, node_set::bits};
 
 /// Which node is taken when several have the most points.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -74,15 +74,6 @@ pub(super) fn sample(pod: &PodInfo, nodes: &NodeSet, count: usize, ids: &mut Vec
     }
 }
 
-/// The numbers of the bits that are set, lowest first.
-pub(super) fn bits(mut word: u64) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let bit = (word != 0).then(|| word.trailing_zeros() as usize);
-        word &= word.wrapping_sub(1);
-        bit
-    })
-}
-
 /// The best of `ids`, whose points are in `totals`.
 pub(super) fn best(
     pod: &PodInfo,
@@ -91,14 +82,27 @@ pub(super) fn best(
     totals: &[i64],
     ties: TieBreak,
 ) -> Option<NodeId> {
-    let most = totals.iter().max()?;
-    let mut best = ids.iter().zip(totals).filter(|(_, t)| *t == most);
+    let (mut most, mut count) = (*totals.first()?, 0);
+    for total in totals {
+        if *total > most {
+            std::hint::cold_path();
+            (most, count) = (*total, 0);
+        }
+        count += usize::from(*total == most);
+    }
+    let mut all = ids.iter().zip(totals);
     let best = match ties {
-        TieBreak::First => best.next(),
-        TieBreak::Name => best.min_by_key(|(id, _)| cluster.name(**id)),
+        TieBreak::First => all.find(|(_, t)| **t == most),
+        TieBreak::Name => all
+            .filter(|(_, t)| **t == most)
+            .min_by_key(|(id, _)| cluster.name(**id)),
         TieBreak::Random => {
-            let count = totals.iter().filter(|t| *t == most).count();
-            best.nth(draw(pod) % count)
+            // Counts down without a branch on each tie, which could not be predicted
+            let mut left = draw(pod) % count + 1;
+            all.find(|(_, t)| {
+                left -= usize::from(**t == most);
+                left == 0
+            })
         }
     };
     best.map(|(id, _)| *id)

@@ -141,7 +141,7 @@ pub trait ScorePlugin: Debug + Send {
         true
     }
 
-    /// Writes the points of `nodes[i]` to `out[i]`, which is 0 before. From 0 to 100 once [`normalize`](Self::normalize)d.
+    /// Writes the points of `nodes[i]` to `out[i]`, which is 0 before; `nodes` ascend. From 0 to 100 once [`normalize`](Self::normalize)d.
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]);
 
     /// Brings the points of all nodes to the scale from 0 to 100.

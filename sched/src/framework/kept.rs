@@ -2,9 +2,12 @@
 
 use super::{
     Scope, ScorePlugin,
-    choice::{self, TieBreak, bits},
+    choice::{self, TieBreak},
 };
-use crate::{Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Stamp, lru::Lru};
+use crate::{
+    Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Stamp, lru::Lru,
+    node_set::bits,
+};
 use std::sync::Arc;
 
 /// Answers for the kinds of pods that were seen lately.

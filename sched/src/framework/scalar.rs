@@ -72,11 +72,12 @@ impl<T: NodeFilter> FilterPlugin for Scalar<T> {
     ) {
         self.refused.iter_mut().for_each(NodeSet::clear);
         let view = self.filter.view(pod, cluster);
-        for node in nodes.iter() {
+        // Unlike `for`, this compiles to a plain loop over the bits of each word
+        nodes.iter().for_each(|node| {
             if let Err(ReasonId(r)) = T::fits(&view, node) {
                 self.refused[r].insert(node);
             }
-        }
+        });
         for (refused, reason) in self.refused.iter().zip(T::REASONS) {
             why.refuse(self.filter.name(), reason, refused);
             nodes.subtract(refused);

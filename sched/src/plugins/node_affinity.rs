@@ -1,4 +1,4 @@
-use super::up_to_100;
+use super::normalize::up_to_100;
 use crate::{
     Cure, Event, FilterPlugin, NodeId, NodeSelector, NodeSet, NodeTerm, Operator, PodInfo,
     PreferredNode, Prepared, Reason, Rejection, Remedy, Scope, ScorePlugin, Snapshot,

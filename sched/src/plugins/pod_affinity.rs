@@ -1,5 +1,6 @@
 use super::{
     domains::Topology,
+    normalize::{extremes, rescale},
     presence::{Gift, Presence},
     terms::{Terms, means},
 };
@@ -277,13 +278,10 @@ impl ScorePlugin for InterPodAffinity {
     }
 
     fn normalize(&self, out: &mut [i64]) {
-        let most = out.iter().copied().max().unwrap_or(0);
-        let least = out.iter().copied().min().unwrap_or(0);
-        for points in out {
-            *points = match most - least {
-                0 => 0,
-                range => (100.0 * ((*points - least) as f64 / range as f64)) as i64,
-            };
-        }
+        let (least, most) = extremes(out.iter().copied());
+        rescale(out, (least, most), |points| match most - least {
+            0 => 0,
+            range => (100.0 * ((points - least) as f64 / range as f64)) as i64,
+        });
     }
 }

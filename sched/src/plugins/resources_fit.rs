@@ -1,4 +1,4 @@
-use super::shares::{Share, amount_of, percent, shares};
+use super::shares::{BATCH, Gather, Share, amount_of, float, floor, percent, shares};
 use crate::{
     Amounts, Cure, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection,
     Remedy, Resources, Scope, ScorePlugin, Snapshot,
@@ -84,27 +84,19 @@ fn check(
     left: &mut NodeSet,
     why: &mut Rejection,
 ) {
-    let columns = has.allocatable.chunks(64).zip(has.requested.chunks(64));
-    let mut short = NodeSet::default();
-    for (block, (word, (allocatable, requested))) in nodes.words().iter().zip(columns).enumerate() {
-        if *word == 0 {
-            continue;
-        }
-        let mut missing = 0;
-        for (bit, (a, r)) in allocatable.iter().zip(requested).enumerate() {
-            missing |= u64::from(wanted > a - r) << bit;
-        }
-        if missing & word != 0 {
-            short.insert_word(block, missing & word);
-        }
-    }
+    let columns = (&has.allocatable[..], &has.requested[..]);
+    // Negative when `free < wanted`: the difference overflows only if `free` is negative itself
+    let margin = |free: i64| free | free.wrapping_sub(wanted);
+    let mut short = nodes.where_negative(columns, |has, used| margin(has - used));
     if short.is_empty() {
         return;
     }
     left.subtract(&short);
     // Asking for more than a node has at all is past cure; a full house is not
-    let small = |n: &NodeId| wanted > has.allocatable[n.index()] && text.text != PODS;
-    let hopeless: NodeSet = short.iter().filter(small).collect();
+    let hopeless = match &*text.text {
+        PODS => NodeSet::default(),
+        _ => short.where_negative(columns, |has, _| margin(has)),
+    };
     short.subtract(&hopeless);
     why.refuse(NAME, text, &short);
     let never = Reason {
@@ -280,33 +272,41 @@ impl ScorePlugin for NodeResourcesFit {
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
         let shares = shares(pod, cluster, &self.weights, true);
-        let weights: i64 = shares.iter().map(|s| s.weight).sum();
-        let everywhere = |s: &Share<'_>| nodes.iter().all(|n| s.allocatable[n.index()] > 0);
-        if self.strategy != Strategy::LeastAllocated || !shares.iter().all(everywhere) {
+        if self.strategy != Strategy::LeastAllocated {
             return self.score_each(&shares, nodes, out);
         }
-        for s in &shares {
-            let rate = |out: &mut i64, has: i64, used: i64| {
-                *out += s.weight * percent((has - used - s.wanted).max(0), has);
-            };
-            let columns = s.allocatable.iter().zip(s.requested);
-            if nodes.len() == s.allocatable.len() {
-                // All there are, in their order
-                for (out, (has, used)) in out.iter_mut().zip(columns) {
-                    rate(out, *has, *used);
-                }
-            } else {
-                for (out, node) in out.iter_mut().zip(nodes) {
-                    rate(out, s.allocatable[node.index()], s.requested[node.index()]);
-                }
+        let mut gather = Gather::new();
+        for (nodes, out) in nodes.chunks(BATCH).zip(out.chunks_mut(BATCH)) {
+            if !least_allocated(&shares, &mut gather, nodes, out) {
+                self.score_each(&shares, nodes, out);
             }
         }
-        match weights {
-            0 | 1 => {}
-            2 => out.iter_mut().for_each(|points| *points >>= 1),
-            _ => out.iter_mut().for_each(|points| *points /= weights),
+    }
+}
+
+/// Scores a batch of nodes in loops that the compiler vectorises. `false`: their amounts do not allow it.
+fn least_allocated(
+    shares: &[Share<'_>],
+    gather: &mut Gather,
+    nodes: &[NodeId],
+    out: &mut [i64],
+) -> bool {
+    for share in shares {
+        let Some((has, used)) = gather.columns(share, nodes) else {
+            return false;
+        };
+        let wanted = share.wanted as f64;
+        for ((out, has), used) in out.iter_mut().zip(has).zip(used) {
+            let free = (float(*has) - float(*used) - wanted).max(0.0);
+            *out += share.weight * floor(free * 100.0 / float(*has));
         }
     }
+    match shares.iter().map(|s| s.weight).sum::<i64>() {
+        0 | 1 => {}
+        2 => out.iter_mut().for_each(|points| *points >>= 1),
+        weights => out.iter_mut().for_each(|points| *points /= weights),
+    }
+    true
 }
 
 impl NodeResourcesFit {

@@ -1,4 +1,4 @@
-use super::down_from_100;
+use super::normalize::down_from_100;
 use crate::{
     Cure, Effect, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection,
     Remedy, Scope, ScorePlugin, Snapshot, Taint,

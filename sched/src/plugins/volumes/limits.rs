@@ -65,18 +65,31 @@ impl NodeVolumeLimits {
         for counts in self.counts.values_mut() {
             counts.resize(now.len(), 0);
         }
-        for (i, version) in now.iter().enumerate() {
-            if self.versions[i] == *version {
+        for (block, versions) in now.chunks(256).enumerate() {
+            // Few have changed, and slices are compared much faster than numbers one by one
+            if self.versions[block * 256..].starts_with(versions) {
                 continue;
             }
-            self.versions[i] = *version;
-            self.counts.values_mut().for_each(|counts| counts[i] = 0);
-            let (by_pods, besides) = on_node(cluster, NodeId(i as u32));
-            for (driver, _) in by_pods.into_iter().chain(besides) {
-                let counts = self.counts.entry(driver);
-                counts.or_insert_with(|| vec![0; now.len()])[i] += 1;
+            for (i, version) in (block * 256..).zip(versions) {
+                if std::mem::replace(&mut self.versions[i], *version) != *version {
+                    self.count_node(cluster, NodeId(i as u32));
+                }
             }
         }
+    }
+
+    fn count_node(&mut self, cluster: &Snapshot, node: NodeId) {
+        let i = node.index();
+        self.counts.values_mut().for_each(|counts| counts[i] = 0);
+        let (by_pods, besides) = on_node(cluster, node);
+        for (driver, _) in by_pods.into_iter().chain(besides) {
+            self.counts_of(driver)[i] += 1;
+        }
+    }
+
+    fn counts_of(&mut self, driver: Arc<str>) -> &mut [i64] {
+        let counts = self.counts.entry(driver);
+        counts.or_insert_with(|| vec![0; self.versions.len()])
     }
 }
 
@@ -111,23 +124,14 @@ impl FilterPlugin for NodeVolumeLimits {
                 continue;
             };
             let more = new.iter().filter(|(d, _)| d == driver).count() as i64;
-            let there = self.counts.get(driver);
-            let count = |node: usize| there.map_or(0, |counts| counts[node]);
-            let mut tight = nodes.clone();
-            for (block, word) in tight.words_mut().iter_mut().enumerate() {
-                let mut here = 0;
-                let limits = limits.iter().enumerate().skip(block * 64).take(64);
-                for (bit, (node, limit)) in limits.enumerate() {
-                    here |= u64::from(count(node) + more > *limit) << bit;
-                }
-                *word &= here;
-            }
+            let counts = &*self.counts_of(driver.clone());
+            let tight = nodes.where_negative((limits, counts), |limit, count| limit - count - more);
             // Only there it matters whether some are attached already
             for node in tight.iter() {
                 let (by_pods, _) = on_node(cluster, node);
                 let known = new.iter().filter(|a| a.0 == *driver && by_pods.contains(a));
                 let more = more - known.count() as i64;
-                if more > 0 && count(node.index()) + more > limits[node.index()] {
+                if more > 0 && counts[node.index()] + more > limits[node.index()] {
                     full.insert(node);
                 }
             }
