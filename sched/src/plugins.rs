@@ -6,6 +6,7 @@ mod declared_features;
 mod domains;
 mod groups;
 mod image_locality;
+mod levels;
 mod node_affinity;
 mod node_name;
 mod node_ports;

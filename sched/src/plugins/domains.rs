@@ -11,6 +11,8 @@ pub(super) struct Domains {
     starts: Vec<usize>,
     /// All nodes that have the label.
     pub(super) known: NodeSet,
+    /// Some node does not have it.
+    partial: bool,
     /// Where there are few domains, each as a set.
     sets: Vec<NodeSet>,
 }
@@ -35,6 +37,7 @@ impl Domains {
                 domains.known.insert(*node);
             }
         }
+        domains.partial = domains.nodes.len() < cluster.nodes().len();
         if domains.count() <= FEW {
             let set = |d| domains.nodes(d).iter().copied().collect();
             domains.sets = (0..domains.count()).map(set).collect();
@@ -49,6 +52,15 @@ impl Domains {
     pub(super) fn of(&self, node: NodeId) -> Option<usize> {
         let domain = *self.of.get(node.index())?;
         (domain != NONE).then_some(domain as usize)
+    }
+
+    /// In how many domains `nodes` are. Those without the label are in one more.
+    pub(super) fn count_among(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
+        let possible = self.count() + usize::from(self.partial);
+        let mut seen = vec![false; self.count() + 1];
+        let domains = nodes.map(|node| self.of(node).unwrap_or(self.count()));
+        let new = domains.filter(|domain| !std::mem::replace(&mut seen[*domain], true));
+        new.take(possible).count()
     }
 
     pub(super) fn nodes(&self, domain: usize) -> &[NodeId] {

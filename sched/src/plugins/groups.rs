@@ -1,4 +1,7 @@
-use super::domains::{Domains, Topology};
+use super::{
+    domains::{Domains, Topology},
+    levels::Levels,
+};
 use crate::{
     Change, Effect, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
     Spread, Stamp, Toleration, lru::Lru,
@@ -36,6 +39,8 @@ pub(super) struct Places {
     pub(super) there: Vec<i64>,
     /// The domains with nodes that count.
     open: Vec<bool>,
+    /// Kept from the first time that they are asked for.
+    levels: Option<Levels>,
 }
 
 /// What tells places apart.
@@ -65,19 +70,25 @@ impl Group {
             if places.admitted.contains(node)
                 && let Some(domain) = places.domains.of(node)
             {
+                let before = places.there[domain];
                 places.there[domain] += pods;
+                if let Some(levels) = &mut places.levels {
+                    levels.shift(&places.domains, domain, before, before + pods);
+                }
             }
         }
     }
 }
 
 impl Places {
-    /// How many are in the place with the fewest; none if there are fewer places than `least`.
-    pub(super) fn fewest(&self, least: usize) -> i64 {
-        let open = || self.there.iter().zip(&self.open).filter(|(_, open)| **open);
-        let fewest = open().map(|(n, _)| *n).min();
-        let enough = least <= 1 || open().count() >= least;
-        fewest.filter(|_| enough).unwrap_or(0)
+    pub(super) fn levels(&mut self) -> &Levels {
+        self.levels.get_or_insert_with(|| {
+            let mut levels = Levels::default();
+            for (domain, (pods, open)) in self.there.iter().zip(&self.open).enumerate() {
+                levels.insert(&self.domains, domain, *pods, *open);
+            }
+            levels
+        })
     }
 }
 
@@ -104,19 +115,19 @@ impl Groups {
         self.at = Some(cluster.stamp());
     }
 
-    /// By node the pods that `spread` counts for `pod`, and the places that it knows. `known_by`: labels without which a node is no place.
+    /// By node the `pods` of the namespace of `pod`, and the places that `spread` knows. `known_by`: labels without which a node is no place.
     pub(super) fn of(
         &mut self,
         pod: &PodInfo,
-        spread: &Spread,
+        (spread, pods): (&Spread, &PodSelector),
         known_by: &[Arc<str>],
         cluster: &Snapshot,
     ) -> (&[i64], &mut Places) {
-        let same = |g: &Group| g.namespace == pod.namespace && g.pods == spread.pods;
+        let same = |g: &Group| g.namespace == pod.namespace && g.pods == *pods;
         let group = self.kept.take(same).unwrap_or_else(|| {
             let mut group = Group {
                 namespace: pod.namespace.clone(),
-                pods: spread.pods.clone(),
+                pods: pods.clone(),
                 by_node: vec![],
                 places: Lru::default(),
             };
@@ -185,5 +196,6 @@ fn places(
         admitted,
         there,
         open,
+        levels: None,
     }
 }

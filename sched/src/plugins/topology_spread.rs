@@ -1,4 +1,9 @@
-use super::{domains::Domains, groups::Groups};
+use super::{
+    domains::Domains,
+    groups::Groups,
+    normalize::{extremes, rescale},
+    shares::{float, floor},
+};
 use crate::{
     Cure, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, PodSelector, Prepared, Reason,
     Rejection, ScorePlugin, Snapshot, Spread,
@@ -14,7 +19,7 @@ pub struct PodTopologySpread {
     groups: Groups,
     must: Vec<Must>,
     /// Nodes that a wish does not know, by their place among those that are scored.
-    left_out: Vec<bool>,
+    left_out: Vec<usize>,
     sums: Vec<f64>,
 }
 
@@ -22,8 +27,8 @@ pub struct PodTopologySpread {
 #[derive(Debug)]
 struct Must {
     domains: Arc<Domains>,
-    /// The domains that have too many already.
-    full: Vec<usize>,
+    /// The nodes of the domains that have too many already.
+    full: NodeSet,
 }
 
 const NAME: &str = "PodTopologySpread";
@@ -63,31 +68,28 @@ impl PodTopologySpread {
             sums: vec![],
         }
     }
-
-    /// The constraints that hold for a pod, and whether it named them itself.
-    fn asked(&self, pod: &PodInfo, required: bool) -> (Vec<Spread>, bool) {
-        if !pod.spread.is_empty() {
-            let own = pod.spread.iter().filter(|s| s.required == required);
-            return (own.cloned().collect(), true);
-        }
-        if pod.peers.is_empty() {
-            return (vec![], false);
-        }
-        let defaults = self.defaults.iter().filter(|s| s.required == required);
-        let mut defaults: Vec<_> = defaults.cloned().collect();
-        defaults.iter_mut().for_each(|s| s.pods = pod.peers.clone());
-        (defaults, false)
-    }
 }
 
-/// To the nearest whole number, for those that are not negative.
+/// The constraints that hold for a pod, its own or else `defaults`, each with the pods that it counts.
+fn constraints<'a>(
+    defaults: &'a [Spread],
+    pod: &'a PodInfo,
+    required: bool,
+) -> impl Iterator<Item = (&'a Spread, &'a PodSelector)> + Clone {
+    let by_default = pod.spread.is_empty() && !pod.peers.is_empty();
+    let all = if by_default { defaults } else { &pod.spread };
+    let asked = all.iter().filter(move |s| s.required == required);
+    asked.map(move |s| (s, if by_default { &pod.peers } else { &s.pods }))
+}
+
+/// To the nearest whole number; 0 for those that are negative.
 fn rounded(sum: f64) -> i64 {
-    let whole = sum as i64;
-    whole + i64::from(sum - whole as f64 >= 0.5)
+    let whole = floor(sum.max(0.0));
+    whole + i64::from(sum - float(whole) >= 0.5)
 }
 
-fn labels(of: &[Spread]) -> Vec<Arc<str>> {
-    of.iter().map(|s| s.topology.clone()).collect()
+fn labels<'a>(of: impl Iterator<Item = (&'a Spread, &'a PodSelector)>) -> Vec<Arc<str>> {
+    of.map(|(s, _)| s.topology.clone()).collect()
 }
 
 impl FilterPlugin for PodTopologySpread {
@@ -97,19 +99,18 @@ impl FilterPlugin for PodTopologySpread {
 
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
         self.must.clear();
-        let (asked, _) = self.asked(pod, true);
-        if asked.is_empty() {
+        let asked = constraints(&self.defaults, pod, true);
+        let known_by = labels(asked.clone());
+        if known_by.is_empty() {
             return Prepared::Skip;
         }
         self.groups.sync(cluster);
-        let known_by = labels(&asked);
-        for spread in asked {
-            let (_, places) = self.groups.of(pod, &spread, &known_by, cluster);
-            let own = i64::from(spread.pods.matches(&pod.labels));
-            let most = spread.max_skew + places.fewest(spread.min_places) - own;
-            let there = places.there.iter().enumerate();
+        for (spread, pods) in asked {
+            let (_, places) = self.groups.of(pod, (spread, pods), &known_by, cluster);
+            let own = i64::from(pods.matches(&pod.labels));
+            let levels = places.levels();
             self.must.push(Must {
-                full: there.filter(|(_, n)| **n > most).map(|(d, _)| d).collect(),
+                full: levels.above(spread.max_skew + levels.fewest(spread.min_places) - own),
                 domains: places.domains.clone(),
             });
         }
@@ -122,25 +123,19 @@ impl FilterPlugin for PodTopologySpread {
             unlabelled.subtract(&must.domains.known);
             why.refuse(NAME, &NO_LABEL, &unlabelled);
             nodes.subtract(&unlabelled);
-            if !must.full.is_empty() {
-                let mut uneven = NodeSet::default();
-                for domain in &must.full {
-                    must.domains.add_to(&mut uneven, *domain);
-                }
-                uneven.intersect(nodes);
-                why.refuse(NAME, &UNEVEN, &uneven);
-                nodes.subtract(&uneven);
-            }
+            let mut uneven = must.full.clone();
+            uneven.intersect(nodes);
+            why.refuse(NAME, &UNEVEN, &uneven);
+            nodes.subtract(&uneven);
         }
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
-        let (asked, _) = self.asked(pod, true);
+        let asked = || constraints(&self.defaults, pod, true);
         let counted = |other: &PodInfo| {
-            let one = |s: &Spread| s.pods.matches(&other.labels);
-            other.namespace == pod.namespace && asked.iter().any(one)
+            other.namespace == pod.namespace && asked().any(|(_, pods)| pods.matches(&other.labels))
         };
-        let known = |n: &NodeInfo| asked.iter().all(|s| n.labels.contains_key(&s.topology));
+        let known = |n: &NodeInfo| asked().all(|(s, _)| n.labels.contains_key(&s.topology));
         match event {
             Event::PodPlaced(other) | Event::PodRemoved(other) => counted(other),
             Event::PodResized { old, new } => counted(old) != counted(new),
@@ -148,12 +143,13 @@ impl FilterPlugin for PodTopologySpread {
             Event::NodeChanged { old, new } => {
                 let place = |s: &Spread| old.labels.get(&s.topology) != new.labels.get(&s.topology);
                 known(old) != known(new)
-                    || known(new) && (asked.iter().any(place) || old.taints != new.taints)
+                    || known(new) && (asked().any(|(s, _)| place(s)) || old.taints != new.taints)
             }
             Event::Changed { old } => {
                 let tolerates = old.tolerations != pod.tolerations;
-                let one = |s: &Spread| s.pods.matches(&old.labels) != s.pods.matches(&pod.labels);
-                asked.iter().any(|s| one(s) || tolerates && s.heed_taints)
+                let one =
+                    |pods: &PodSelector| pods.matches(&old.labels) != pods.matches(&pod.labels);
+                asked().any(|(s, pods)| one(pods) || tolerates && s.heed_taints)
             }
             _ => false,
         }
@@ -166,42 +162,35 @@ impl ScorePlugin for PodTopologySpread {
     }
 
     fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> bool {
-        !self.asked(pod, false).0.is_empty()
+        constraints(&self.defaults, pod, false).next().is_some()
     }
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        let (asked, own) = self.asked(pod, false);
+        let asked = constraints(&self.defaults, pod, false);
         self.groups.sync(cluster);
         // By default every node is a place; who names constraints himself leaves out those without the labels
-        let known_by = match own || !self.lenient {
-            true => labels(&asked),
+        let known_by = match !pod.spread.is_empty() || !self.lenient {
+            true => labels(asked.clone()),
             false => vec![],
         };
-        self.left_out.clear();
-        self.left_out.resize(nodes.len(), false);
+        let mut known = cluster.nodes().clone();
         for label in &known_by {
-            let domains = self.groups.domains(cluster, label);
-            for (out, node) in self.left_out.iter_mut().zip(nodes) {
-                *out |= !domains.known.contains(*node);
-            }
+            known.intersect(&self.groups.domains(cluster, label).known);
         }
-        let left = self.left_out.iter().filter(|out| !**out).count();
+        self.left_out.clear();
+        if known != *cluster.nodes() {
+            let unknown = (0..nodes.len()).filter(|i| !known.contains(nodes[*i]));
+            self.left_out.extend(unknown);
+        }
         self.sums.clear();
         self.sums.resize(nodes.len(), 0.0);
-        for spread in asked {
-            let (by_node, places) = self.groups.of(pod, &spread, &known_by, cluster);
-            let domains = &places.domains;
+        for (spread, pods) in asked {
+            let (by_node, places) = self.groups.of(pod, (spread, pods), &known_by, cluster);
+            let (domains, there) = (&*places.domains, &places.there[..]);
             let each_node = &*spread.topology == HOSTNAME;
-            let scored = || nodes.iter().zip(&self.left_out).filter(|(_, out)| !**out);
-            let size = if each_node {
-                left
-            } else {
-                // Nodes without the label are one more place
-                let mut seen = vec![false; domains.count() + 1];
-                for (node, _) in scored() {
-                    seen[domains.of(*node).unwrap_or(domains.count())] = true;
-                }
-                seen.iter().filter(|s| **s).count()
+            let size = match each_node {
+                true => nodes.len() - self.left_out.len(),
+                false => domains.count_among(nodes.iter().copied().filter(|n| known.contains(*n))),
             };
             let weight = ((size + 2) as f64).ln();
             let allowed = (spread.max_skew - 1) as f64;
@@ -209,27 +198,25 @@ impl ScorePlugin for PodTopologySpread {
                 if let Some(place) = domains.of(*node) {
                     let count = match each_node {
                         true => by_node[node.index()],
-                        false => places.there[place],
+                        false => there[place],
                     };
                     *sum += count as f64 * weight + allowed;
                 }
             }
         }
-        for ((out, sum), left_out) in out.iter_mut().zip(&self.sums).zip(&self.left_out) {
-            *out = if *left_out { 0 } else { rounded(*sum) };
+        for (out, sum) in out.iter_mut().zip(&self.sums) {
+            *out = rounded(*sum);
         }
+        self.left_out.iter().for_each(|i| out[*i] = 0);
     }
 
     fn normalize(&self, out: &mut [i64]) {
-        let scored = || out.iter().zip(&self.left_out).filter(|(_, left)| !**left);
-        let most = scored().map(|(p, _)| *p).max().unwrap_or(0).max(0);
-        let least = scored().map(|(p, _)| *p).min().unwrap_or(0);
-        for (points, left_out) in out.iter_mut().zip(&self.left_out) {
-            *points = match (left_out, most) {
-                (true, _) => 0,
-                (_, 0) => 100,
-                _ => 100 * (most + least - *points) / most,
-            };
-        }
+        // Below all others, so that they end at 0
+        self.left_out.iter().for_each(|i| out[*i] = -1);
+        let (least, most) = extremes(out.iter().copied().filter(|points| *points >= 0));
+        rescale(out, (least, most), |points| match most {
+            0 => 100,
+            _ => 100 * (most + least - points) / most,
+        });
     }
 }
