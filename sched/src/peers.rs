@@ -34,6 +34,15 @@ impl PodSelector {
         self.requirements.iter().all(|r| r.admits(value(r)))
     }
 
+    /// Labels, with their values, that every pod has which it matches.
+    pub(crate) fn required_labels(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<str>)> {
+        let requirements = self.requirements.iter();
+        requirements.filter_map(|r| match (r.operator, &r.values[..]) {
+            (Operator::In, [value]) => Some((&r.key, value)),
+            _ => None,
+        })
+    }
+
     /// Whether it asks for nothing, and so means all.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()

@@ -146,9 +146,10 @@ impl Requirement {
     /// Whether a label with this value, or none, will do.
     pub(crate) fn admits(&self, label: Option<&str>) -> bool {
         let listed = || label.is_some_and(|l| self.values.iter().any(|v| **v == *l));
-        let number = label.and_then(|l| l.parse::<i64>().ok());
-        let versus =
-            |ok: fn(&i64, &i64) -> bool| number.zip(self.bound()).is_some_and(|(n, b)| ok(&n, &b));
+        let number = || label.and_then(|l| l.parse::<i64>().ok());
+        let versus = |ok: fn(&i64, &i64) -> bool| {
+            number().zip(self.bound()).is_some_and(|(n, b)| ok(&n, &b))
+        };
         self.is_valid()
             && match self.operator {
                 Operator::In => listed(),

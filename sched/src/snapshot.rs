@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 mod columns;
 mod history;
 mod labels;
+mod pods;
 mod storage;
 mod taints;
 
@@ -14,6 +15,8 @@ pub use columns::ColumnKey;
 use history::History;
 pub use history::{Change, Stamp};
 pub use labels::Labels;
+pub(crate) use pods::LabelBloom;
+use pods::NodePods;
 pub use storage::{Provision, Storage};
 use taints::Taints;
 
@@ -53,7 +56,7 @@ struct State {
     live: NodeSet,
     unschedulable: NodeSet,
     infos: Arc<Vec<Option<Arc<NodeInfo>>>>,
-    pods: Arc<Vec<Arc<Vec<Arc<PodInfo>>>>>,
+    pods: Arc<Vec<Arc<NodePods>>>,
     /// Each change of a node's pods gives it a number that no other has had.
     pods_versions: Arc<Vec<u64>>,
     /// Nodes with pods that say something about others.

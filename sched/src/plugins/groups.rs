@@ -4,7 +4,7 @@ use super::{
 };
 use crate::{
     Change, Effect, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
-    Spread, Stamp, Toleration, lru::Lru,
+    Spread, Stamp, Toleration, lru::Lru, snapshot::LabelBloom,
 };
 use std::sync::Arc;
 
@@ -22,6 +22,7 @@ pub(super) struct Groups {
 struct Group {
     namespace: Arc<str>,
     pods: PodSelector,
+    labels: LabelBloom,
     by_node: Vec<i64>,
     places: Lru<Places, 64>,
 }
@@ -104,7 +105,9 @@ impl Groups {
                     Change::Left(pod, node) => (pod, node, -1),
                     _ => continue,
                 };
-                for group in self.kept.iter_mut().filter(|g| g.has(&pod)) {
+                let labels = LabelBloom::of(&pod);
+                let has = |g: &&mut Group| labels.may_contain(g.labels) && g.has(&pod);
+                for group in self.kept.iter_mut().filter(has) {
                     group.add(node, pods);
                 }
             }
@@ -128,14 +131,13 @@ impl Groups {
             let mut group = Group {
                 namespace: pod.namespace.clone(),
                 pods: pods.clone(),
-                by_node: vec![],
+                labels: LabelBloom::required([pods]),
+                by_node: vec![0; cluster.slots()],
                 places: Lru::default(),
             };
-            let count = |i| {
-                let pods = cluster.pods(NodeId(i as u32)).iter();
-                pods.filter(|p| group.has(p)).count() as i64
-            };
-            group.by_node = (0..cluster.slots()).map(count).collect();
+            for (other, node) in cluster.pods_that_may_have(group.labels) {
+                group.by_node[node.index()] += i64::from(group.has(other));
+            }
             group
         });
         let group = self.kept.put(group);

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     Change, Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodTerm, Prepared, Reason,
-    Rejection, ScorePlugin, Snapshot, Stamp, lru::Lru,
+    Rejection, ScorePlugin, Snapshot, Stamp, lru::Lru, snapshot::LabelBloom,
 };
 use std::sync::Arc;
 
@@ -139,11 +139,10 @@ impl InterPodAffinity {
         let same = |a: &Asked| a.topology == *topology && a.terms == terms;
         let asked = self.asked.take(same).unwrap_or_else(|| {
             let mut there = Presence::new(topology);
-            for (i, pods) in (0..cluster.slots()).map(|i| (i, cluster.pods(NodeId(i as u32)))) {
-                let meant = |pod: &&Arc<PodInfo>| terms.iter().all(|t| means(t, pod, cluster));
-                match pods.iter().filter(meant).count() {
-                    0 => {}
-                    pods => there.add(NodeId(i as u32), pods as i64),
+            let labels = LabelBloom::required(terms.iter().map(|t| &t.pods));
+            for (pod, node) in cluster.pods_that_may_have(labels) {
+                if terms.iter().all(|t| means(t, pod, cluster)) {
+                    there.add(node, 1);
                 }
             }
             Asked {

@@ -1,7 +1,7 @@
 //! What pods that are there say of others, found by the pods that they mean.
 
 use super::{domains::Topology, presence::Presence};
-use crate::{LabelMap, NodeId, NodeSet, Operator, PodInfo, PodTerm, Snapshot};
+use crate::{LabelMap, NodeId, NodeSet, PodInfo, PodTerm, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Whether `term` means `pod`.
@@ -21,11 +21,8 @@ type Label = (Arc<str>, Arc<str>);
 
 /// A label that every pod has which `term` means, if it asks for one.
 fn handle(term: &PodTerm) -> Option<Label> {
-    let mut requirements = term.pods.requirements.iter();
-    requirements.find_map(|r| match (r.operator, &r.values[..]) {
-        (Operator::In, [value]) => Some((r.key.clone(), value.clone())),
-        _ => None,
-    })
+    let (key, value) = term.pods.required_labels().next()?;
+    Some((key.clone(), value.clone()))
 }
 
 /// Terms of pods that are there, each once however many pods have it, and where those are. `W` is what else tells terms apart.

@@ -1,0 +1,111 @@
+//! The pods of each node, and how those with some labels are found without a look at the others.
+
+use super::Snapshot;
+use crate::{NodeId, PodInfo, PodSelector};
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+};
+
+/// The pods of one node, and beside each its [`LabelBloom`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct NodePods {
+    pods: Vec<Arc<PodInfo>>,
+    blooms: Vec<LabelBloom>,
+}
+
+impl NodePods {
+    pub(super) fn push(&mut self, pod: Arc<PodInfo>) {
+        self.blooms.push(LabelBloom::of(&pod));
+        self.pods.push(pod);
+    }
+
+    pub(super) fn swap_remove(&mut self, at: usize) -> Arc<PodInfo> {
+        self.blooms.swap_remove(at);
+        self.pods.swap_remove(at)
+    }
+}
+
+impl std::ops::Deref for NodePods {
+    type Target = [Arc<PodInfo>];
+
+    fn deref(&self) -> &Self::Target {
+        &self.pods
+    }
+}
+
+/// A Bloom filter of labels with their values.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct LabelBloom(u64);
+
+impl LabelBloom {
+    pub(crate) fn of(pod: &PodInfo) -> Self {
+        Self::new(pod.labels.iter())
+    }
+
+    /// Of the labels that every pod has which all of `selectors` match.
+    pub(crate) fn required<'a>(selectors: impl IntoIterator<Item = &'a PodSelector>) -> Self {
+        Self::new(selectors.into_iter().flat_map(PodSelector::required_labels))
+    }
+
+    /// `false`: some label of `other` is certainly not in it.
+    pub(crate) fn may_contain(self, other: Self) -> bool {
+        other.0 & !self.0 == 0
+    }
+
+    fn new<'a>(labels: impl Iterator<Item = (&'a Arc<str>, &'a Arc<str>)>) -> Self {
+        Self(labels.fold(0, |bits, (key, value)| {
+            let mut hasher = DefaultHasher::new();
+            (key, value).hash(&mut hasher);
+            let hash = hasher.finish().to_le_bytes();
+            // Four bits a label give the fewest false positives at about ten labels a pod
+            hash[..4]
+                .iter()
+                .fold(bits, |bits, byte| bits | 1 << (byte % 64))
+        }))
+    }
+}
+
+impl Snapshot {
+    /// All pods that have `labels`, and a few that do not, each with its node.
+    pub(crate) fn pods_that_may_have(&self, labels: LabelBloom) -> Vec<(&PodInfo, NodeId)> {
+        let mut found = vec![];
+        for (node, here) in (0..).map(NodeId).zip(self.state.pods.iter()) {
+            for (bloom, pod) in here.blooms.iter().zip(&here.pods) {
+                if bloom.may_contain(labels) {
+                    found.push((&**pod, node));
+                }
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{NodeInfo, Operator, PodUid, Requirement};
+
+    #[test]
+    fn no_pod_that_matches_is_missed_and_most_others_are_skipped() {
+        let mut cluster = Snapshot::default();
+        let node = cluster.set_node(NodeInfo::new("n"));
+        for n in 0..1_000 {
+            let pod = PodInfo::new(n.to_string()).with_label("app", (n % 100).to_string());
+            cluster.place(&pod.with_label("tier", "web").into(), node);
+        }
+        cluster.remove_pod(&PodUid("7".into()), node);
+        for (operator, values, matching, most) in [
+            (Operator::In, &["7"][..], 9, 50),
+            (Operator::In, &["99"], 10, 50),
+            (Operator::In, &["1", "2"], 20, 999),
+            (Operator::NotIn, &["7"], 990, 999),
+        ] {
+            let selector = PodSelector::new([Requirement::new("app", operator, values.to_vec())]);
+            let mut found = cluster.pods_that_may_have(LabelBloom::required([&selector]));
+            assert!(found.len() <= most, "{selector:?}");
+            found.retain(|(pod, _)| selector.matches(&pod.labels));
+            assert_eq!(found.len(), matching, "{selector:?}");
+        }
+    }
+}
