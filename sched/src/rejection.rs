@@ -115,14 +115,6 @@ impl Rejection {
         nodes
     }
 
-    /// Whether ending pods may make room on `node`.
-    pub(crate) fn is_curable(&self, node: NodeId) -> bool {
-        let mut refusals = self.refusals.iter().filter(|r| r.nodes.contains(node));
-        let first = refusals.next();
-        let curable = |r: &Refusal| r.reason.cure == Cure::Preemption;
-        first.is_some_and(curable) && refusals.all(curable)
-    }
-
     /// Takes back what was said of `nodes`.
     pub(crate) fn forget(&mut self, nodes: &NodeSet) {
         self.refusals.retain_mut(|r| {

@@ -157,7 +157,7 @@ impl Snapshot {
         if before == node {
             return;
         }
-        self.changed(Change::Others);
+        self.changed(Change::Nominations);
         let all = Arc::make_mut(&mut self.state.nominated);
         match node {
             Some(node) => all.insert(pod.uid.clone(), (pod.clone(), node)),

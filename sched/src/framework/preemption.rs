@@ -22,7 +22,9 @@ fn rank(pod: &PodInfo) -> (Reverse<i32>, Wall) {
 
 /// Where room may be made for a pod.
 struct Search {
-    nodes: Vec<NodeId>,
+    nodes: NodeSet,
+    /// Where the search begins.
+    first: NodeId,
     /// So many that will do are enough.
     most: usize,
     /// The filters that have something to say.
@@ -30,6 +32,17 @@ struct Search {
     /// They can say so offhand.
     offhand: bool,
     rivals: BTreeMap<NodeId, Vec<Arc<PodInfo>>>,
+}
+
+impl Search {
+    /// `nodes` in the order in which they are tried.
+    fn in_order(&self, nodes: &NodeSet) -> impl Iterator<Item = NodeId> {
+        let before = nodes.iter().take_while(|node| *node < self.first);
+        nodes
+            .iter()
+            .skip_while(|node| *node < self.first)
+            .chain(before)
+    }
 }
 
 pub(super) type Cost = (usize, i32, i64, usize, Reverse<Wall>);
@@ -67,30 +80,38 @@ impl Framework {
             return rooms.into_iter().min_by(|a, b| a.cost().cmp(&b.cost()));
         };
         let mut tried = attempts.recall(pod, cluster);
-        let open = |node: &NodeId| why.is_curable(*node) && !search.rivals.contains_key(node);
-        let rooms = tried.rooms.iter().filter(|(node, _)| open(node));
-        let mut rooms: Vec<_> = rooms.filter_map(|(_, room)| room.as_ref()).collect();
-        let (mut found, mut harmless) = (rooms.len(), rooms.iter().any(|(c, _)| c.0 == 0));
-        let mut best = rooms.drain(..).min_by_key(|(cost, _)| *cost).cloned();
-        for node in &search.nodes {
+        // What was found on a node holds only while no rival is nominated to it
+        let mut known = tried.nodes.clone();
+        known.intersect(&search.nodes);
+        search.rivals.keys().for_each(|node| known.remove(*node));
+        let rooms = tried
+            .rooms
+            .values()
+            .filter(|(_, room)| known.contains(room.node));
+        let mut found = 0;
+        let mut best = rooms
+            .inspect(|_| found += 1)
+            .min_by_key(|(cost, _)| cost)
+            .cloned();
+        let mut untried = search.nodes.clone();
+        untried.subtract(&known);
+        for node in search.in_order(&untried) {
+            let harmless = best.as_ref().is_some_and(|(_, room)| room.violations == 0);
             if found >= search.most && harmless {
                 break;
             }
-            let contested = search.rivals.contains_key(node);
-            if tried.rooms.contains_key(node) && !contested {
-                continue;
-            }
-            let room = self.room_on(pod, *node, cluster, &search.active, contested);
+            let contested = search.rivals.contains_key(&node);
+            let room = self.room_on(pod, node, cluster, &search.active, contested);
             let room = room.map(|room| (room.cost(), room));
             if let Some((cost, _)) = &room {
                 found += 1;
-                harmless |= cost.0 == 0;
                 if best.as_ref().is_none_or(|(least, _)| cost < least) {
                     best.clone_from(&room);
                 }
             }
             if !contested {
-                tried.rooms.insert(*node, room);
+                tried.nodes.insert(node);
+                tried.rooms.extend(room.map(|room| (node, room)));
             }
         }
         attempts.keep(tried);
@@ -112,9 +133,9 @@ impl Framework {
 
     fn try_all(&mut self, pod: &PodInfo, cluster: &Snapshot, search: &Search) -> Vec<Room> {
         let mut rooms: Vec<Room> = vec![];
-        for node in &search.nodes {
-            let contested = search.rivals.contains_key(node);
-            rooms.extend(self.room_on(pod, *node, cluster, &search.active, contested));
+        for node in search.in_order(&search.nodes) {
+            let contested = search.rivals.contains_key(&node);
+            rooms.extend(self.room_on(pod, node, cluster, &search.active, contested));
             if rooms.len() >= search.most && rooms.iter().any(|r| r.violations == 0) {
                 break;
             }
@@ -131,20 +152,19 @@ impl Framework {
         }
         let mut scratch = Rejection::default();
         let (_, active) = prepare(&mut self.filters, pod, cluster, &mut scratch)?;
-        let mut nodes: Vec<_> = possible.iter().collect();
-        let most = least.max(nodes.len() * percent / 100);
-        if nodes.len() > most {
-            // Not always the same nodes, where not all are tried
-            let first = draw(pod) % nodes.len();
-            nodes.rotate_left(first);
-        }
+        let count = possible.len();
+        let most = least.max(count * percent / 100);
+        // Not always the same nodes, where not all are tried
+        let skipped = if count > most { draw(pod) % count } else { 0 };
+        let first = possible.iter().nth(skipped)?;
         Some(Search {
             offhand: self
-                .fits_without(pod, nodes[0], cluster, &active, &[])
+                .fits_without(pod, first, cluster, &active, &[])
                 .is_some(),
             rivals: cluster.rivals(pod),
             active,
-            nodes,
+            nodes: possible,
+            first,
             most,
         })
     }

@@ -1,5 +1,5 @@
 use super::preemption::{Cost, Room};
-use crate::{Change, NodeId, PodInfo, Snapshot, Stamp, lru::Lru};
+use crate::{Change, NodeId, NodeSet, PodInfo, Snapshot, Stamp, lru::Lru};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// For pods that ask for the same and are as important, whom it takes to make room for one on each node that was tried.
@@ -13,8 +13,9 @@ pub(super) struct Attempts {
 pub(super) struct Tried {
     like: Arc<PodInfo>,
     at: Stamp,
-    /// `None`: there is no room to be made.
-    pub(super) rooms: BTreeMap<NodeId, Option<(Cost, Room)>>,
+    pub(super) nodes: NodeSet,
+    /// Of those of them on which room can be made.
+    pub(super) rooms: BTreeMap<NodeId, (Cost, Room)>,
 }
 
 impl Attempts {
@@ -25,20 +26,23 @@ impl Attempts {
             return Tried {
                 like: Arc::new(pod.clone()),
                 at: cluster.stamp(),
+                nodes: NodeSet::default(),
                 rooms: BTreeMap::new(),
             };
         };
-        let known = cluster.changes_since(&tried.at, &mut self.changes);
+        let mut known = cluster.changes_since(&tried.at, &mut self.changes);
         for change in self.changes.drain(..) {
             match change {
                 Change::Placed(_, node) | Change::Left(_, node) => {
+                    tried.nodes.remove(node);
                     tried.rooms.remove(&node);
                 }
-                Change::Nodes | Change::Budgets => tried.rooms.clear(),
+                Change::Nodes | Change::Budgets => known = false,
                 _ => {}
             }
         }
         if !known {
+            tried.nodes.clear();
             tried.rooms.clear();
         }
         tried.at = cluster.stamp();

@@ -23,6 +23,8 @@ pub enum Change {
     Budgets,
     /// A namespace came, went or has other labels.
     Namespaces,
+    /// A pod was nominated to a node, or is no longer.
+    Nominations,
     /// Anything else that a [`Snapshot`] holds.
     Others,
 }
@@ -154,7 +156,12 @@ impl Snapshot {
     pub fn follow(&mut self, other: &Self) {
         let mut way = vec![];
         let known = other.changes_since(&self.stamp(), &mut way);
-        let pods = |c: &Change| matches!(c, Change::Placed(..) | Change::Left(..));
+        let pods = |c: &Change| {
+            matches!(
+                c,
+                Change::Placed(..) | Change::Left(..) | Change::Nominations
+            )
+        };
         if !known || !way.iter().all(pods) {
             *self = other.fork();
             return;
@@ -163,6 +170,7 @@ impl Snapshot {
             match change {
                 Change::Placed(pod, node) => self.put(&pod, node),
                 Change::Left(pod, node) => drop(self.take(&pod.uid, node)),
+                Change::Nominations => self.state.nominated = other.state.nominated.clone(),
                 _ => {}
             }
         }
