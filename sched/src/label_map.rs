@@ -48,6 +48,11 @@ impl LabelMap {
         self.0.is_empty()
     }
 
+    /// Names and values, to be replaced by equal ones.
+    pub(crate) fn strings_mut(&mut self) -> impl Iterator<Item = &mut Arc<str>> {
+        self.0.iter_mut().flat_map(|(key, value)| [key, value])
+    }
+
     /// All, in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<str>)> {
         self.0.iter().map(|(key, value)| (key, value))

@@ -56,6 +56,7 @@
 mod explanation;
 mod first_fit;
 mod framework;
+mod interner;
 mod label_map;
 mod lru;
 mod node;
@@ -80,6 +81,7 @@ pub use framework::{
     FilterPlugin, Framework, NodeFilter, Prepared, ReasonId, Room, Scalar, Scope, ScorePlugin,
     TieBreak,
 };
+pub use interner::Interner;
 pub use label_map::LabelMap;
 pub use node::{Effect, NodeId, NodeInfo, Taint};
 pub use node_set::NodeSet;

@@ -2,8 +2,8 @@
 
 use crate::workloads;
 use luthier_sched::{
-    Decision, NodeId, Operator, PodInfo, PodSelector, Requirement, Resources, Scheduler, Snapshot,
-    Toleration, plugins,
+    Decision, Interner, NodeId, Operator, PodInfo, PodSelector, Requirement, Resources, Scheduler,
+    Snapshot, Toleration, plugins,
 };
 use std::{error::Error, sync::Arc};
 
@@ -27,10 +27,11 @@ pub(crate) fn measure() -> Result<Memory, Box<dyn Error>> {
         cluster.set_node(workloads::node(n));
     }
     let with_nodes = resident()?;
+    let mut interner = Interner::default();
     for n in 0..PODS {
         let node = NodeId((n % NODES) as u32);
         let pod = pod(n).with_node_name(cluster.name(node));
-        cluster.place(&Arc::new(pod), node);
+        cluster.place(&interner.pod(&pod), node);
     }
     let with_pods = resident()?;
     let mut scheduler = plugins::kubernetes();

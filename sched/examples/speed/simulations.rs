@@ -1,7 +1,7 @@
 //! How long `simulate` takes for a full cluster.
 
 use crate::{NODES, micros, now, workloads};
-use luthier_sched::{Hypothesis, NodeId, PodInfo, Snapshot, plugins, simulate};
+use luthier_sched::{Hypothesis, Interner, NodeId, PodInfo, Snapshot, plugins, simulate};
 use std::sync::Arc;
 
 pub(crate) const PODS: usize = 150_000;
@@ -12,10 +12,11 @@ pub(crate) fn measure() -> [(&'static str, f64); 3] {
     for n in 0..NODES {
         cluster.set_node(workloads::node(n));
     }
+    let mut interner = Interner::default();
     for n in 0..PODS {
         // The thirty pods of a node are of thirty Deployments
         let node = NodeId((n / (PODS / NODES)) as u32);
-        cluster.place(&Arc::new(workloads::of_a_deployment(n)), node);
+        cluster.place(&interner.pod(&workloads::of_a_deployment(n)), node);
     }
     let time = |changes: &[Hypothesis], placed: usize| {
         let mut times = [(); 5].map(|()| {
