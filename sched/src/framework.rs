@@ -3,7 +3,7 @@ use crate::{
     Scheduler, Snapshot,
 };
 use kept::{Kept, Memory, Plugins};
-use std::sync::Arc;
+use std::{borrow::Borrow, sync::Arc};
 use tried::Attempts;
 
 mod choice;
@@ -310,12 +310,16 @@ impl Framework {
     }
 }
 
-fn add(totals: &mut [i64], points: &[i64], weight: i64) {
+/// Adds `weight` times each of `points` to its total.
+#[inline]
+pub(crate) fn add(totals: &mut [i64], points: impl IntoIterator<Item: Borrow<i64>>, weight: i64) {
     let both = totals.iter_mut().zip(points);
     match weight {
-        // There is no instruction that multiplies several of these at once
-        1 => both.for_each(|(total, points)| *total += points),
-        _ => both.for_each(|(total, points)| *total += points * weight),
+        // There is no instruction that multiplies several of these at once, so the default weights are spelled out
+        1 => both.for_each(|(total, points)| *total += points.borrow()),
+        2 => both.for_each(|(total, points)| *total += points.borrow() * 2),
+        3 => both.for_each(|(total, points)| *total += points.borrow() * 3),
+        _ => both.for_each(|(total, points)| *total += points.borrow() * weight),
     }
 }
 

@@ -1,4 +1,4 @@
-use crate::{NodeId, NodeSet};
+use crate::NodeSet;
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// Why a plugin refuses a node.

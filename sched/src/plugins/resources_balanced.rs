@@ -76,8 +76,8 @@ impl ScorePlugin for BalancedAllocation {
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
         let shares = shares(pod, cluster, &self.resources, false);
-        // Neither balance is below 50 or above 100, so the shift divides
-        let points = |with: i64, without: i64| 50 + ((50 + with - without) >> 1);
+        // Neither balance is below 50 or above 100, so the sum is not negative
+        let points = |with: i64, without: i64| 50 + ((50 + with - without) as u64 / 2) as i64;
         let (mut first, mut second) = (Gather::new(), Gather::new());
         for (nodes, out) in nodes.chunks(BATCH).zip(out.chunks_mut(BATCH)) {
             if let [a, b] = &shares[..]

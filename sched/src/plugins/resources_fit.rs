@@ -1,7 +1,7 @@
 use super::shares::{BATCH, Gather, Share, amount_of, float, floor, percent, shares};
 use crate::{
     Amounts, Cure, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection,
-    Remedy, Resources, Scope, ScorePlugin, Snapshot,
+    Remedy, Resources, Scope, ScorePlugin, Snapshot, framework::add,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -296,10 +296,11 @@ fn least_allocated(
             return false;
         };
         let wanted = share.wanted as f64;
-        for ((out, has), used) in out.iter_mut().zip(has).zip(used) {
+        let points = has.iter().zip(used).map(|(has, used)| {
             let free = (float(*has) - float(*used) - wanted).max(0.0);
-            *out += share.weight * floor(free * 100.0 / float(*has));
-        }
+            floor(free * 100.0 / float(*has))
+        });
+        add(out, points, share.weight);
     }
     match shares.iter().map(|s| s.weight).sum::<i64>() {
         0 | 1 => {}
