@@ -11,7 +11,7 @@ use luthier_sched::{
 use std::{sync::Arc, time::Instant};
 
 const NODES: usize = 5_000;
-const PODS: usize = 20_000;
+const PODS: usize = 10_000;
 
 fn cluster() -> Snapshot {
     let mut cluster = Snapshot::default();
@@ -31,13 +31,13 @@ fn rest(framework: Framework) -> Framework {
         .score(plugins::BalancedAllocation::default(), 1)
 }
 
-/// Decisions a second. One pod in ten is like no other.
+/// Decisions a second. One pod in `odd` is like no other.
 #[expect(clippy::disallowed_methods, reason = "it measures real time")]
-fn speed(mut scheduler: Framework) -> f64 {
+fn speed(mut scheduler: Framework, odd: usize) -> f64 {
     let mut cluster = cluster();
     let begun = Instant::now();
     for n in 0..PODS {
-        let cpu = if n % 10 == 0 { n as i64 % 997 } else { 100 };
+        let cpu = if n % odd == 0 { n as i64 % 997 } else { 100 };
         let pod = PodInfo::new(format!("pod-{n}")).with_requests(Resources::new(cpu, 1 << 20));
         let pod = Arc::new(pod);
         let decision = scheduler.schedule(std::slice::from_ref(&pod), &cluster);
@@ -51,16 +51,17 @@ fn speed(mut scheduler: Framework) -> f64 {
 }
 
 fn main() {
-    let (mut own, mut built_in) = (0f64, 0f64);
-    for _ in 0..5 {
-        own = own.max(speed(rest(
-            Framework::default().filter(Scalar::new(Cordon)),
-        )));
-        let same = Framework::default().filter(plugins::NodeUnschedulable::new());
-        built_in = built_in.max(speed(rest(same)));
+    for (pods, odd) in [("one pod in ten differs", 10), ("all pods differ", 1)] {
+        let (mut own, mut built_in) = (0f64, 0f64);
+        for _ in 0..5 {
+            let cordon = Framework::default().filter(Scalar::new(Cordon));
+            own = own.max(speed(rest(cordon), odd));
+            let same = Framework::default().filter(plugins::NodeUnschedulable::new());
+            built_in = built_in.max(speed(rest(same), odd));
+        }
+        println!(
+            "{pods}: one's own {own:.0} decisions a second, built in {built_in:.0}: {:.2}",
+            own / built_in
+        );
     }
-    println!(
-        "one's own {own:.0} decisions a second, built in {built_in:.0}: {:.2}",
-        own / built_in
-    );
 }
