@@ -56,6 +56,19 @@ fn decide(scheduler: &mut Framework, pod: &Arc<PodInfo>, cluster: &Snapshot) -> 
     (decision, text)
 }
 
+/// The names of the nodes of a gang, or why it waits.
+fn decide_gang(
+    scheduler: &mut Framework,
+    pods: &[Arc<PodInfo>],
+    cluster: &Snapshot,
+) -> Vec<String> {
+    match scheduler.schedule(pods, cluster) {
+        Decision::Group(nodes) => nodes.iter().map(|n| cluster.name(*n).into()).collect(),
+        Decision::Wait(why) => vec![why.to_string()],
+        other => panic!("{other:?} for a gang"),
+    }
+}
+
 /// What speaks for and against each node.
 fn explain(scheduler: &mut Framework, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Vec<String> {
     let said = scheduler.explain(pod, cluster).nodes.into_iter();
@@ -96,6 +109,14 @@ fn live(seed: u64) {
             let ours = (ours, explain(&mut remembers, &pod, &world.cluster));
             let theirs = (theirs, explain(&mut plain, &pod, &anew));
             panic!("seed {seed}, step {step}: {ours:#?}\nanew: {theirs:#?}\nfor {pod:?}");
+        }
+        if chance.below(8) == 0 {
+            let gang = [(); 3].map(|()| world.pod(&mut chance));
+            assert_eq!(
+                decide_gang(&mut remembers, &gang, &world.cluster),
+                decide_gang(&mut plain, &gang, &anew),
+                "seed {seed}, step {step}: {gang:?}"
+            );
         }
         world.carry_out(&mut remembers, &pod, decision);
         world.event(&mut remembers, &mut chance);

@@ -25,6 +25,8 @@ pub(crate) struct World {
     /// Pods come in a few kinds, as those of workloads do.
     kinds: Vec<PodInfo>,
     made: u64,
+    /// How many names there are for nodes.
+    names: u64,
 }
 
 fn one<'a, T>(of: &'a [T], chance: &mut Rng) -> &'a T {
@@ -175,9 +177,15 @@ impl World {
             budgets: BTreeMap::new(),
             kinds: (0..2 + chance.below(4)).map(|_| kind(chance)).collect(),
             made: 0,
+            // Small clusters fill up; large ones take the paths for whole words of a set and for many domains
+            names: if once_in(25, chance) { 99 } else { 8 },
         };
         store(&mut world.cluster);
-        for _ in 0..chance.below(8) {
+        // Empty slots, so that the nodes lie in more than one word
+        for n in 0..*one(&[0, 0, 40, 61], chance) {
+            world.cluster.slot(&format!("absent{n}"));
+        }
+        for _ in 0..chance.below(world.names) {
             world.set_node(chance);
         }
         world
@@ -194,7 +202,7 @@ impl World {
     }
 
     fn set_node(&mut self, chance: &mut Rng) {
-        let name = format!("n{}", chance.below(8));
+        let name = format!("n{}", chance.below(self.names));
         let node = node(&name, chance);
         self.cluster.set_node(node.clone());
         self.nodes.insert(name, node);
