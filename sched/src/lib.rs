@@ -49,6 +49,10 @@
 //! - A cache inside a plugin is keyed by [`Snapshot::stamp`], which no two states of a cluster share, forks included.
 //! - Times and units: cpu in thousandths of a core, memory and storage in bytes, priorities as in Kubernetes (higher first).
 //!
+//! # Speed and memory
+//! Pods that ask for the same share what was worked out. In a large cluster, pass pods
+//! through an [`Interner`]. `docs/scheduler-speed.md` has the layout, the bounds of the caches, and the figures.
+//!
 //! # To begin from
 //! `examples/cheapest.rs` is a scheduler of one's own in a hundred lines, `examples/plugin` a rule of one's own among those of Kubernetes.
 //! With the feature `testing` there is a contract that any [`Scheduler`] can be held to: `luthier_sched::testing`.
