@@ -1,4 +1,4 @@
-use crate::{NodeId, NodeSet, PodInfo, Snapshot};
+use crate::{NodeSet, PodInfo, Snapshot};
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// Why a plugin refuses a node.
@@ -124,17 +124,9 @@ impl Rejection {
     /// Whether `pod`, refused so, waits for preempted pods to end on the node that was nominated for it.
     pub fn awaits_victims(&self, pod: &PodInfo, cluster: &Snapshot) -> bool {
         let node = pod.nominated.as_ref().and_then(|name| cluster.node(name));
-        let node = node.filter(|node| self.is_curable(*node));
+        let node = node.filter(|node| self.curable().contains(*node));
         let mut there = node.into_iter().flat_map(|node| cluster.pods(node));
         there.any(|p| p.giving_way && p.priority < pod.priority)
-    }
-
-    /// Whether ending pods may make room on `node`.
-    pub(crate) fn is_curable(&self, node: NodeId) -> bool {
-        let mut refusals = self.refusals.iter().filter(|r| r.nodes.contains(node));
-        let first = refusals.next();
-        let curable = |r: &Refusal| r.reason.cure == Cure::Preemption;
-        first.is_some_and(curable) && refusals.all(curable)
     }
 
     /// Takes back what was said of `nodes`.

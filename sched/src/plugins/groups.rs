@@ -1,7 +1,10 @@
-use super::domains::{Domains, Topology};
+use super::{
+    domains::{Domains, Topology},
+    levels::Levels,
+};
 use crate::{
     Change, Effect, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
-    Spread, Stamp, Toleration,
+    Spread, Stamp, Toleration, lru::Lru, snapshot::LabelBloom,
 };
 use std::sync::Arc;
 
@@ -11,18 +14,17 @@ pub(super) struct Groups {
     at: Option<Stamp>,
     changes: Vec<Change>,
     topology: Topology,
-    kept: Vec<Group>,
-    clock: u64,
+    kept: Lru<Group, 64>,
 }
 
 /// Pods of one namespace with some labels.
 #[derive(Debug)]
-pub(super) struct Group {
+struct Group {
     namespace: Arc<str>,
     pods: PodSelector,
-    pub(super) by_node: Vec<i64>,
-    places: Vec<Places>,
-    used: u64,
+    labels: LabelBloom,
+    by_node: Vec<i64>,
+    places: Lru<Places, 64>,
 }
 
 /// Where pods of a group may be, and how many are in each place.
@@ -38,6 +40,8 @@ pub(super) struct Places {
     pub(super) there: Vec<i64>,
     /// The domains with nodes that count.
     open: Vec<bool>,
+    /// Kept from the first time that they are asked for.
+    levels: Option<Levels>,
 }
 
 /// What tells places apart.
@@ -49,9 +53,6 @@ struct Terms {
     selector: Option<NodeSelector>,
     tolerations: Option<Vec<Toleration>>,
 }
-
-/// Beyond it, what nobody asked for longest is forgotten.
-const MOST: usize = 64;
 
 impl Group {
     fn has(&self, pod: &PodInfo) -> bool {
@@ -66,23 +67,29 @@ impl Group {
             self.by_node.resize(node.index() + 1, 0);
         }
         self.by_node[node.index()] += pods;
-        for places in &mut self.places {
+        for places in self.places.iter_mut() {
             if places.admitted.contains(node)
                 && let Some(domain) = places.domains.of(node)
             {
+                let before = places.there[domain];
                 places.there[domain] += pods;
+                if let Some(levels) = &mut places.levels {
+                    levels.shift(&places.domains, domain, before, before + pods);
+                }
             }
         }
     }
 }
 
 impl Places {
-    /// How many are in the place with the fewest; none if there are fewer places than `least`.
-    pub(super) fn fewest(&self, least: usize) -> i64 {
-        let open = || self.there.iter().zip(&self.open).filter(|(_, open)| **open);
-        let fewest = open().map(|(n, _)| *n).min();
-        let enough = least <= 1 || open().count() >= least;
-        fewest.filter(|_| enough).unwrap_or(0)
+    pub(super) fn levels(&mut self) -> &Levels {
+        self.levels.get_or_insert_with(|| {
+            let mut levels = Levels::default();
+            for (domain, (pods, open)) in self.there.iter().zip(&self.open).enumerate() {
+                levels.insert(&self.domains, domain, *pods, *open);
+            }
+            levels
+        })
     }
 }
 
@@ -98,7 +105,9 @@ impl Groups {
                     Change::Left(pod, node) => (pod, node, -1),
                     _ => continue,
                 };
-                for group in self.kept.iter_mut().filter(|g| g.has(&pod)) {
+                let labels = LabelBloom::of(&pod);
+                let has = |g: &&mut Group| labels.may_contain(g.labels) && g.has(&pod);
+                for group in self.kept.iter_mut().filter(has) {
                     group.add(node, pods);
                 }
             }
@@ -109,38 +118,29 @@ impl Groups {
         self.at = Some(cluster.stamp());
     }
 
-    /// The pods that `spread` counts for `pod`, and the places that it knows. `known_by`: labels without which a node is no place.
+    /// By node the `pods` of the namespace of `pod`, and the places that `spread` knows. `known_by`: labels without which a node is no place.
     pub(super) fn of(
         &mut self,
         pod: &PodInfo,
-        spread: &Spread,
+        (spread, pods): (&Spread, &PodSelector),
         known_by: &[Arc<str>],
         cluster: &Snapshot,
-    ) -> (&Group, &Places) {
-        self.clock += 1;
-        let same = |g: &Group| g.namespace == pod.namespace && g.pods == spread.pods;
-        let at = self.kept.iter().position(same).unwrap_or_else(|| {
-            if self.kept.len() >= MOST {
-                let oldest = (0..MOST).min_by_key(|i| self.kept[*i].used);
-                self.kept.swap_remove(oldest.unwrap_or(0));
-            }
+    ) -> (&[i64], &mut Places) {
+        let same = |g: &Group| g.namespace == pod.namespace && g.pods == *pods;
+        let group = self.kept.take(same).unwrap_or_else(|| {
             let mut group = Group {
                 namespace: pod.namespace.clone(),
-                pods: spread.pods.clone(),
-                by_node: vec![],
-                places: vec![],
-                used: 0,
+                pods: pods.clone(),
+                labels: LabelBloom::required([pods]),
+                by_node: vec![0; cluster.slots()],
+                places: Lru::default(),
             };
-            let count = |i| {
-                let pods = cluster.pods(NodeId(i as u32)).iter();
-                pods.filter(|p| group.has(p)).count() as i64
-            };
-            group.by_node = (0..cluster.slots()).map(count).collect();
-            self.kept.push(group);
-            self.kept.len() - 1
+            for (other, node) in cluster.pods_that_may_have(group.labels) {
+                group.by_node[node.index()] += i64::from(group.has(other));
+            }
+            group
         });
-        let group = &mut self.kept[at];
-        group.used = self.clock;
+        let group = self.kept.put(group);
         group.by_node.resize(cluster.slots(), 0);
         let terms = Terms {
             topology: spread.topology.clone(),
@@ -148,26 +148,11 @@ impl Groups {
             selector: pod.selector.clone().filter(|_| spread.heed_selector),
             tolerations: spread.heed_taints.then(|| pod.tolerations.clone()),
         };
-        let version = cluster.nodes_version();
-        let known = group.places.iter().position(|p| p.of == terms);
-        let which = match known {
-            Some(which) if group.places[which].version == version => which,
-            known => {
-                let places = places(terms, pod, cluster, &group.by_node, &mut self.topology);
-                match known {
-                    Some(which) => {
-                        group.places[which] = places;
-                        which
-                    }
-                    None => {
-                        group.places.truncate(MOST - 1);
-                        group.places.push(places);
-                        group.places.len() - 1
-                    }
-                }
-            }
-        };
-        (group, &group.places[which])
+        let known = group.places.take(|p| p.of == terms);
+        let places = known
+            .filter(|p| p.version == cluster.nodes_version())
+            .unwrap_or_else(|| places(terms, pod, cluster, &group.by_node, &mut self.topology));
+        (&group.by_node, group.places.put(places))
     }
 
     pub(super) fn domains(&mut self, cluster: &Snapshot, label: &Arc<str>) -> Arc<Domains> {
@@ -213,5 +198,6 @@ fn places(
         admitted,
         there,
         open,
+        levels: None,
     }
 }
