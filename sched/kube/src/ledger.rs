@@ -16,7 +16,7 @@ use luthier_core::Delta;
 use luthier_env::{Cancel, Mono};
 use luthier_kube::key_of;
 use luthier_sched::{
-    Event, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
+    Event, Interner, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
 };
 use round::Round;
 use std::{
@@ -41,6 +41,7 @@ pub(crate) struct Ledger {
     scheduler: Dispatcher,
     round: Option<Round>,
     gangs: Gangs,
+    interner: Interner,
     cluster: Snapshot,
     queue: Queue,
     placed: BTreeMap<PodUid, Placed>,
@@ -87,6 +88,7 @@ impl Ledger {
             scheduler: Dispatcher::new(profiles),
             round: None,
             gangs: Gangs::default(),
+            interner: Interner::default(),
             cluster: Snapshot::default(),
             queue: Queue::new(profiles.backoff),
             placed: BTreeMap::new(),
@@ -220,7 +222,7 @@ impl Ledger {
 
     fn upsert(&mut self, now: Mono, pod: &Pod) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-        let info = Arc::new(pod_info(pod));
+        let info = self.interner.pod(&pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
             return self.gone(now, &info.uid);
         }

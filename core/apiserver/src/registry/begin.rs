@@ -27,7 +27,7 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
         .next()
         .is_some()
     {
-        objects.extend(crate::authorization::bootstrap::for_pod_groups());
+        objects.extend(crate::authorization::for_pod_groups());
     }
     for new in objects {
         let Some(kind) = kinds.resource(new.group, new.version, new.resource) else {

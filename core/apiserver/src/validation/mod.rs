@@ -190,7 +190,7 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         }
         ("coordination.k8s.io", "leases", "", _) => cluster::lease(&new, &mut errors),
         ("scheduling.k8s.io", "podgroups", "", old) => {
-            cluster::pod_group(&new, old.as_ref(), &mut errors)
+            cluster::pod_group(&new, old.as_ref(), &mut errors);
         }
         ("scheduling.k8s.io", "priorityclasses", "", old) => {
             cluster::priority_class(&new, old.as_ref(), &mut errors);

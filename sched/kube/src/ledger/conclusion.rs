@@ -76,7 +76,7 @@ impl Ledger {
                     });
                 }
                 Verdict::Fits(_) => {
-                    self.refuse(now, pod, obstacle.clone(), held_up.clone(), keeps_room)
+                    self.refuse(now, pod, obstacle.clone(), held_up.clone(), keeps_room);
                 }
                 Verdict::Preempts { why, .. } => {
                     let text = why.to_string();

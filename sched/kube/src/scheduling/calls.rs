@@ -57,14 +57,14 @@ impl Calls {
             Order::Bind(assignment) => {
                 let why = self.assign(&assignment).await.err()?;
                 return Some(Box::new(move |ledger, now| {
-                    ledger.unbound(now, &assignment.attempt.pod, why)
+                    ledger.unbound(now, &assignment.attempt.pod, why);
                 }));
             }
             Order::Preempt(all) => {
                 let result = self.in_time(self.preempt(&all)).await;
                 let result = result.map_err(|e| format!("preemption failed: {e}"));
                 return Some(Box::new(move |ledger, now| {
-                    ledger.preempted(now, all, result)
+                    ledger.preempted(now, all, result);
                 }));
             }
             Order::Ask(question) => {

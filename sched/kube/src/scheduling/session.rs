@@ -132,11 +132,7 @@ impl Session {
     }
 
     pub(super) fn carry_out(&self, order: Order) -> impl Future<Output = ()> + use<> {
-        let (calls, results, over) = (
-            self.calls.clone(),
-            self.results.clone(),
-            self.over.cancelled(),
-        );
+        let (calls, results, over) = (self.calls.clone(), self.results.clone(), self.over.clone());
         // A volume may take minutes, in which others are placed
         let waits = matches!(&order, Order::Bind(a) if !a.provisions.is_empty());
         let counted = (!waits).then(|| self.in_flight.clone());
@@ -146,7 +142,7 @@ impl Session {
         async move {
             let _counted = counted;
             luthier_env::select! {
-                () = over => {}
+                () = over.cancelled() => {}
                 news = Box::pin(calls.carry_out(order)) => {
                     results.lock().unwrap_or_else(PoisonError::into_inner).extend(news);
                 }
