@@ -397,7 +397,7 @@ impl Scheduler for Framework {
         for pod in pods {
             match self.place_one(pod, &trial) {
                 Ok(node) => {
-                    trial.place(pod, node);
+                    self.reserve(pod, node, &mut trial);
                     places.push(node);
                 }
                 Err(why) => {

@@ -44,6 +44,8 @@
 //! | extenders, provisioning before a decision | the loop asks the outside, told to by [`Decision::Ask`], and comes back with [`Scheduler::resume`] |
 //! | PreBind, Bind, PostBind | the loop's: they talk to the world. When they fail the loop calls [`Scheduler::release`] and queues the pod again |
 //!
+//! Volumes and [`devices`] are decided with the node, in `reserve`; the loop reads from the snapshot what it has to write for them.
+//!
 //! # Invariants
 //! - The same scheduler, given the same calls, gives the same answers.
 //! - A cache inside a plugin is keyed by [`Snapshot::stamp`], which no two states of a cluster share, forks included.
@@ -53,6 +55,7 @@
 //! `examples/cheapest.rs` is a scheduler of one's own in a hundred lines, `examples/plugin` a rule of one's own among those of Kubernetes.
 //! With the feature `testing` there is a contract that any [`Scheduler`] can be held to: `luthier_sched::testing`.
 
+pub mod devices;
 mod explanation;
 mod first_fit;
 mod framework;

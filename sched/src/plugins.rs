@@ -4,6 +4,7 @@
 
 mod declared_features;
 mod domains;
+mod dynamic_resources;
 mod groups;
 mod image_locality;
 mod node_affinity;
@@ -23,6 +24,7 @@ mod volumes;
 use crate::Framework;
 
 pub use declared_features::NodeDeclaredFeatures;
+pub use dynamic_resources::DynamicResources;
 pub use image_locality::ImageLocality;
 pub use node_affinity::NodeAffinity;
 pub use node_name::NodeName;
@@ -50,12 +52,14 @@ pub fn kubernetes() -> Framework {
         .filter(VolumeZone::default())
         .filter(PodTopologySpread::default())
         .filter(InterPodAffinity::default())
+        .filter(DynamicResources)
         .filter(NodeDeclaredFeatures)
         .score(TaintToleration::default(), 3)
         .score(NodeAffinity::default(), 2)
         .score(NodeResourcesFit::default(), 1)
         .score(PodTopologySpread::default(), 2)
         .score(InterPodAffinity::default(), 2)
+        .score(DynamicResources, 2)
         .score(BalancedAllocation::default(), 1)
         .score(ImageLocality, 1)
 }

@@ -63,6 +63,8 @@ pub struct PodInfo {
     pub containers: u32,
     /// What it mounts that limits where it can run.
     pub volumes: Vec<PodVolume>,
+    /// The claims to devices that it needs.
+    pub device_claims: Vec<crate::devices::PodClaim>,
     /// What the node's agent must be able to do, as agents call it.
     pub features: Vec<Arc<str>>,
     /// Names of what must happen elsewhere before it may be placed at all.

@@ -98,6 +98,11 @@ impl Rejection {
         each.map(|r| (r.plugin, &r.reason, r.nodes.len()))
     }
 
+    /// The nodes that were refused for `reason`.
+    pub(crate) fn refused_for(&self, reason: &Reason) -> Option<&NodeSet> {
+        Some(&self.refusals.iter().find(|r| r.reason == *reason)?.nodes)
+    }
+
     /// Why the pod was refused as such.
     pub fn pod_reason(&self) -> Option<(&'static str, &str)> {
         self.pod.as_ref().map(|(p, text)| (*p, &**text))

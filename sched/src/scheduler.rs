@@ -116,6 +116,10 @@ pub enum Event {
     ClaimChanged(Arc<Claim>),
     /// A volume, a class of volumes, or the room for new ones changed, or a volume was detached.
     StorageChanged,
+    /// A claim to devices came, went or says something else.
+    DeviceClaimChanged(crate::ClaimRef),
+    /// A slice or a class of devices changed, or devices became free.
+    DevicesChanged,
     /// Something that this crate has no word for.
     Other(Arc<str>),
 }

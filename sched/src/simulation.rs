@@ -75,9 +75,10 @@ pub fn simulate(
                 }
             }
             Hypothesis::Ended(pod) => {
-                let on = |node: &NodeId| trial.pods(*node).iter().any(|p| p.uid == pod);
-                let node = trial.nodes().iter().find(on);
-                if let Some(node) = node {
+                let on = |node| trial.pods(node).iter().find(|p| p.uid == pod).cloned();
+                let found = trial.nodes().iter().find_map(|n| Some((n, on(n)?)));
+                if let Some((node, ended)) = found {
+                    trial.vacate_devices(&ended);
                     scheduler.release(&pod, node, &mut trial);
                 }
             }
@@ -97,6 +98,7 @@ pub fn simulate(
                     let gone = trial.pods(node).iter().find(|p| p.uid == victim);
                     if let Some(gone) = gone.cloned() {
                         scheduler.release(&victim, node, &mut trial);
+                        trial.vacate_devices(&gone);
                         result
                             .preempted
                             .push((gone.clone(), trial.name(node).to_owned()));
@@ -148,6 +150,7 @@ fn drain(
 ) {
     for pod in trial.pods(node).to_vec() {
         trial.remove_pod(&pod.uid, node);
+        trial.vacate_devices(&pod);
         let selector = pod.selector.as_ref();
         let tied = selector.is_some_and(|s| {
             let possible = trial.select(s);

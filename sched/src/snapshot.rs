@@ -5,7 +5,9 @@ use columns::Column;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 mod columns;
+pub(crate) mod devices;
 mod history;
+pub(crate) mod inventory;
 mod labels;
 mod storage;
 mod taints;
@@ -76,6 +78,7 @@ struct State {
     ports: Arc<Ports>,
     images: Arc<Images>,
     storage: Arc<Storage>,
+    devices: Arc<devices::Devices>,
     /// By driver, how many volumes each node takes.
     attach_limits: Arc<BTreeMap<Arc<str>, Vec<i64>>>,
     columns: Vec<Arc<dyn Column>>,
