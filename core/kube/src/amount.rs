@@ -35,6 +35,11 @@ impl Amount {
         up(self.0, ONE / 1000)
     }
 
+    /// In billionths, exactly.
+    pub const fn to_nano(self) -> i128 {
+        self.0
+    }
+
     /// In units of `divisor`, rounded up, at most what fits; `None` if that is nothing.
     pub fn in_units_of(self, divisor: Self) -> Option<i64> {
         (divisor.0 > 0).then(|| up(self.0, divisor.0))

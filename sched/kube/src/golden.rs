@@ -117,6 +117,7 @@ fn cluster(objects: &Value) -> Result<Snapshot, String> {
         pools: list(&objects["csistoragecapacities"])?,
         attachments: list(&objects["volumeattachments"])?,
         node_drivers: list(&objects["csinodes"])?,
+        ..Lists::default()
     };
     Ok(lists.picture(pod_info).into_cluster())
 }

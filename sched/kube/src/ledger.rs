@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) mod devices;
 mod storage;
 
 /// What the scheduler knows, and what follows from it. No call, no clock, no task.
@@ -31,6 +32,7 @@ pub(crate) struct Ledger {
     unread: BTreeSet<&'static str>,
     /// Of each node.
     drivers: BTreeMap<String, Arc<CSINode>>,
+    device_claims: devices::DeviceClaims,
     /// When pods were last looked through for one that was overlooked.
     swept: Mono,
 }
@@ -51,6 +53,12 @@ pub(crate) enum Order {
         node: String,
         /// What must be done for its claims first.
         provisions: Vec<Provision>,
+        reservations: devices::Reservations,
+    },
+    /// The pod gives up a claim to devices that keeps it from nodes.
+    Deallocate {
+        pod: Arc<PodInfo>,
+        claim: devices::Deallocation,
     },
     /// Nothing is done with the pod, and this is why.
     Tell { pod: Arc<PodInfo>, why: String },
@@ -64,7 +72,7 @@ pub(crate) enum Order {
 }
 
 /// Everything that a decision looks at.
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 14] = [
     "pods",
     "nodes",
     "namespaces",
@@ -76,6 +84,9 @@ const KINDS: [&str; 11] = [
     "drivers",
     "attachments",
     "node drivers",
+    "device classes",
+    "device slices",
+    "device claims",
 ];
 
 /// How often pods are looked through that wait for an event.
@@ -91,6 +102,7 @@ impl Ledger {
             placed: BTreeMap::new(),
             unread: KINDS.into(),
             drivers: BTreeMap::new(),
+            device_claims: devices::DeviceClaims::default(),
             swept: Mono::default(),
         }
     }
@@ -103,6 +115,9 @@ impl Ledger {
     ) -> Option<Order> {
         if !self.unread.is_empty() {
             return None;
+        }
+        if let Some(order) = self.next_for_devices(now) {
+            return Some(order);
         }
         self.queue.rested(now);
         if now - self.swept >= SWEEP {
@@ -133,6 +148,7 @@ impl Ledger {
                 let provisions = self.cluster.storage().provisions(&pod.uid);
                 Order::Bind {
                     provisions: provisions.cloned().collect(),
+                    reservations: self.reservations(&pod),
                     node: self.cluster.name(node).to_owned(),
                     pod,
                 }
@@ -155,6 +171,7 @@ impl Ledger {
     }
 
     fn refuse(&mut self, now: Mono, pod: Arc<PodInfo>, why: Rejection) -> Order {
+        self.unblock(&pod, &why);
         let text = why.to_string();
         self.queue.refused(now, &pod.uid, why, &*self.scheduler);
         Order::Tell { pod, why: text }

@@ -31,12 +31,15 @@
 //! # What is here
 //! Every decision of kube-scheduler's default profile, and those of other profiles by [`Configuration`]. Volumes are found or asked for, as
 //! their claims wait for the pod's node, before the pod is bound.
+//! Devices are allocated to ResourceClaims likewise, as far as resource.k8s.io/v1 is stable: `docs/devices.md` says what that is.
 //!
 //! # Not here yet
-//! Devices by claims (DynamicResources), extenders, groups of pods (PodGroup), and volumes of plugins that were part of Kubernetes before CSI, where their
+//! Extenders, groups of pods (PodGroup), and volumes of plugins that were part of Kubernetes before CSI, where their
 //! number is limited.
 
+mod allocating;
 mod config;
+mod devices;
 #[cfg(feature = "golden")]
 pub mod golden;
 mod ledger;
@@ -46,6 +49,7 @@ mod pod;
 mod provisioning;
 mod requests;
 mod scheduling;
+mod selector;
 mod storage;
 mod terms;
 mod workloads;

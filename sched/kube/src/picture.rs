@@ -1,4 +1,4 @@
-use crate::{node_info, pod_info, storage, terms::budget, workloads::Workloads};
+use crate::{devices, node_info, pod_info, storage, terms::budget, workloads::Workloads};
 use futures::try_join;
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},
@@ -50,6 +50,7 @@ pub(crate) struct Lists {
     pub(crate) pools: Vec<CSIStorageCapacity>,
     pub(crate) attachments: Vec<VolumeAttachment>,
     pub(crate) node_drivers: Vec<CSINode>,
+    pub(crate) devices: devices::DeviceLists,
 }
 
 /// All objects of a kind. A server that does not know the kind has none.
@@ -115,6 +116,7 @@ impl Picture {
             pools,
             attachments,
             node_drivers,
+            devices: try_join!(list(client), list(client), list(client))?,
         };
         Ok(lists.picture(|pod| pod_info(pod).with_peers(workloads.peers(pod))))
     }
@@ -140,11 +142,11 @@ impl Lists {
     /// `info` says what a pod is to the scheduler.
     pub(crate) fn picture(&self, info: impl Fn(&Pod) -> PodInfo) -> Picture {
         let mut cluster = Snapshot::default();
+        let drivers = self.node_drivers.iter().map(|d| (&d.metadata.name, d));
+        let drivers: BTreeMap<_, _> = drivers.collect();
         for node in &self.nodes {
-            let mut drivers = self.node_drivers.iter();
-            let own = drivers.find(|d| d.metadata.name == node.metadata.name);
             let info = node_info(node);
-            cluster.set_node(match own {
+            cluster.set_node(match drivers.get(&node.metadata.name) {
                 Some(drivers) => storage::with_drivers(info, drivers),
                 None => info,
             });
@@ -157,6 +159,7 @@ impl Lists {
             cluster.set_budget(key_of(pdb).to_string(), Some(budget(pdb)));
         }
         self.store(&mut cluster);
+        devices::store(&self.devices, &mut cluster);
         let mut pods = BTreeMap::new();
         for pod in &self.pods {
             let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());

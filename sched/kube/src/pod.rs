@@ -84,6 +84,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     for feature in features(spec) {
         info = info.with_feature(feature);
     }
+    info.device_claims = crate::devices::pod_claims(pod);
     with_volumes(info, pod, spec)
 }
 

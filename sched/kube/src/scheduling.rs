@@ -1,4 +1,5 @@
 use crate::{
+    allocating::{Allocating, deallocate},
     ledger::{Ledger, Order},
     pod::PREEMPTED,
     provisioning::provision,
@@ -46,6 +47,7 @@ pub struct Scheduling {
     namespaces: Objects<Namespace>,
     budgets: Objects<PodDisruptionBudget>,
     storage: Storage,
+    devices: Allocating,
     workloads: Workloads,
     ledger: Arc<Mutex<Ledger>>,
     world: World,
@@ -124,6 +126,7 @@ impl Scheduling {
                 attachments: informers.all(),
                 node_drivers: informers.all(),
             },
+            devices: Allocating::new(informers),
             workloads: Workloads {
                 services: informers.all(),
                 controllers: informers.all(),
@@ -168,6 +171,7 @@ impl Scheduling {
         let (world, ledger, env) = (self.world.clone(), self.ledger.clone(), cx.env.clone());
         let pod = match &order {
             Order::Bind { pod, .. } | Order::Tell { pod, .. } | Order::End { pod, .. } => pod,
+            Order::Deallocate { pod, .. } => pod,
         };
         let Some(object) = self.object(pod) else {
             return lock(&ledger).unbound(env.now(), &pod.uid); // it has gone meanwhile
@@ -176,21 +180,27 @@ impl Scheduling {
             Order::Bind { .. } => ("bind", pod.uid.clone()),
             Order::Tell { .. } => ("tell", pod.uid.clone()),
             Order::End { .. } => ("preempt", pod.uid.clone()),
+            Order::Deallocate { .. } => ("deallocate", pod.uid.clone()),
         };
         let mut guard = Some(Counted::new(&world.in_flight));
         let storage = self.storage.clone();
+        let devices = self.devices.clone();
         let started = cx.child(format!("{verb} {}", uid.0), async move {
             match order {
                 Order::Bind {
                     pod,
                     node,
                     provisions,
+                    reservations,
                 } => {
                     if !provisions.is_empty() {
                         // That may take minutes, in which others are placed
                         guard = None;
                     }
-                    let met = storage.provision(&env, &world.client, &provisions).await;
+                    let met = match storage.provision(&env, &world.client, &provisions).await {
+                        Ok(()) => devices.reserve(&world.client, &pod, reservations).await,
+                        failed => failed,
+                    };
                     let bound = match met {
                         Ok(()) => {
                             guard.get_or_insert_with(|| Counted::new(&world.in_flight));
@@ -205,6 +215,7 @@ impl Scheduling {
                         lock(&ledger).unbound(env.now(), &pod.uid);
                     }
                 }
+                Order::Deallocate { pod, claim } => deallocate(&world.client, &pod, claim).await,
                 Order::Tell { why, .. } => world.tell(&env, &object, &why, None).await,
                 Order::End {
                     victims, node, why, ..
@@ -242,6 +253,9 @@ impl ControlLoop for Scheduling {
         self.tell(sources, &storage.drivers, Ledger::driver_changed);
         self.tell(sources, &storage.attachments, Ledger::attachment_changed);
         self.tell(sources, &storage.node_drivers, Ledger::node_drivers_changed);
+        self.tell(sources, &self.devices.classes, Ledger::device_class_changed);
+        self.tell(sources, &self.devices.slices, Ledger::device_slice_changed);
+        self.tell(sources, &self.devices.claims, Ledger::device_claim_changed);
         self.tell(sources, &self.pods, Ledger::pod_changed);
         // These are only read, and must be there before the first decision
         let Workloads {

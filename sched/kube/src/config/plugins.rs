@@ -36,6 +36,15 @@ const VOLUMES: Points = &[
     "preScore",
     "score",
 ];
+const DEVICES: Points = &[
+    "preEnqueue",
+    "preFilter",
+    "filter",
+    "postFilter",
+    "score",
+    "reserve",
+    "preBind",
+];
 
 /// Plugins of the default profile, in their order, with their weight and what they do.
 const DEFAULT: &[(&str, i32, Points)] = &[
@@ -53,7 +62,7 @@ const DEFAULT: &[(&str, i32, Points)] = &[
     ("VolumeZone", 0, FILTER),
     ("PodTopologySpread", 2, BOTH),
     ("InterPodAffinity", 2, BOTH),
-    ("DynamicResources", 2, VOLUMES),
+    ("DynamicResources", 2, DEVICES),
     ("DefaultPreemption", 0, &["postFilter"]),
     ("NodeResourcesBalancedAllocation", 1, RATE),
     ("ImageLocality", 1, &["score"]),
@@ -231,6 +240,7 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
         "VolumeBinding" => Plugin::filter(p::VolumeBinding),
         "VolumeZone" => Plugin::filter(p::VolumeZone::default()),
         "NodeDeclaredFeatures" => Plugin::filter(p::NodeDeclaredFeatures),
+        "DynamicResources" => Plugin::filter(p::DynamicResources).and_score(p::DynamicResources),
         "ImageLocality" => Plugin::score(p::ImageLocality),
         "TaintToleration" => {
             let plugin = Plugin::filter(p::TaintToleration::default());
@@ -283,8 +293,9 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
             Plugin::filter(plugin()).and_score(plugin())
         }
         // What these do is done by the queue and the loop
-        "SchedulingGates" | "PrioritySort" | "DefaultBinder" | "DefaultPreemption"
-        | "DynamicResources" => Plugin::default(),
+        "SchedulingGates" | "PrioritySort" | "DefaultBinder" | "DefaultPreemption" => {
+            Plugin::default()
+        }
         _ => return Err("there is no such plugin".into()),
     })
 }

@@ -20,18 +20,18 @@ fn node(name: &str) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-fn upsert<T>(new: &Arc<T>) -> Delta<T> {
+pub(super) fn upsert<T>(new: &Arc<T>) -> Delta<T> {
     Delta::Upsert {
         old: None,
         new: new.clone(),
     }
 }
 
-fn at(s: u64) -> Mono {
+pub(super) fn at(s: u64) -> Mono {
     Mono(Duration::from_secs(s))
 }
 
-fn ledger(nodes: &[&str]) -> Ledger {
+pub(super) fn ledger(nodes: &[&str]) -> Ledger {
     let framework = Box::new(plugins::kubernetes());
     let mut ledger = Ledger::new("default-scheduler".into(), framework);
     for name in nodes {
@@ -41,11 +41,11 @@ fn ledger(nodes: &[&str]) -> Ledger {
     ledger
 }
 
-fn next(ledger: &mut Ledger, now: u64) -> Option<Order> {
+pub(super) fn next(ledger: &mut Ledger, now: u64) -> Option<Order> {
     ledger.next(at(now), |_| PodSelector::default())
 }
 
-fn said(order: Option<Order>) -> String {
+pub(super) fn said(order: Option<Order>) -> String {
     match order {
         Some(Order::Bind { pod, node, .. }) => format!("{} on {node}", pod.name),
         Some(Order::Tell { pod, why }) => format!("{}: {why}", pod.name),

@@ -1,0 +1,253 @@
+//! What is written to a pod's ResourceClaims before the pod is bound (PreBind), or when one blocks it (PostFilter).
+
+use crate::{
+    devices,
+    ledger::devices::{Deallocation, Reservation, Reservations, Sent},
+};
+use k8s_openapi::api::{
+    core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod},
+    resource::v1::{
+        AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceClass,
+        DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
+        ResourceClaimStatus, ResourceSlice,
+    },
+};
+use kube::{Api, Client, ResourceExt, api::PostParams};
+use luthier_kube::{ApiError, Informers, ObjectKey, Objects, version_of};
+use luthier_sched::{PodInfo, Requirement, devices::Allocation};
+
+/// Keeps an allocated claim until a control loop has deallocated it.
+const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
+
+/// How often a claim is read again because another writer was faster, before the pod is queued again.
+const CONFLICTS: usize = 4;
+
+/// The caches of resource.k8s.io.
+#[derive(Clone, Debug)]
+pub(crate) struct Allocating {
+    pub(crate) classes: Objects<DeviceClass>,
+    pub(crate) slices: Objects<ResourceSlice>,
+    pub(crate) claims: Objects<ResourceClaim>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+    #[error("{0}")]
+    Refused(&'static str),
+}
+
+impl Allocating {
+    pub(crate) fn new(informers: &Informers) -> Self {
+        Self {
+            classes: informers.all(),
+            slices: informers.all(),
+            claims: informers.all(),
+        }
+    }
+
+    /// Writes finalizer, allocation and `reservedFor` to each claim of a pod. What is written stays if a later step fails: the pod uses it in
+    /// its next attempt, or gives it up by [`deallocate`].
+    ///
+    /// # Errors
+    /// When a claim is no longer as it was at the decision, or cannot be written. The pod must not be bound then.
+    pub(crate) async fn reserve(
+        &self,
+        client: &Client,
+        pod: &PodInfo,
+        reservations: Reservations,
+    ) -> Result<(), String> {
+        let reservations = reservations
+            .ok_or("the pod's ResourceClaims were not allocated by DynamicResources")?;
+        for reservation in reservations {
+            let claims = Api::namespaced(client.clone(), &pod.namespace);
+            let mut sent = reservation.writes.lock().await;
+            for conflicts in 0.. {
+                match self.write(&claims, pod, &reservation, &mut sent).await {
+                    Ok(()) => break,
+                    Err(Failure::Api(e)) if e.is_conflict() && conflicts < CONFLICTS => {}
+                    Err(e) => {
+                        return Err(format!(
+                            "reserving resourceclaim \"{}\": {e}",
+                            reservation.claim.name
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        claims: &Api<ResourceClaim>,
+        pod: &PodInfo,
+        decided: &Reservation,
+        sent: &mut Sent,
+    ) -> Result<(), Failure> {
+        let (name, params) = (&*decided.claim.name, PostParams::default());
+        let mut claim = claims.get(name).await?;
+        if devices::claim_ref(&claim) != decided.claim
+            || claim.metadata.deletion_timestamp.is_some()
+        {
+            return Err(Failure::Refused("it was deleted meanwhile"));
+        }
+        let mut status = claim.status.clone().unwrap_or_default();
+        match &status.allocation {
+            Some(has) if devices::allocation(has) == *decided.allocation => {
+                let mut results = has.devices.iter().flat_map(|d| &d.results).flatten();
+                if results.any(|r| r.binding_conditions.iter().any(|c| !c.is_empty())) {
+                    return Err(Failure::Refused("bindingConditions are not supported"));
+                }
+                sent.seen(version_of(&claim));
+            }
+            None if decided.is_new => {
+                status.allocation = Some(self.result(&claim, &decided.allocation)?);
+                if !claim.finalizers().iter().any(|f| f == FINALIZER) {
+                    claim.finalizers_mut().push(FINALIZER.into());
+                    claim = claims.replace(name, &params, &claim).await?;
+                }
+            }
+            _ => return Err(Failure::Refused("its allocation changed meanwhile")),
+        }
+        let consumers = status.reserved_for.get_or_insert_default();
+        if consumers.iter().any(|c| *c.uid == *pod.uid.0) {
+            return Ok(());
+        }
+        consumers.push(ResourceClaimConsumerReference {
+            api_group: None,
+            resource: "pods".into(),
+            name: pod.name.to_string(),
+            uid: pod.uid.0.to_string(),
+        });
+        claim.status = Some(status);
+        // Noted first: this future may be dropped while the write is on its way
+        let earlier = sent.unanswered.replace(version_of(&claim));
+        let written = claims.replace_status(name, &params, &claim).await;
+        match &written {
+            Ok(claim) => sent.seen(version_of(claim)),
+            Err(kube::Error::Api(e)) if e.code < 500 && e.code != 408 => sent.unanswered = earlier,
+            Err(_) => {}
+        }
+        Ok(written.map(drop)?)
+    }
+
+    /// An allocation as the API has it, with the configuration of the classes and then that of the claim.
+    fn result(
+        &self,
+        claim: &ResourceClaim,
+        allocation: &Allocation,
+    ) -> Result<AllocationResult, Failure> {
+        let spec = claim.spec.devices.clone().unwrap_or_default();
+        let mut results = vec![];
+        let mut classes: Vec<(String, Vec<String>)> = vec![];
+        for (name, asked) in spec
+            .requests
+            .iter()
+            .flatten()
+            .flat_map(devices::alternatives)
+        {
+            let before = results.len();
+            let own = allocation.devices.iter().filter(|d| *d.request == name);
+            results.extend(own.map(|d| DeviceRequestAllocationResult {
+                request: name.clone(),
+                driver: d.id.driver.to_string(),
+                pool: d.id.pool.to_string(),
+                device: d.id.name.to_string(),
+                admin_access: d.admin_access.then_some(true),
+                tolerations: asked.tolerations.clone(),
+                ..Default::default()
+            }));
+            if results.len() > before {
+                let class = asked.device_class_name;
+                match classes.iter_mut().find(|(known, _)| *known == class) {
+                    Some((_, requests)) => requests.push(name),
+                    None => classes.push((class, vec![name])),
+                }
+            }
+        }
+        let mut config = vec![];
+        let mut add = |source: &str, requests, opaque| {
+            config.push(DeviceAllocationConfiguration {
+                source: source.into(),
+                requests,
+                opaque,
+            });
+        };
+        for (class, requests) in classes {
+            let class = self.classes.get(&ObjectKey::new("", class));
+            let class = class.ok_or(Failure::Refused("its device class was deleted meanwhile"))?;
+            for c in class.spec.config.iter().flatten() {
+                add("FromClass", Some(requests.clone()), c.opaque.clone());
+            }
+        }
+        // Every request is met, but not every subrequest
+        let met = |name: &String| !name.contains('/') || results.iter().any(|r| r.request == *name);
+        for c in spec.config.into_iter().flatten() {
+            let requests = c.requests.as_deref().unwrap_or_default();
+            if requests.is_empty() || requests.iter().any(met) {
+                add("FromClaim", c.requests, c.opaque);
+            }
+        }
+        let terms = allocation.nodes.iter().flat_map(|s| &s.any).flatten();
+        let terms = terms.map(|t| NodeSelectorTerm {
+            match_expressions: requirements(&t.labels),
+            match_fields: requirements(&t.names),
+        });
+        Ok(AllocationResult {
+            devices: Some(DeviceAllocationResult {
+                results: non_empty(results),
+                config: non_empty(config),
+            }),
+            node_selector: non_empty(terms.collect()).map(|node_selector_terms| NodeSelector {
+                node_selector_terms,
+            }),
+            ..Default::default()
+        })
+    }
+}
+
+fn requirements(of: &[Requirement]) -> Option<Vec<NodeSelectorRequirement>> {
+    let each = of.iter().map(|r| NodeSelectorRequirement {
+        key: r.key.to_string(),
+        // The operators have the API's names
+        operator: format!("{:?}", r.operator),
+        values: non_empty(r.values.iter().map(ToString::to_string).collect()),
+    });
+    non_empty(each.collect())
+}
+
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
+}
+
+/// Removes a pod's reservation from a claim, and the allocation if no other is left. A claim that has changed since is left alone: the change
+/// has the pod tried again.
+pub(crate) async fn deallocate(client: &Client, pod: &PodInfo, of: Deallocation) {
+    let write = async {
+        // A binding that seemed to fail may have arrived
+        let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
+        let spec = pods.get(&pod.name).await?.spec.unwrap_or_default();
+        if spec.node_name.is_some_and(|node| !node.is_empty()) {
+            return Ok(());
+        }
+        let mut claim = (*of.claim).clone();
+        let status = claim.status.get_or_insert_default();
+        let consumers = status.reserved_for.get_or_insert_default();
+        consumers.retain(|c| *c.uid != *pod.uid.0);
+        if consumers.is_empty() {
+            *status = ResourceClaimStatus::default();
+        }
+        let claims = Api::<ResourceClaim>::namespaced(client.clone(), &pod.namespace);
+        claims
+            .replace_status(&claim.name_any(), &PostParams::default(), &claim)
+            .await
+            .map(drop)
+    };
+    if let Err(e) = write.await
+        && !(e.is_conflict() || e.is_not_found())
+    {
+        tracing::warn!(claim = of.claim.name_any(), "not deallocated: {e}");
+    }
+}

@@ -1,0 +1,231 @@
+//! From the objects of resource.k8s.io/v1 to what the scheduler knows of devices.
+
+use crate::{
+    pod::{node_selector, term},
+    selector::CelSelector,
+};
+use k8s_openapi::api::{core::v1::Pod, resource::v1 as api};
+use kube::ResourceExt;
+use luthier_kube::controller_of;
+use luthier_sched::{
+    ClaimRef, NodeTerm, PodUid, Snapshot,
+    devices::{
+        AllocatedDevice, Allocation, Attribute, Count, Device, DeviceClaim, DeviceId,
+        DeviceRequest, DeviceSlice, MatchAttribute, PodClaim, Reach, Selectors, Subrequest,
+    },
+};
+use std::sync::Arc;
+
+/// Classes, slices and claims, as the API lists them.
+pub(crate) type DeviceLists = (
+    Vec<api::DeviceClass>,
+    Vec<api::ResourceSlice>,
+    Vec<api::ResourceClaim>,
+);
+
+pub(crate) fn store((classes, slices, claims): &DeviceLists, cluster: &mut Snapshot) {
+    for of in classes {
+        cluster.set_device_class(of.name_any(), Some(selectors(&of.spec.selectors)));
+    }
+    for of in slices {
+        cluster.set_device_slice(of.name_any(), Some(slice(&of.spec)));
+    }
+    for of in claims {
+        cluster.set_device_claim(claim(of));
+    }
+}
+
+pub(crate) fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
+    let named = pod.spec.iter().flat_map(|s| &s.resource_claims).flatten();
+    let claims = named.filter_map(|claim| {
+        if let Some(name) = claim.resource_claim_name.as_deref() {
+            return Some(PodClaim::Shared(name.into()));
+        }
+        let made = pod.status.iter().flat_map(|s| &s.resource_claim_statuses);
+        match made.flatten().find(|s| s.name == claim.name) {
+            // A status without a name says that no claim is needed
+            Some(made) => Some(PodClaim::Own(made.resource_claim_name.as_deref()?.into())),
+            None => Some(PodClaim::NotCreated),
+        }
+    });
+    claims.collect()
+}
+
+pub(crate) fn selectors(of: &Option<Vec<api::DeviceSelector>>) -> Selectors {
+    let sources = of
+        .iter()
+        .flatten()
+        .map(|s| s.cel.as_ref().map_or("", |cel| &cel.expression));
+    sources
+        .map(|source| Arc::new(CelSelector::new(source)) as _)
+        .collect()
+}
+
+pub(crate) fn slice(spec: &api::ResourceSliceSpec) -> DeviceSlice {
+    let terms = spec
+        .node_selector
+        .as_ref()
+        .map(|s| &s.node_selector_terms[..]);
+    let reach = match (spec.node_name.as_deref(), terms) {
+        (Some(node), _) if !node.is_empty() => Reach::Node(node.into()),
+        (_, Some([only])) => Reach::Nodes(term(only)),
+        _ if spec.all_nodes == Some(true) => Reach::All,
+        // perDeviceNodeSelection: it completes its pool, and no node reaches it
+        _ => Reach::Nodes(NodeTerm::default()),
+    };
+    let devices = spec
+        .devices
+        .iter()
+        .flatten()
+        .map(|d| device(&spec.driver, d));
+    let slices = usize::try_from(spec.pool.resource_slice_count).unwrap_or(0);
+    DeviceSlice::new(&*spec.driver, &*spec.pool.name, reach, devices)
+        .with_generation(spec.pool.generation, slices)
+}
+
+fn device(driver: &str, of: &api::Device) -> Device {
+    let qualified = |name: &str| match name.contains('/') {
+        true => Arc::from(name),
+        false => format!("{driver}/{name}").into(),
+    };
+    let mut device = Device::new(&*of.name);
+    let mut taints = of.taints.iter().flatten();
+    // To give these out takes rules that are not stable yet
+    device.withheld = taints.any(|t| matches!(&*t.effect, "NoSchedule" | "NoExecute"))
+        || of.allow_multiple_allocations == Some(true)
+        || of.binds_to_node == Some(true)
+        || of.binding_conditions.iter().any(|c| !c.is_empty())
+        || of.consumes_counters.iter().any(|c| !c.is_empty())
+        || of
+            .node_allocatable_resource_mappings
+            .iter()
+            .any(|m| !m.is_empty());
+    for (name, a) in of.attributes.iter().flatten() {
+        let value = match (a.int, a.bool, a.string.as_deref(), a.version.as_deref()) {
+            (Some(int), ..) => Attribute::Int(int),
+            (_, Some(bool), ..) => Attribute::Bool(bool),
+            (.., Some(string), _) => Attribute::String(string.into()),
+            (.., Some(version)) => Attribute::Version(version.into()),
+            _ => {
+                device.withheld = true;
+                continue;
+            }
+        };
+        device.attributes.insert(qualified(name), value);
+    }
+    let capacity = of.capacity.iter().flatten();
+    device.capacity = capacity
+        .map(|(name, c)| (qualified(name), c.value.0.as_str().into()))
+        .collect();
+    device
+}
+
+pub(crate) fn claim_ref(of: &api::ResourceClaim) -> ClaimRef {
+    let text = |field: &Option<String>| field.as_deref().unwrap_or_default().into();
+    let meta = &of.metadata;
+    ClaimRef::new(&text(&meta.namespace), &text(&meta.name), &text(&meta.uid))
+}
+
+pub(crate) fn claim(of: &api::ResourceClaim) -> DeviceClaim {
+    let mut claim = DeviceClaim::new(claim_ref(of), []);
+    claim.owner = controller_of(of).map(|owner| PodUid(owner.uid.as_str().into()));
+    claim.ending = of.metadata.deletion_timestamp.is_some();
+    if let Some(status) = &of.status {
+        claim.allocation = status.allocation.as_ref().map(allocation).map(Arc::new);
+        let consumers = status.reserved_for.iter().flatten();
+        claim.reserved_for = consumers.map(|c| PodUid(c.uid.as_str().into())).collect();
+    }
+    if let Some(spec) = &of.spec.devices {
+        claim.unsupported = read_spec(spec, &mut claim).err();
+    }
+    claim
+}
+
+fn read_spec(spec: &api::DeviceClaim, claim: &mut DeviceClaim) -> Result<(), String> {
+    for request in spec.requests.iter().flatten() {
+        let each = alternatives(request).map(|(name, asked)| subrequest(&name, &asked));
+        let mut all = each.collect::<Result<Vec<_>, _>>()?;
+        claim.requests.push(match request.exactly {
+            Some(_) => DeviceRequest::exactly(all.swap_remove(0)),
+            None if !all.is_empty() => DeviceRequest::first_available(&*request.name, all),
+            None => return Err(format!("request {}: unknown request type", request.name)),
+        });
+    }
+    for (i, constraint) in spec.constraints.iter().flatten().enumerate() {
+        let (Some(attribute), None) = (&constraint.match_attribute, &constraint.distinct_attribute)
+        else {
+            return Err(format!("constraint #{i}: only matchAttribute is supported"));
+        };
+        let requests = constraint.requests.iter().flatten();
+        let requests = requests.map(|name| name.as_str().into()).collect();
+        claim
+            .constraints
+            .push(MatchAttribute::new(&**attribute, requests));
+    }
+    Ok(())
+}
+
+/// The ways to meet a request, in one form, each under the name that it has in an allocation.
+pub(crate) fn alternatives(
+    request: &api::DeviceRequest,
+) -> impl Iterator<Item = (String, api::ExactDeviceRequest)> {
+    let listed = request.first_available.iter().flatten().cloned().map(|s| {
+        let asked = api::ExactDeviceRequest {
+            admin_access: None,
+            allocation_mode: s.allocation_mode,
+            capacity: s.capacity,
+            count: s.count,
+            device_class_name: s.device_class_name,
+            selectors: s.selectors,
+            tolerations: s.tolerations,
+        };
+        (format!("{}/{}", request.name, s.name), asked)
+    });
+    let exactly = request.exactly.iter().cloned();
+    exactly
+        .map(|asked| (request.name.clone(), asked))
+        .chain(listed)
+}
+
+fn subrequest(name: &str, of: &api::ExactDeviceRequest) -> Result<Subrequest, String> {
+    if of
+        .capacity
+        .iter()
+        .flat_map(|c| &c.requests)
+        .any(|r| !r.is_empty())
+    {
+        return Err(format!(
+            "request {name}: capacity.requests is not supported"
+        ));
+    }
+    let mode = of.allocation_mode.as_deref().unwrap_or("ExactCount");
+    let count = match (mode, usize::try_from(of.count.unwrap_or(1))) {
+        ("All", _) => Count::All,
+        ("ExactCount", Ok(count @ 1..)) => Count::Exactly(count),
+        ("ExactCount", _) => return Err(format!("request {name}: count must be above zero")),
+        _ => return Err(format!("request {name}: unsupported count mode {mode}")),
+    };
+    let mut asked = Subrequest::new(name, &*of.device_class_name, count);
+    asked.selectors = selectors(&of.selectors);
+    asked.admin_access = of.admin_access == Some(true);
+    Ok(asked)
+}
+
+pub(crate) fn allocation(of: &api::AllocationResult) -> Allocation {
+    let results = of.devices.iter().flat_map(|d| &d.results).flatten();
+    let devices = results.map(|r| {
+        let id = DeviceId {
+            driver: r.driver.as_str().into(),
+            pool: r.pool.as_str().into(),
+            name: r.device.as_str().into(),
+        };
+        AllocatedDevice::new(&*r.request, id, r.admin_access == Some(true))
+    });
+    Allocation::new(
+        devices.collect(),
+        of.node_selector.as_ref().map(node_selector),
+    )
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
