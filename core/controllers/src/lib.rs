@@ -56,6 +56,7 @@ mod pod_control;
 mod pod_facts;
 mod quota;
 mod replica_set;
+mod resource_claims;
 mod role_aggregation;
 mod root_certificate;
 mod roster;

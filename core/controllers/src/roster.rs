@@ -15,6 +15,7 @@ use crate::{
     own_writes::OwnWrites,
     quota::Quotas,
     replica_set::Replicas,
+    resource_claims::ResourceClaims,
     role_aggregation::AggregatedRoles,
     root_certificate::{self, RootCertificates},
     service_account::DefaultAccounts,
@@ -368,6 +369,19 @@ const ROSTER: &[(&str, Start)] = &[
                 claims: i.all(),
                 pods: i.all(),
                 writer: p.writer(),
+            },
+        );
+    }),
+    ("resourceclaim-controller", |p, r, name| {
+        let i = &p.informers;
+        add(
+            r,
+            ResourceClaims {
+                pods: i.all(),
+                claims: i.all(),
+                templates: i.all(),
+                writer: p.writer(),
+                recorder: p.recorder(name),
             },
         );
     }),
