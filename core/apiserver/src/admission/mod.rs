@@ -12,6 +12,7 @@
 //! | limits of a namespace: defaults and bounds | `limits` |
 //! | a namespace has no more than its quotas allow | `quota` |
 //! | claims get the default class and are protected while in use; ingresses get theirs | `storage` |
+//! | admin access to devices is for namespaces that are labelled for it | `device` |
 //! | a node's agent changes what is its node's alone | `node` |
 //! | certificates are approved and signed by those who may | `certificate` |
 //! | pods keep to the security standard of their namespace | `security`, `standards` |
@@ -19,6 +20,7 @@
 
 mod account;
 mod certificate;
+mod device;
 mod limits;
 mod namespace;
 mod node;
@@ -67,6 +69,7 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
     security::check(server, write, new)?;
     storage::check(server, write, new)?;
     certificate::check(server, write, new)?;
+    device::check(server, write, new).await?;
     // the last, so that nothing is charged for what is refused
     quota::charge(server, write, new).await
 }
