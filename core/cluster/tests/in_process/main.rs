@@ -16,6 +16,8 @@ use luthier_store::{MemoryStore, Store};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
+mod devices;
+
 /// Runs a cluster of `nodes` simulated machines until a Deployment of `replicas` is available, and digests its store.
 fn deploy(seed: u64, nodes: usize, replicas: i32) -> u64 {
     run(seed, async move |world| {
