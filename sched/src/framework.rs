@@ -12,8 +12,8 @@ mod choice;
 mod explaining;
 mod extension;
 mod kept;
-mod no_room;
 mod preemption;
+mod report;
 mod scalar;
 mod tried;
 
@@ -409,20 +409,20 @@ impl Scheduler for Framework {
         let mut trial = std::mem::take(&mut self.trial);
         trial.follow(cluster);
         let mut places = Vec::with_capacity(pods.len());
-        for pod in pods {
-            match self.place_one(pod, &trial) {
-                Ok(node) => {
-                    self.reserve(pod, node, &mut trial);
-                    places.push(node);
-                }
-                Err(why) => {
-                    self.trial = trial;
-                    return Decision::Wait(why);
-                }
+        let tried = pods.iter().try_for_each(|pod| {
+            let node = self.place_one(pod, &trial)?;
+            self.reserve(pod, node, &mut trial);
+            places.push(node);
+            Ok(())
+        });
+        // Every reserve of a plugin has its release, on a fork too
+        for (pod, node) in pods.iter().zip(&places) {
+            for plugin in &mut self.filters {
+                plugin.release(&pod.uid, *node, &mut trial);
             }
         }
         self.trial = trial;
-        Decision::Group(places)
+        tried.map_or_else(Decision::Wait, |()| Decision::Group(places))
     }
 
     fn resume(&mut self, ticket: Ticket, answer: Answer, cluster: &Snapshot) -> Decision {
@@ -430,10 +430,7 @@ impl Scheduler for Framework {
     }
 
     fn describe(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
-        match self.why_no_room(pod, cluster, why) {
-            Some(preemption) if why.nodes() > 0 => format!("{why} {preemption}"),
-            _ => why.to_string(),
-        }
+        self.report(pod, why, cluster)
     }
 
     fn activity(&self) -> Activity {

@@ -5,7 +5,9 @@ use columns::Column;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 mod columns;
+pub(crate) mod devices;
 mod history;
+pub(crate) mod inventory;
 mod labels;
 mod pods;
 mod storage;
@@ -79,6 +81,7 @@ struct State {
     ports: Arc<Ports>,
     images: Arc<Images>,
     storage: Arc<Storage>,
+    devices: Arc<devices::Devices>,
     /// By driver, how many volumes each node takes.
     attach_limits: Arc<BTreeMap<Arc<str>, Vec<i64>>>,
     columns: Vec<Arc<dyn Column>>,

@@ -26,6 +26,7 @@ use std::{
 };
 
 mod conclusion;
+pub(crate) mod devices;
 mod gangs;
 mod round;
 mod storage;
@@ -49,6 +50,7 @@ pub(crate) struct Ledger {
     unread: BTreeSet<&'static str>,
     /// Of each node.
     drivers: BTreeMap<String, Arc<CSINode>>,
+    device_claims: devices::DeviceClaims,
     /// When pods were last looked through for one that was overlooked.
     swept: Mono,
 }
@@ -62,7 +64,7 @@ struct Placed {
 }
 
 /// Everything that a decision looks at.
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 14] = [
     "pods",
     "nodes",
     "namespaces",
@@ -74,6 +76,9 @@ const KINDS: [&str; 11] = [
     "drivers",
     "attachments",
     "node drivers",
+    "device classes",
+    "device slices",
+    "device claims",
 ];
 
 /// How often pods are looked through that wait for an event.
@@ -94,6 +99,7 @@ impl Ledger {
             placed: BTreeMap::new(),
             unread: KINDS.into(),
             drivers: BTreeMap::new(),
+            device_claims: devices::DeviceClaims::default(),
             swept: Mono::default(),
         }
     }
@@ -108,6 +114,7 @@ impl Ledger {
             self.advance(now, round);
             return true;
         }
+        self.settle_devices(now);
         self.queue.rested(now);
         if now - self.swept >= SWEEP {
             self.queue.forgotten(now);

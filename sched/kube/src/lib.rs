@@ -35,12 +35,14 @@
 //!
 //! Every decision of kube-scheduler's default profile, and those of other profiles by [`Configuration`]. Volumes are found or asked for, as
 //! their claims wait for the pod's node, before the pod is bound.
+//! Devices are allocated to ResourceClaims likewise, as far as resource.k8s.io/v1 is stable: `docs/devices.md` says what that is.
 //!
 //! # Not here yet
-//! Devices by claims (DynamicResources), extenders, groups of pods (PodGroup), and volumes of plugins that were part of Kubernetes before CSI, where their
-//! number is limited.
+//! Limits on the number of volumes of plugins that were part of Kubernetes before CSI.
 
+mod allocating;
 mod config;
+mod devices;
 mod dispatcher;
 mod explanation;
 mod extender;
@@ -56,6 +58,7 @@ mod profiles;
 mod provisioning;
 mod requests;
 mod scheduling;
+mod selector;
 mod storage;
 mod terms;
 mod workloads;

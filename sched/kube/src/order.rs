@@ -1,7 +1,8 @@
 //! What the ledger wants done in the world.
 
+use crate::ledger::devices::{Deallocation, Reservations};
 use luthier_env::{Cancel, Mono};
-use luthier_kube::ObjectKey;
+use luthier_kube::{ObjectKey, key_of};
 use luthier_sched::{Attempt, NodeId, PodInfo, Provision, Rejection, Room, Snapshot};
 use std::sync::Arc;
 
@@ -10,6 +11,11 @@ pub(crate) enum Order {
     /// If it fails, `Ledger::unbound` must hear of it.
     Bind(Assignment),
     Tell(Notice),
+    /// The pod gives up a claim to devices that keeps it from nodes.
+    Deallocate {
+        pod: Arc<PodInfo>,
+        claim: Deallocation,
+    },
     /// Make room for a pod, or for each of a gang. `Ledger::preempted` must hear when it is done.
     Preempt(Vec<Preemption>),
     /// `Ledger::answered` must hear the answer: nothing is decided until then.
@@ -26,6 +32,7 @@ pub(crate) struct Assignment {
     pub(crate) node: String,
     /// What must be done for its claims first.
     pub(crate) provisions: Vec<Provision>,
+    pub(crate) reservations: Reservations,
     /// The node or the pod has gone since.
     pub(crate) withdrawn: Cancel,
 }
@@ -93,6 +100,7 @@ impl Order {
             Self::Bind(assignment) => &assignment.attempt.pod,
             Self::Tell(notice) => &notice.pod,
             Self::Preempt(all) => &all[0].pod,
+            Self::Deallocate { claim, .. } => return format!("claim {}", key_of(&*claim.claim)),
             Self::Ask(_) => return "extenders".into(),
             Self::TellGang(group, _) => return format!("gang {group}"),
         };

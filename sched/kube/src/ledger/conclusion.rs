@@ -82,7 +82,10 @@ impl Ledger {
                     let text = why.to_string();
                     self.refuse(now, pod, why, text, keeps_room);
                 }
-                Verdict::Refused(why, text) => self.refuse(now, pod, why, text, keeps_room),
+                Verdict::Refused(why, text) => {
+                    self.unblock(&pod, &why);
+                    self.refuse(now, pod, why, text, keeps_room);
+                }
                 Verdict::Failed(why) => {
                     ended = Ended::Error;
                     self.fail(now, pod, why);
@@ -129,7 +132,9 @@ impl Ledger {
         if let Some(fault) = self.scheduler.take_fault() {
             return self.unbound(now, pod, fault);
         }
+        let reservations = self.reservations(pod);
         self.orders.push_back(Order::Bind(Assignment {
+            reservations,
             provisions: self
                 .cluster
                 .storage()

@@ -19,18 +19,18 @@ fn node(name: &str) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-fn upsert<T>(new: &Arc<T>) -> Delta<T> {
+pub(super) fn upsert<T>(new: &Arc<T>) -> Delta<T> {
     Delta::Upsert {
         old: None,
         new: new.clone(),
     }
 }
 
-fn at(s: u64) -> Mono {
+pub(super) fn at(s: u64) -> Mono {
     Mono(Duration::from_secs(s))
 }
 
-fn ledger(nodes: &[&str]) -> Ledger {
+pub(super) fn ledger(nodes: &[&str]) -> Ledger {
     let mut ledger = Ledger::new(&Profiles::default());
     for name in nodes {
         ledger.node_changed(at(0), upsert(&node(name)));
@@ -39,7 +39,7 @@ fn ledger(nodes: &[&str]) -> Ledger {
     ledger
 }
 
-fn next(ledger: &mut Ledger, now: u64) -> Option<Order> {
+pub(super) fn next(ledger: &mut Ledger, now: u64) -> Option<Order> {
     while ledger.orders.is_empty() && ledger.step(at(now), |_| PodSelector::default()) {}
     ledger.orders.pop_front()
 }
@@ -51,7 +51,7 @@ fn refuse_a(ledger: &mut Ledger, now: u64) -> String {
     said(ledger.orders.pop_front())
 }
 
-fn said(order: Option<Order>) -> String {
+pub(super) fn said(order: Option<Order>) -> String {
     match order {
         Some(Order::Bind(a)) => format!("{} on {}", a.attempt.pod.name, a.node),
         Some(Order::Tell(notice)) => format!("{}: {}", notice.pod.name, notice.message),

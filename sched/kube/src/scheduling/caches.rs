@@ -1,7 +1,7 @@
 //! What the scheduler reads of the API.
 
 use super::session::{Feed, News};
-use crate::{ledger::Ledger, workloads::Workloads};
+use crate::{allocating::Allocating, ledger::Ledger, workloads::Workloads};
 use futures::{StreamExt, stream::BoxStream};
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
@@ -20,6 +20,7 @@ pub(crate) struct Caches {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) volumes: Objects<PersistentVolume>,
     pub(crate) groups: Option<Objects<PodGroup>>,
+    pub(crate) devices: Allocating,
     pub(crate) workloads: Workloads,
     informers: Informers,
 }
@@ -32,6 +33,7 @@ impl Caches {
             claims: informers.all(),
             volumes: informers.all(),
             groups: pod_groups.then(|| informers.all()),
+            devices: Allocating::new(informers),
             workloads: Workloads {
                 services: informers.all(),
                 controllers: informers.all(),
@@ -56,6 +58,9 @@ impl Caches {
             news(&informers.all(), Ledger::driver_changed),
             news(&informers.all(), Ledger::attachment_changed),
             news(&informers.all(), Ledger::node_drivers_changed),
+            news(&self.devices.classes, Ledger::device_class_changed),
+            news(&self.devices.slices, Ledger::device_slice_changed),
+            news(&self.devices.claims, Ledger::device_claim_changed),
             news(&self.pods, Ledger::pod_changed),
         ];
         let groups = self

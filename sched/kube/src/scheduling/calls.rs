@@ -3,6 +3,7 @@
 use super::{caches::Caches, session::News};
 use crate::{
     Profiles,
+    allocating::deallocate,
     ledger::node_gone,
     metrics::Ended,
     order::{Assignment, Notice, Order, Preemption},
@@ -56,9 +57,8 @@ impl Calls {
         let told = match order {
             Order::Bind(assignment) => {
                 let why = self.assign(&assignment).await.err()?;
-                return Some(Box::new(move |ledger, now| {
-                    ledger.unbound(now, &assignment.attempt.pod, why);
-                }));
+                let pod = assignment.attempt.pod;
+                return Some(Box::new(move |ledger, now| ledger.unbound(now, &pod, why)));
             }
             Order::Preempt(all) => {
                 let result = self.in_time(self.preempt(&all)).await;
@@ -74,6 +74,9 @@ impl Calls {
                     .answer(&self.env, &self.caches, *question)
                     .await;
                 return Some(Box::new(move |ledger, _| ledger.answered(answer)));
+            }
+            Order::Deallocate { pod, claim } => {
+                self.in_time(deallocate(&self.client, &pod, claim)).await
             }
             Order::Tell(notice) => self.in_time(self.tell(&notice)).await,
             Order::TellGang(group, result) => self.in_time(self.tell_gang(&group, result)).await,
@@ -130,6 +133,13 @@ impl Calls {
             patience,
         )
         .await?;
+        let reserved = self
+            .caches
+            .devices
+            .reserve(&self.client, pod, &assignment.reservations);
+        let reserved = self.env.timeout(PATIENCE, reserved).await;
+        reserved
+            .map_err(|_| format!("reserving resourceclaims: no answer within {PATIENCE:?}"))??;
         if let Some(extender) = self.profiles.extenders.binder(pod) {
             return extender.bind(&self.env, pod, node).await;
         }

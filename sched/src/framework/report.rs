@@ -1,5 +1,9 @@
+//! What a pod that must wait is told, as kube-scheduler words it.
+
 use super::Framework;
-use crate::{Cure, NodeSet, PodInfo, Reason, Rejection, Snapshot};
+use crate::{
+    Cure, FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Snapshot, plugins::DynamicResources,
+};
 
 const PLUGIN: &str = "DefaultPreemption";
 const NOT_HELPFUL: Reason = Reason::fixed("Preemption is not helpful for scheduling", Cure::None);
@@ -7,8 +11,31 @@ const NO_VICTIMS: Reason =
     Reason::fixed("No preemption victims found for incoming pod", Cure::None);
 
 impl Framework {
-    /// Why preemption does not help `pod`, which was refused with `why`, as kube-scheduler reports it. `None` where preemption is off.
-    pub fn why_no_room(
+    /// The refusal, and what the plugins of PostFilter could not do about it.
+    pub(super) fn report(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
+        let allocates = self
+            .filters
+            .iter()
+            .any(|f| f.name() == DynamicResources.name());
+        let claims = allocates.then(
+            || match DynamicResources::blocking_claim(pod, why, cluster) {
+                Some(_) => "deallocation of ResourceClaim completed",
+                None if pod.device_claims.is_empty() || why.pod_reason().is_some() => {
+                    "no new claims to deallocate"
+                }
+                None => "still not schedulable",
+            },
+        );
+        let preemption = self.why_no_room(pod, cluster, why);
+        let after: Vec<_> = claims.into_iter().chain(preemption.as_deref()).collect();
+        match why.nodes() == 0 || after.is_empty() {
+            true => why.to_string(),
+            false => format!("{why} {}", after.join(", ")),
+        }
+    }
+
+    /// Why preemption does not help `pod`, which was refused with `why`. `None` where preemption is off.
+    fn why_no_room(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
