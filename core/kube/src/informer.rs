@@ -303,6 +303,7 @@ impl<K: Kept> Watch<K> {
             Err(e) => return End::Failed(e),
         };
         let mut stream = std::pin::pin!(stream);
+        let begun = self.env.now();
         let mut seen = initial.then(BTreeSet::new);
         loop {
             match stream.next().await {
@@ -310,6 +311,10 @@ impl<K: Kept> Watch<K> {
                     return End::Failed(kube::Error::Service(
                         "the watch ended before its initial events".into(),
                     ));
+                }
+                // A server that is shutting down closes every watch at once: asking again without a pause would spin
+                None if self.env.now() - begun < Duration::from_secs(1) => {
+                    return End::Failed(kube::Error::Service("the watch ended at once".into()));
                 }
                 None => return End::Closed,
                 Some(Err(e)) => return End::Failed(e),
