@@ -35,6 +35,7 @@ pub struct Framework {
     ties: TieBreak,
     activity: Activity,
     questions: asking::Questions,
+    reported: Option<report::Reported>,
     /// How many nodes are tried for preemption: so many percent, and no fewer than this. `None`: nobody has to make room.
     tried: Option<(usize, usize)>,
     filters: Vec<Box<dyn FilterPlugin>>,
@@ -55,6 +56,7 @@ impl Default for Framework {
             ties: TieBreak::default(),
             activity: Activity::default(),
             questions: asking::Questions::default(),
+            reported: None,
             tried: Some((10, 100)),
             filters: vec![],
             scores: vec![],

@@ -112,6 +112,8 @@ pub struct Attempt {
     pub number: u32,
     /// When the pod came into the queue, or lost its last gate.
     pub added: Mono,
+    /// Its rest was not over.
+    pub early: bool,
 }
 
 impl Queue {
@@ -196,6 +198,7 @@ impl Queue {
             pod: entry.pod.clone(),
             number: entry.attempts,
             added: entry.added,
+            early: matches!(entry.standing, Standing::Resting(_)),
         };
         self.stand(uid, Standing::Leaving);
         Some(attempt)
@@ -238,6 +241,25 @@ impl Queue {
         entry.since = now;
         entry.failures += 1;
         entry.why = Rejection::default();
+        self.rest_in_full(now, pod);
+    }
+
+    /// Puts back a pod that was popped [early](Attempt::early), untried, for the remainder of its rest.
+    pub fn put_back(&mut self, now: Mono, pod: &PodUid) {
+        if let Some(entry) = self.pods.get_mut(pod) {
+            entry.attempts = entry.attempts.saturating_sub(1);
+            self.rest_in_full(now, pod);
+        }
+    }
+
+    /// Has a pod that waits for an event tried again, after its rest.
+    pub fn wake(&mut self, now: Mono, pod: &PodUid) {
+        if self.waiting.contains(pod) {
+            self.stand(pod, self.after_rest(now, pod));
+        }
+    }
+
+    fn rest_in_full(&mut self, now: Mono, pod: &PodUid) {
         let next = match self.after_rest(now, pod) {
             Standing::Resting(until) => Standing::Failed(until),
             other => other,
@@ -252,8 +274,7 @@ impl Queue {
             entry.is_some_and(|e| judge.may_help(&e.pod, &e.why, &event))
         });
         for uid in helped.cloned().collect::<Vec<_>>() {
-            let next = self.after_rest(now, &uid);
-            self.stand(&uid, next);
+            self.wake(now, &uid);
         }
         if !self.leaving.is_empty() {
             self.events.push_back(event);
@@ -291,8 +312,7 @@ impl Queue {
             .cloned()
             .collect::<Vec<_>>()
         {
-            let next = self.after_rest(now, &uid);
-            self.stand(&uid, next);
+            self.wake(now, &uid);
         }
     }
 

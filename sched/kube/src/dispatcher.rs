@@ -33,14 +33,14 @@ pub(crate) struct Progress(Arc<Mutex<Doing>>);
 #[derive(Debug, Default)]
 struct Doing {
     steps: u64,
-    pod: Option<Arc<PodInfo>>,
+    pod: Option<PodUid>,
     /// By profile.
     activities: Vec<Activity>,
 }
 
 impl Progress {
     /// Something has begun, for a pod or for none.
-    pub(crate) fn step(&self, pod: Option<&Arc<PodInfo>>) {
+    pub(crate) fn step(&self, pod: Option<&PodUid>) {
         let mut doing = self.lock();
         doing.steps += 1;
         doing.pod = pod.cloned();
@@ -50,7 +50,7 @@ impl Progress {
         self.lock().steps
     }
 
-    pub(crate) fn pod(&self) -> Option<Arc<PodInfo>> {
+    pub(crate) fn pod(&self) -> Option<PodUid> {
         self.lock().pod.clone()
     }
 
@@ -149,7 +149,7 @@ impl Dispatcher {
         cluster: &Snapshot,
         call: impl FnOnce(&mut dyn Scheduler) -> Decision,
     ) -> Decision {
-        self.progress.step(Some(pod));
+        self.progress.step(Some(&pod.uid));
         self.last = Some(pod.clone());
         match self.call(&pod.uid, call) {
             Ok(Decision::Ask { ticket, candidates }) if self.offline => {
@@ -185,7 +185,7 @@ impl Scheduler for Dispatcher {
     }
 
     fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId, cluster: &mut Snapshot) {
-        self.progress.step(Some(pod));
+        self.progress.step(Some(&pod.uid));
         let failed = self
             .call(&pod.uid, |s| s.reserve(pod, node, cluster))
             .is_err();
@@ -201,6 +201,7 @@ impl Scheduler for Dispatcher {
     }
 
     fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        self.progress.step(Some(&pod.uid));
         let scheduler = &self.schedulers[self.profile(&pod.uid)];
         let hint = catch_unwind(AssertUnwindSafe(|| scheduler.may_help(pod, why, event)));
         self.catch(hint).unwrap_or(true)

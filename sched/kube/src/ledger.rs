@@ -97,7 +97,10 @@ impl Ledger {
             cluster: Snapshot::default(),
             queue: Queue::new(profiles.backoff),
             placed: BTreeMap::new(),
-            unread: KINDS.into(),
+            unread: KINDS
+                .into_iter()
+                .chain(profiles.pod_groups().then_some("groups"))
+                .collect(),
             drivers: BTreeMap::new(),
             device_claims: devices::DeviceClaims::default(),
             swept: Mono::default(),
@@ -215,19 +218,25 @@ impl Ledger {
 
     pub(crate) fn pod_changed(&mut self, now: Mono, delta: Delta<Pod>) {
         match delta {
-            Delta::Upsert { old, new } => {
+            Delta::Upsert { mut old, new } => {
                 // Deleted and made again under the same name, with nobody looking in between
-                if let Some(old) = old.filter(|old| old.metadata.uid != new.metadata.uid) {
+                if let Some(old) = old.take_if(|old| old.metadata.uid != new.metadata.uid) {
                     self.gone(now, &uid(&old));
                 }
-                self.upsert(now, &new);
+                let status = old.as_ref().and_then(|old| old.status.as_ref());
+                self.upsert(
+                    now,
+                    &new,
+                    status.and_then(|s| s.nominated_node_name.as_deref()),
+                );
             }
             Delta::Delete(old) => self.gone(now, &uid(&old)),
             _ => self.told("pods"),
         }
     }
 
-    fn upsert(&mut self, now: Mono, pod: &Pod) {
+    /// `nominated`: by its status before this change.
+    fn upsert(&mut self, now: Mono, pod: &Pod, nominated: Option<&str>) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
         let info = self.interner.pod(&pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
@@ -239,7 +248,7 @@ impl Ledger {
         }
         self.enrol(now, pod, &info);
         if let Some(node) = info.node_name.clone() {
-            self.cluster.nominate(&info, None);
+            self.denominate(now, &info);
             self.queue.remove(&info.uid);
             self.gangs.parked.remove(&info.uid);
             return self.seen(now, info, &node);
@@ -248,21 +257,29 @@ impl Ledger {
             *parked = info;
             return;
         }
-        // One that the API has not heard of yet stays
-        if let Some(node) = info
-            .nominated
-            .as_ref()
-            .filter(|_| !self.placed.contains_key(&info.uid))
-        {
-            let node = self.cluster.slot(node);
-            self.cluster.nominate(&info, Some(node));
+        // The API is followed where it changes: otherwise it may be behind what was decided here
+        if info.nominated.as_deref() != nominated && !self.placed.contains_key(&info.uid) {
+            let kept = self.cluster.nomination(&info.uid);
+            if let Some(node) = &info.nominated {
+                let node = self.cluster.slot(node);
+                self.cluster.nominate(&info, Some(node));
+            } else if kept.map(|node| self.cluster.name(node)) == nominated {
+                self.denominate(now, &info);
+            }
         }
         self.queue.put(now, info, &self.scheduler);
     }
 
     /// A pod is on a node, whoever put it there.
     fn seen(&mut self, now: Mono, pod: Arc<PodInfo>, node: &str) {
-        let before = self.placed.get_mut(&pod.uid);
+        if self
+            .placed
+            .get(&pod.uid)
+            .is_some_and(|p| self.cluster.name(p.node) != node)
+        {
+            self.leave(now, &pod.uid);
+        }
+        let before = self.placed.get(&pod.uid);
         let event = match before {
             Some(p) if p.pod == pod => return,
             Some(p) if p.assumed.is_some() => Event::PodPlaced(pod.clone()),
@@ -293,6 +310,14 @@ impl Ledger {
         self.leave(now, pod);
         self.gangs.leave(pod);
         self.scheduler.forget(pod);
+    }
+
+    /// Ends the nomination of a pod that is about to take room on `node`.
+    fn arrive(&mut self, now: Mono, pod: &Arc<PodInfo>, node: NodeId) {
+        match self.cluster.nomination(&pod.uid) == Some(node) {
+            true => self.cluster.nominate(pod, None),
+            false => self.denominate(now, pod),
+        }
     }
 
     /// Gives the room that was kept for a pod to whoever waits.

@@ -2,6 +2,7 @@ use crate::{
     Profiles,
     dispatcher::Progress,
     order::{Notice, Order},
+    pod_info,
 };
 use async_trait::async_trait;
 use caches::Caches;
@@ -135,7 +136,10 @@ impl Scheduling {
     }
 
     fn abandon(&self, progress: &Progress, what: &str, running: Weak<()>, until: Mono) {
-        let (pod, why) = (progress.pod(), format!("{} {what}", progress.culprit()));
+        let (uid, why) = (progress.pod(), format!("{} {what}", progress.culprit()));
+        let mut pods = self.calls.caches.pods.list().into_iter();
+        let pod = pods.find(|p| p.metadata.uid.as_deref() == uid.as_ref().map(|uid| &*uid.0));
+        let pod = pod.map(|pod| Arc::new(pod_info(&pod)));
         tracing::error!(
             pod = pod.as_ref().map(|p| &*p.name),
             "{why}; scheduling starts over"
@@ -143,7 +147,7 @@ impl Scheduling {
         let mut state = self.lock();
         state.abandoned.push(Abandoned {
             running,
-            pod: pod.as_ref().map(|p| p.uid.clone()),
+            pod: uid,
             until,
         });
         let notice = pod.map(|pod| Order::Tell(Notice::error(pod, why)));

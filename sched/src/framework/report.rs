@@ -2,13 +2,24 @@
 
 use super::Framework;
 use crate::{
-    Cure, FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Snapshot, plugins::DynamicResources,
+    Cure, FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Snapshot, Stamp,
+    plugins::DynamicResources,
 };
 
 const PLUGIN: &str = "DefaultPreemption";
 const NOT_HELPFUL: Reason = Reason::fixed("Preemption is not helpful for scheduling", Cure::None);
 const NO_VICTIMS: Reason =
     Reason::fixed("No preemption victims found for incoming pod", Cure::None);
+
+/// The last dry run over all nodes. The replicas of a workload come one after the other, and are told the same.
+#[derive(Debug)]
+pub(super) struct Reported {
+    /// Without name and uid.
+    pod: PodInfo,
+    possible: NodeSet,
+    at: Stamp,
+    text: String,
+}
 
 impl Framework {
     /// The refusal, and what the plugins of PostFilter could not do about it.
@@ -52,9 +63,36 @@ impl Framework {
                 "preemption: not eligible due to a terminating pod on the nominated node.".into(),
             );
         }
+        let like = PodInfo {
+            uid: Default::default(),
+            name: Default::default(),
+            ..pod.clone()
+        };
+        let mut changes = vec![];
+        let known = self
+            .reported
+            .as_ref()
+            .filter(|last| last.pod == like && last.possible == possible);
+        let known = known
+            .filter(|last| cluster.changes_since(&last.at, &mut changes) && changes.is_empty());
+        let text = match known {
+            Some(last) => return Some(last.text.clone()),
+            None => format!("preemption: {}", self.dry_run(pod, cluster, &possible)),
+        };
+        let reported = Reported {
+            pod: like,
+            possible,
+            at: cluster.stamp(),
+            text,
+        };
+        Some(self.reported.insert(reported).text.clone())
+    }
+
+    /// What still keeps `pod` from each node once all pods of lower priority have left it.
+    fn dry_run(&mut self, pod: &PodInfo, cluster: &Snapshot, possible: &NodeSet) -> Rejection {
         let mut left = Rejection::of(cluster.nodes().len());
         let mut hopeless = cluster.nodes().clone();
-        hopeless.subtract(&possible);
+        hopeless.subtract(possible);
         left.refuse(PLUGIN, &NOT_HELPFUL, &hopeless);
         let mut without_victims = NodeSet::default();
         let mut trial = None;
@@ -79,6 +117,6 @@ impl Framework {
             left.extend(&here);
         }
         left.refuse(PLUGIN, &NO_VICTIMS, &without_victims);
-        Some(format!("preemption: {left}"))
+        left
     }
 }

@@ -9,26 +9,21 @@ use crate::{
     order::{Assignment, Notice, Order, Preemption},
 };
 use luthier_env::{Cancel, Mono};
-use luthier_sched::{Attempt, PodInfo, Rejection, Scheduler};
+use luthier_sched::{Attempt, PodInfo, Rejection, Scheduler, Snapshot};
 use std::sync::Arc;
 
 impl Ledger {
     pub(super) fn conclude(&mut self, now: Mono, mut round: Round) {
         self.profiles.metrics().decided(now - round.begun);
         self.void_what_has_gone(&mut round);
-        let fitting = round
-            .verdicts
-            .iter()
-            .filter(|v| matches!(v, Verdict::Fits(_)))
-            .count();
-        let (binds, preempts) = (
-            fitting >= round.needed,
-            fitting < round.needed && round.placed() >= round.needed,
-        );
+        let preempting = |v: &Verdict| matches!(v, Verdict::Preempts { .. });
+        let unaided = round.verdicts.iter().take_while(|v| !preempting(v));
+        let fitting = unaided.filter(|v| matches!(v, Verdict::Fits(_))).count();
+        let binds = fitting >= round.needed && !round.evicted;
+        let preempts = round.verdicts.iter().any(preempting)
+            && round.placed() + round.awaiting >= round.needed;
         // While victims end for one of a gang, room is kept for all of it
-        let keeps_room = round.pods.iter().zip(&round.verdicts).any(|(a, verdict)| {
-            matches!(verdict, Verdict::Refused(why, _) if why.awaits_victims(&a.pod, &self.cluster))
-        });
+        let keeps_room = round.awaiting > 0;
         // Who fits and is held up by another waits for what that one waits for
         let obstacle = round.verdicts.iter().find_map(|verdict| match verdict {
             Verdict::Refused(why, _) | Verdict::Preempts { why, .. } => Some(why.clone()),
@@ -97,31 +92,49 @@ impl Ledger {
                 .attempted(profile, ended, now - round.begun);
         }
         for Preemption { pod, node, .. } in &preemptions {
-            self.cluster.nominate(pod, self.cluster.node(node));
+            let node = self.cluster.slot(node);
+            self.arrive(now, pod, node);
+            self.cluster.nominate(pod, Some(node));
         }
         if !preemptions.is_empty() {
             self.orders.push_back(Order::Preempt(preemptions));
         }
     }
 
-    /// Pods and nodes may have gone while extenders were asked.
+    /// Pods and nodes may have gone or changed while extenders were asked.
     fn void_what_has_gone(&self, round: &mut Round) {
         for (attempt, verdict) in round.pods.iter().zip(&mut round.verdicts) {
             if self.queue.standing(&attempt.pod.uid).is_none() {
                 *verdict = Verdict::Failed("the pod is no longer pending".into());
             } else if let Verdict::Fits(node) | Verdict::Preempts { node, .. } = verdict
-                && self.cluster.node(node).is_none()
+                && let Some(why) = self.spoilt(node, round.base.as_ref())
             {
-                *verdict = Verdict::Failed(node_gone(node));
+                *verdict = Verdict::Failed(why);
             }
         }
+    }
+
+    /// Why what was decided for a node no longer holds; `base` is the cluster that it was decided in, if that is not this one.
+    fn spoilt(&self, name: &str, base: Option<&Snapshot>) -> Option<String> {
+        let Some(node) = self.cluster.node(name) else {
+            return Some(node_gone(name));
+        };
+        let base = base?;
+        let counted = |pod: &Arc<PodInfo>| {
+            base.pods(node)
+                .iter()
+                .any(|p| p.uid == pod.uid && p.requests == pod.requests)
+        };
+        let same = base.info(node) == self.cluster.info(node)
+            && self.cluster.pods(node).iter().all(counted);
+        (!same).then(|| format!("node \"{name}\" changed while extenders were asked"))
     }
 
     /// Counts a pod on its node, and has it bound there.
     fn assume(&mut self, now: Mono, attempt: Attempt, name: &str, begun: Mono) {
         let (pod, node) = (&attempt.pod, self.cluster.slot(name));
         let withdrawn = Cancel::new();
-        self.cluster.nominate(pod, None);
+        self.arrive(now, pod, node);
         self.scheduler.reserve(pod, node, &mut self.cluster);
         let placed = Placed {
             pod: pod.clone(),

@@ -71,7 +71,7 @@ impl Ledger {
                 (key_of(&*new), Some(least as usize))
             }
             Delta::Delete(old) => (key_of(&*old), None),
-            _ => return,
+            _ => return self.told("groups"),
         };
         let before = self.gangs.change(&group, |gang| {
             std::mem::replace(&mut gang.min_count, min_count)
@@ -108,8 +108,11 @@ impl Ledger {
             .get(group)
             .into_iter()
             .flat_map(|gang| &gang.members);
-        for pod in members.filter_map(|uid| self.gangs.parked.remove(uid)) {
-            self.queue.put(now, pod, &self.scheduler);
+        for uid in members {
+            match self.gangs.parked.remove(uid) {
+                Some(pod) => self.queue.put(now, pod, &self.scheduler),
+                None => self.queue.wake(now, uid),
+            }
         }
     }
 }

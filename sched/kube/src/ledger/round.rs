@@ -5,9 +5,10 @@ use crate::order::{Choices, Notice, Order, Question};
 use luthier_env::Mono;
 use luthier_kube::ObjectKey;
 use luthier_sched::{
-    Answer, Attempt, Decision, NodeId, PodInfo, PodSelector, Rejection, Scheduler, Snapshot, Ticket,
+    Answer, Attempt, Decision, NodeId, PodInfo, PodSelector, PodUid, Rejection, Scheduler,
+    Snapshot, Standing, Ticket,
 };
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 #[derive(Debug)]
 pub(super) struct Round {
@@ -20,6 +21,14 @@ pub(super) struct Round {
     pub(super) gang: Option<ObjectKey>,
     /// A gang is tried on a fork, so that nothing need be taken back.
     trial: Option<Snapshot>,
+    /// Victims have left `trial`: what fits there does not fit in the cluster yet.
+    pub(super) evicted: bool,
+    /// The cluster that `trial` is a fork of, once a question has let it change.
+    pub(super) base: Option<Snapshot>,
+    /// Pods that would preempt and were moved to the end, since the others may be enough.
+    postponed: BTreeSet<PodUid>,
+    /// How many of the refused pods wait for their victims to end.
+    pub(super) awaiting: usize,
     asked: Option<Asked>,
 }
 
@@ -62,7 +71,7 @@ impl Ledger {
         first: Attempt,
         peers: impl Fn(&PodInfo) -> PodSelector,
     ) {
-        let pod = first.pod.clone();
+        let (pod, early) = (first.pod.clone(), first.early);
         let mut round = Round {
             begun: now,
             pods: vec![first],
@@ -70,6 +79,10 @@ impl Ledger {
             needed: 1,
             gang: None,
             trial: None,
+            evicted: false,
+            base: None,
+            postponed: BTreeSet::new(),
+            awaiting: 0,
             asked: None,
         };
         if let Some((group, gang)) = self.gangs.of(&pod.uid) {
@@ -79,12 +92,23 @@ impl Ledger {
                 return self.tell_without_room(now, Notice::unschedulable(pod, why));
             }
             let least = gang.min_count.unwrap_or(1);
+            // A round costs a decision for each member: too much to spend on every event
+            if early && least > 1 {
+                return self.queue.put_back(now, &pod.uid);
+            }
             let placed = gang
                 .members
                 .iter()
                 .filter(|uid| self.placed.contains_key(uid));
             let needed = least - placed.take(least).count();
             if needed > 0 {
+                let preempts = |uid: &PodUid| {
+                    let leaving = matches!(self.queue.standing(uid), Some((Standing::Leaving, _)));
+                    leaving && *uid != pod.uid && !self.placed.contains_key(uid)
+                };
+                if gang.members.iter().any(preempts) {
+                    return self.queue.failed(now, &pod.uid);
+                }
                 round
                     .pods
                     .extend(gang.members.iter().filter_map(|uid| self.queue.take(uid)));
@@ -187,10 +211,14 @@ impl Ledger {
                 self.try_out(round, &pod, node, &[]);
                 Verdict::Fits(name)
             }
-            // Those of a gang that it can do without take room from nobody
-            Decision::Preempt { why, .. } if round.placed() >= round.needed => {
-                let text = why.to_string();
-                Verdict::Refused(why, text)
+            Decision::Preempt { .. }
+                if round.pods.len() > round.needed && round.postponed.insert(pod.uid.clone()) =>
+            {
+                return round.pods[round.verdicts.len()..].rotate_left(1);
+            }
+            // One that the gang can do without preempts only once that runs. With no plugin to blame it is retried after its backoff.
+            Decision::Preempt { why, .. } if round.placed() + round.awaiting >= round.needed => {
+                Verdict::Refused(Rejection::default(), why.to_string())
             }
             Decision::Preempt { node, victims, why } if cluster.nodes().contains(node) => {
                 let there = |uid| cluster.pods(node).iter().find(|p| p.uid == uid).cloned();
@@ -204,6 +232,7 @@ impl Ledger {
                 }
             }
             Decision::Wait(why) => {
+                round.awaiting += usize::from(why.awaits_victims(&pod, cluster));
                 let text = self.scheduler.describe(&pod, &why, cluster);
                 Verdict::Refused(why, text)
             }
@@ -229,6 +258,9 @@ impl Ledger {
             Choices::Nodes(nodes) => nodes.iter().copied().map(named).collect(),
             Choices::Rooms(rooms) => rooms.iter().map(|room| named(room.node)).collect(),
         };
+        if round.trial.is_some() {
+            round.base.get_or_insert_with(|| self.cluster.fork());
+        }
         round.asked = Some(Asked { ticket, nodes });
         self.orders.push_back(Order::Ask(Box::new(Question {
             pod,
@@ -246,6 +278,7 @@ impl Ledger {
         victims: &[Arc<PodInfo>],
     ) {
         if let Some(trial) = &mut round.trial {
+            round.evicted |= !victims.is_empty();
             for victim in victims {
                 trial.remove_pod(&victim.uid, node);
             }

@@ -32,7 +32,7 @@ impl Caches {
             nodes: informers.all(),
             claims: informers.all(),
             volumes: informers.all(),
-            groups: pod_groups.then(|| informers.all()),
+            groups: pod_groups.then(|| informers.optional()),
             devices: Allocating::new(informers),
             workloads: Workloads {
                 services: informers.all(),

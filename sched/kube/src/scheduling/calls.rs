@@ -196,14 +196,13 @@ impl Calls {
             .status
             .as_ref()
             .and_then(|s| s.nominated_node_name.as_deref());
+        // It takes back only a nomination that it knew of: a newer one is of a later decision
+        let wanted = notice
+            .nominated
+            .as_deref()
+            .or(nominated.filter(|_| notice.pod.nominated.as_deref() != nominated));
         let said = old.map(|c| (c.reason.as_deref(), c.message.as_deref(), nominated));
-        if said
-            == Some((
-                Some(notice.reason),
-                Some(&notice.message),
-                notice.nominated.as_deref(),
-            ))
-        {
+        if said == Some((Some(notice.reason), Some(&notice.message), wanted)) {
             return None;
         }
         let since = old.and_then(|c| c.last_transition_time.clone());
@@ -219,7 +218,7 @@ impl Calls {
         Some(Patch::Strategic(json!({
             // A pod that was bound meanwhile must not be called unscheduled
             "metadata": { "resourceVersion": pod.metadata.resource_version },
-            "status": { "conditions": [condition], "nominatedNodeName": notice.nominated.as_deref() },
+            "status": { "conditions": [condition], "nominatedNodeName": wanted },
         })))
     }
 

@@ -114,9 +114,9 @@ impl Session {
             self.ledger.progress().step(None);
             news(&mut self.ledger, env.now());
         };
-        // Taken first and told last, so that what a call has written is known before its end is
-        let results =
-            std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner));
+        // Counted first and told last, so that what a call has written is known before its end is
+        let results = || self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let ended = results().len();
         let until = env.now() + SLICE;
         while let Poll::Ready(Some(news)) = self
             .feed
@@ -124,11 +124,11 @@ impl Session {
         {
             tell(news);
             if env.now() > until {
-                self.bell.wake_by_ref();
-                break;
+                return self.bell.wake_by_ref();
             }
         }
-        results.into_iter().for_each(tell);
+        let ended: Vec<_> = results().drain(..ended).collect();
+        ended.into_iter().for_each(tell);
     }
 
     pub(super) fn carry_out(&self, order: Order) -> impl Future<Output = ()> + use<> {

@@ -135,3 +135,40 @@ async fn a_policy_is_checked_and_a_basic_one_holds_nobody_back() {
     w.member("b", "1").await;
     assert_eq!(w.bound("b").await, "n1");
 }
+
+/// Three members of which two are enough, on nodes that are each filled by a pod of the same name.
+async fn two_of_three(full: &[&str], cpu: &str) -> World {
+    let w = World::for_gangs(full).await;
+    for node in full {
+        w.pod(node, "1", json!({ "nodeName": node })).await;
+    }
+    for name in ["a", "b", "c"] {
+        w.member(name, cpu).await;
+        w.waits(name, "Unschedulable", "to be created").await;
+    }
+    w.group("job", 2).await;
+    w
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_member_is_bound_into_the_room_of_a_victim_that_still_runs() {
+    let w = two_of_three(&["n1"], "300m").await;
+    w.event("n1", "Preempted", "").await;
+    assert_eq!(nodes(&w.pods.list()).values().flatten().count(), 1);
+    w.remove("n1").await;
+    for name in ["a", "b", "c"] {
+        w.bound(name).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gang_that_waits_for_its_victims_takes_no_further_one() {
+    let w = two_of_three(&["n1", "n2", "n3"], "1").await;
+    let victims = w.until(|_| Some(w.ending()).filter(|v| v.len() == 2)).await;
+    w.remove(&victims[0]).await;
+    // Virtual time, for several more attempts
+    w.env.sleep(std::time::Duration::from_secs(60)).await;
+    assert_eq!(w.ending(), victims[1..]);
+    w.remove(&victims[1]).await;
+    assert_ne!(w.bound("a").await, w.bound("b").await);
+}
