@@ -106,6 +106,19 @@ impl Keys {
         }
     }
 
+    /// Those of these keys that come after `last`: where the next page of a range begins.
+    pub fn after(&self, last: &[u8]) -> Self {
+        if self.start() > last {
+            return self.clone();
+        }
+        let next = Bytes::from([last, &[0]].concat());
+        match self {
+            Self::One(_) => Self::Between(next.clone(), next),
+            Self::Between(_, end) => Self::Between(next, end.clone()),
+            Self::From(_) => Self::From(next),
+        }
+    }
+
     /// Whether `key` is meant.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
@@ -126,6 +139,23 @@ impl<T: Into<Bytes>> From<T> for Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_next_page_has_exactly_the_later_keys() {
+        let samples: [&[u8]; 6] = [b"", b"a", b"b", b"b\0", b"bb", b"c"];
+        for keys in [Keys::one("b"), Keys::prefix("b"), Keys::all()] {
+            for last in samples {
+                let rest = keys.after(last);
+                for key in samples {
+                    assert_eq!(
+                        rest.contains(key),
+                        keys.contains(key) && key > last,
+                        "{rest:?}"
+                    );
+                }
+            }
+        }
+    }
 
     #[test]
     fn a_prefix_holds_what_begins_with_it_and_nothing_else() {

@@ -258,11 +258,7 @@ impl Shared {
         let mut found = self.range(page.clone()).await?;
         while found.more && found.kvs.len() < wanted {
             let Some(last) = found.kvs.last() else { break };
-            let next = [&last.key[..], &[0]].concat().into();
-            page.keys = match page.keys {
-                Keys::Between(_, end) => Keys::Between(next, end),
-                _ => Keys::From(next),
-            };
+            page.keys = page.keys.after(&last.key);
             page.at.get_or_insert(found.revision);
             page.limit = (wanted - found.kvs.len()).min(PAGE);
             let next = self.range(page.clone()).await?;

@@ -15,7 +15,7 @@ use crate::{
 };
 use futures::stream::{self, BoxStream, StreamExt};
 use luthier_store::{
-    self as store, ErrorKind, Keys, OpResponse, Revision, Store, Txn, TxnResponse as Done,
+    self as store, ErrorKind, OpResponse, Revision, Store, Txn, TxnResponse as Done,
 };
 use prost::Message;
 use std::sync::Arc;
@@ -215,11 +215,7 @@ fn rest(page: &store::RangeRequest, found: &store::RangeResponse) -> store::Rang
     rest.total = false;
     rest.at.get_or_insert(found.revision);
     if let Some(last) = found.kvs.last() {
-        let next = [&last.key[..], &[0]].concat().into();
-        rest.keys = match &page.keys {
-            Keys::Between(_, end) => Keys::Between(next, end.clone()),
-            _ => Keys::From(next),
-        };
+        rest.keys = page.keys.after(&last.key);
     }
     rest
 }

@@ -41,7 +41,7 @@ impl Core {
             }
             match page.kvs.last() {
                 Some(last) if page.more => {
-                    keys = Keys::From([&last.key[..], &[0]].concat().into());
+                    keys = Keys::all().after(&last.key);
                 }
                 _ => return Ok(hasher.finalize()),
             }
