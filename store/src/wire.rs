@@ -369,8 +369,10 @@ impl From<&Keys> for WireKeys {
     fn from(k: &Keys) -> Self {
         let end = match k {
             Keys::One(_) => None,
-            // an interval that ends at the empty key is empty, and one from a key to itself too
-            Keys::Between(from, to) if to.is_empty() => Some(from.clone()),
+            // it holds no key, while an empty end would be read as all that follow
+            Keys::Between(_, to) if to.is_empty() => {
+                return Self::from(&Keys::Between("-".into(), "-".into()));
+            }
             Keys::Between(_, to) => Some(to.clone()),
             Keys::From(_) => Some(Bytes::new()),
         };

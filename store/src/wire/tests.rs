@@ -49,7 +49,7 @@ fn commands_are_read_as_they_were_written() {
     for c in every_command() {
         assert_eq!(Command::decode(c.encode()).expect("its own"), c);
     }
-    let none = Keys::Between("a".into(), "".into());
+    let none = Keys::Between("".into(), "".into());
     let written = Command::Txn(Txn::new().then(Delete::new(none)));
     let Ok(Command::Txn(read)) = Command::decode(written.encode()) else {
         panic!("a transaction")
