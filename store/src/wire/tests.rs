@@ -1,5 +1,5 @@
 use super::*;
-use crate::Answer;
+use crate::{Answer, State};
 use proptest::prelude::*;
 
 fn every_command() -> Vec<Command> {
