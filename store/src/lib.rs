@@ -35,6 +35,7 @@
 //! | what | bound | when it is reached |
 //! |---|---|---|
 //! | a transaction | [`Limits::txn`] | `TooLarge` |
+//! | the whole state | [`Limits::quota`] | `NoSpace`, until the alarm is disarmed: see [`Quota`] |
 //! | history | [`Limits::history`] | the older half is compacted |
 //! | a watch that is not read | its place in the history | `Compacted`, when history goes beyond it |
 
@@ -48,6 +49,7 @@ mod keys;
 mod lease;
 mod local;
 mod machine;
+mod quota;
 mod range;
 mod state;
 mod store;
@@ -66,6 +68,7 @@ pub use keys::{KeyValue, Keys, Revision};
 pub use lease::{Lease, LeaseId, Leases};
 pub use local::{InMemory, Limits, LocalStore, MemoryStore, Sequencer};
 pub use machine::Machine;
+pub use quota::Quota;
 pub use range::{RangeRequest, RangeResponse};
 pub use state::{Answer, Command, State};
 pub use store::{Backup, BackupStream, Store, StoreStatus};

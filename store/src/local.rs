@@ -1,5 +1,5 @@
 use crate::{
-    Answer, Command, Error, ErrorKind, Lease, LeaseId, Leases, Machine, RangeRequest,
+    Answer, Command, Error, ErrorKind, Lease, LeaseId, Leases, Machine, Quota, RangeRequest,
     RangeResponse, Result, Revision, State, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
     WatchStream, expiry::Expiry,
 };
@@ -64,6 +64,8 @@ pub struct Limits {
     pub txn: usize,
     /// Bytes of history; beyond it the older half is compacted. 64 MiB unless changed.
     pub history: u64,
+    /// Bytes of the whole state, history included: see [`Quota`]. None unless set.
+    pub quota: Option<u64>,
 }
 
 impl Default for Limits {
@@ -71,6 +73,7 @@ impl Default for Limits {
         Self {
             txn: 4 << 20,
             history: 64 << 20,
+            quota: None,
         }
     }
 }
@@ -79,6 +82,11 @@ impl Limits {
     /// Bounds transactions, in bytes.
     pub fn with_txn(mut self, bytes: usize) -> Self {
         self.txn = bytes;
+        self
+    }
+    /// Bounds the whole state, in bytes.
+    pub fn with_quota(mut self, bytes: u64) -> Self {
+        self.quota = Some(bytes);
         self
     }
     /// Bounds history, in bytes.
@@ -145,6 +153,38 @@ impl<S> Drop for LocalStore<S> {
 impl<S: Sequencer> Inner<S> {
     fn expiry(&self) -> MutexGuard<'_, Expiry> {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Submits a command if the quota has room for it, and raises the alarm otherwise.
+    async fn submit_within_quota(&self, command: Command) -> Result<Answer> {
+        if let Some(quota) = self.limits.quota {
+            let growth = command.growth();
+            let exceeds = || growth > 0 && self.machine.status().bytes + growth > quota;
+            if exceeds() {
+                // room may have been made through another member
+                self.sequencer.barrier().await?;
+                self.prune().await;
+            }
+            if exceeds() {
+                if !self.machine.status().no_space {
+                    tracing::error!(
+                        quota,
+                        "the store is full: delete keys, compact, and disarm the alarm"
+                    );
+                    self.sequencer.submit(Command::Alarm(true)).await?;
+                }
+                let subject = format!("beyond the quota of {quota} bytes");
+                return Err(Error::new(ErrorKind::NoSpace, "write").with_subject(subject));
+            }
+        }
+        self.sequencer.submit(command).await
+    }
+
+    /// Gives back the memory of all history that is compacted.
+    async fn prune(&self) {
+        while self.machine.prune(256) {
+            tokio::task::yield_now().await; // others write meanwhile
+        }
     }
 
     /// Ends the leases whose time is over; when to look again.
@@ -232,7 +272,7 @@ impl<S: Sequencer> Store for LocalStore<S> {
             return Err(Error::new(ErrorKind::TooLarge, "txn")
                 .with_subject(format!("{} bytes", txn.size())));
         }
-        let Answer::Txn(answer) = self.0.sequencer.submit(Command::Txn(txn)).await? else {
+        let Answer::Txn(answer) = self.0.submit_within_quota(Command::Txn(txn)).await? else {
             return Err(
                 Error::new(ErrorKind::Corrupt, "txn").with_subject("another command's answer")
             );
@@ -250,9 +290,7 @@ impl<S: Sequencer> Store for LocalStore<S> {
 
     async fn compact(&self, revision: Revision) -> Result<()> {
         self.0.sequencer.submit(Command::Compact(revision)).await?;
-        while self.0.machine.prune(256) {
-            tokio::task::yield_now().await; // others write meanwhile
-        }
+        self.0.prune().await;
         Ok(())
     }
 
@@ -267,6 +305,10 @@ impl<S: Sequencer> Store for LocalStore<S> {
         Ok(())
     }
 
+    fn quota(&self) -> Option<&dyn Quota> {
+        Some(self)
+    }
+
     fn leases(&self) -> Option<&dyn Leases> {
         Some(self)
     }
@@ -274,6 +316,21 @@ impl<S: Sequencer> Store for LocalStore<S> {
     #[cfg(feature = "journal")]
     fn backup(&self) -> Option<&dyn crate::Backup> {
         Some(self)
+    }
+}
+
+#[async_trait]
+impl<S: Sequencer> Quota for LocalStore<S> {
+    fn limit(&self) -> Option<u64> {
+        self.0.limits.quota
+    }
+
+    async fn set_alarm(&self, raised: bool) -> Result<()> {
+        self.0
+            .sequencer
+            .submit(Command::Alarm(raised))
+            .await
+            .map(drop)
     }
 }
 
@@ -304,7 +361,9 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
         let id = id.unwrap_or_else(|| self.0.new_lease());
         let seconds = (ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).max(1);
-        self.0.sequencer.submit(Command::Grant(id, seconds)).await?;
+        self.0
+            .submit_within_quota(Command::Grant(id, seconds))
+            .await?;
         let ttl = Duration::from_secs(seconds);
         self.0.expiry().begin(id, ttl, self.0.env.now());
         self.0.changed.notify_one();

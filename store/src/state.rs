@@ -21,6 +21,7 @@ pub struct State {
     /// Seconds each lease was granted for, and how often it was renewed by a command.
     pub(crate) leases: OrdMap<LeaseId, (u64, u64)>,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
+    pub(crate) no_space: bool,
     live_bytes: u64,
     past_bytes: u64,
 }
@@ -42,6 +43,29 @@ pub enum Command {
     /// Ends those of these leases that there still are and that were renewed just so often: their time is over. Whoever keeps the
     /// clock says so.
     Expire(Vec<(LeaseId, u64)>),
+    /// [`Quota::set_alarm`](crate::Quota::set_alarm)
+    Alarm(bool),
+}
+
+impl Command {
+    /// About how many bytes it may add to the state. 0: a store that is full still takes it.
+    pub fn growth(&self) -> u64 {
+        fn of_txn(txn: &Txn) -> u64 {
+            let of_op = |op: &Op| match op {
+                // the key, and its change in the history
+                Op::Put(p) => (p.key.len() + p.value.len()) as u64 + 2 * OVERHEAD,
+                Op::Txn(inner) => of_txn(inner),
+                Op::Range(_) | Op::Delete(_) => 0,
+            };
+            let of_side = |ops: &[Op]| ops.iter().map(of_op).sum::<u64>();
+            of_side(&txn.then).max(of_side(&txn.otherwise))
+        }
+        match self {
+            Self::Txn(txn) => of_txn(txn),
+            Self::Grant(..) => OVERHEAD,
+            _ => 0,
+        }
+    }
 }
 
 /// What a [`Command`] answers.
@@ -78,6 +102,7 @@ impl State {
             history: History::default(),
             leases: OrdMap::new(),
             leased: OrdSet::new(),
+            no_space: false,
             live_bytes: 0,
             past_bytes: 0,
         }
@@ -85,7 +110,15 @@ impl State {
 
     /// Does one command. After an error nothing has changed.
     pub fn apply(&mut self, command: &Command) -> Result<Answer> {
+        if self.no_space && command.growth() > 0 {
+            return Err(Error::new(ErrorKind::NoSpace, "write")
+                .with_subject("while the NOSPACE alarm is raised"));
+        }
         match command {
+            Command::Alarm(raised) => {
+                self.no_space = *raised;
+                Ok(Answer::Done(self.view.revision))
+            }
             Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
             Command::Compact(revision) => self.compact(*revision),
             Command::Grant(id, seconds) => self.grant(*id, *seconds),
@@ -113,10 +146,12 @@ impl State {
 
     /// How it stands.
     pub fn status(&self) -> StoreStatus {
-        StoreStatus::new(self.view.revision, self.view.compacted).with_size(
-            self.view.live.len() as u64,
-            self.live_bytes + self.past_bytes,
-        )
+        StoreStatus::new(self.view.revision, self.view.compacted)
+            .with_no_space(self.no_space)
+            .with_size(
+                self.view.live.len() as u64,
+                self.live_bytes + self.past_bytes,
+            )
     }
 
     /// Bytes that history takes: what a compaction can give back.

@@ -1,6 +1,6 @@
 use crate::{
-    Error, ErrorKind, Leases, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse,
-    WatchRequest, WatchStream,
+    Error, ErrorKind, Leases, Quota, RangeRequest, RangeResponse, Result, Revision, Txn,
+    TxnResponse, WatchRequest, WatchStream,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -38,6 +38,10 @@ pub trait Store: Debug + Send + Sync + 'static {
     fn leases(&self) -> Option<&dyn Leases> {
         None
     }
+    /// The part for the quota, if there is one.
+    fn quota(&self) -> Option<&dyn Quota> {
+        None
+    }
     /// The part for backups, if there is one.
     fn backup(&self) -> Option<&dyn Backup> {
         None
@@ -56,6 +60,8 @@ pub struct StoreStatus {
     pub keys: u64,
     /// Bytes of keys and values, history included.
     pub bytes: u64,
+    /// Whether the alarm of the [`Quota`] is raised.
+    pub no_space: bool,
 }
 
 impl StoreStatus {
@@ -66,6 +72,11 @@ impl StoreStatus {
             compacted,
             ..Self::default()
         }
+    }
+    /// With the state of its alarm.
+    pub fn with_no_space(mut self, raised: bool) -> Self {
+        self.no_space = raised;
+        self
     }
     /// With its size.
     pub fn with_size(mut self, keys: u64, bytes: u64) -> Self {
@@ -96,6 +107,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         async fn status(&self) -> Result<StoreStatus> { (**self).status().await }
         async fn progress(&self) -> Result<()> { (**self).progress().await }
         fn leases(&self) -> Option<&dyn Leases> { (**self).leases() }
+        fn quota(&self) -> Option<&dyn Quota> { (**self).quota() }
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
     }
 )* } }

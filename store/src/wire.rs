@@ -25,6 +25,7 @@ impl Command {
                 });
             }
             Self::Revoke(id) => r.revoke = Some(id.0),
+            Self::Alarm(raised) => r.alarm = Some(*raised),
             Self::Renew(id) => r.renew = Some(id.0),
             Self::Expire(due) => {
                 let (ids, renewed) = due.iter().map(|(id, renewed)| (id.0, *renewed)).unzip();
@@ -58,6 +59,10 @@ impl Command {
             Record {
                 renew: Some(id), ..
             } => Ok(Self::Renew(LeaseId(id))),
+            Record {
+                alarm: Some(raised),
+                ..
+            } => Ok(Self::Alarm(raised)),
             _ => Err(unknown("command")),
         }
     }
@@ -85,6 +90,8 @@ struct Record {
     expire: Option<Expire>,
     #[prost(int64, optional, tag = "6")]
     renew: Option<i64>,
+    #[prost(bool, optional, tag = "7")]
+    alarm: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Message)]

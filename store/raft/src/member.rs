@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use luthier_env::{Disk, DiskFile, DiskLock, Env, Mono, Task};
-use luthier_store::{Answer, Command, Error, ErrorKind, Machine, Op, Result, State, Txn};
+use luthier_store::{Answer, Command, Error, ErrorKind, Machine, Result, State};
 use prost::Message;
 use std::{
     collections::BTreeMap,
@@ -284,7 +284,7 @@ impl Member {
             self.next_ticket += 1;
             match ask {
                 Ask::Submit(p) => match &room {
-                    Err(e) if grows(&p.command) || !self.log.fits(length) => {
+                    Err(e) if p.command.growth() > 0 || !self.log.fits(length) => {
                         drop(p.answer.send(Err(e.clone())));
                     }
                     _ => {
@@ -776,19 +776,4 @@ async fn finished(checkpoint: &mut Option<(u64, Beside<()>)>) -> (u64, io::Resul
         index,
         written.unwrap_or_else(|gone| Err(io::Error::other(gone))),
     )
-}
-
-/// Whether a command may make the store larger.
-fn grows(command: &Command) -> bool {
-    fn puts(t: &Txn) -> bool {
-        t.then.iter().chain(&t.otherwise).any(|op| match op {
-            Op::Put(_) => true,
-            Op::Txn(t) => puts(t),
-            _ => false,
-        })
-    }
-    match command {
-        Command::Txn(t) => puts(t),
-        command => matches!(command, Command::Grant(..)),
-    }
 }

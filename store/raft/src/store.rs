@@ -9,9 +9,9 @@ use crate::{
 use async_trait::async_trait;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
-    Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, RangeRequest,
-    RangeResponse, Result, Revision, Sequencer, State, Store, StoreStatus, Txn, TxnResponse,
-    WatchRequest, WatchStream,
+    Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, Quota,
+    RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store, StoreStatus, Txn,
+    TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
     path::Path,
@@ -509,6 +509,9 @@ impl Store for RaftStore {
     }
     fn leases(&self) -> Option<&dyn Leases> {
         self.store.leases()
+    }
+    fn quota(&self) -> Option<&dyn Quota> {
+        self.store.quota()
     }
     fn backup(&self) -> Option<&dyn Backup> {
         self.store.backup()

@@ -23,6 +23,7 @@ impl State {
                     renewed: *renewed,
                 })
                 .collect(),
+            no_space: self.no_space,
             entries: self.dump().count() as u64,
         };
         let head = Piece {
@@ -66,6 +67,7 @@ impl State {
         let mut state = Self::new();
         state.view.revision = Revision(head.revision);
         state.view.compacted = Revision(head.compacted);
+        state.no_space = head.no_space;
         state.leases = head
             .leases
             .iter()
@@ -115,6 +117,8 @@ struct Head {
     /// How many keys and changes follow.
     #[prost(uint64, tag = "4")]
     entries: u64,
+    #[prost(bool, tag = "5")]
+    no_space: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -41,6 +41,8 @@ fn every_command() -> Vec<Command> {
         Command::Renew(LeaseId(1)),
         Command::Expire(vec![(LeaseId(1), 0), (LeaseId(2), 7)]),
         Command::Expire(vec![]),
+        Command::Alarm(true),
+        Command::Alarm(false),
     ]
 }
 
