@@ -1,4 +1,4 @@
-use crate::Revision;
+use crate::{MemberRefusal, Revision};
 use std::{error::Error as StdError, fmt, sync::Arc};
 
 /// What a store answers with.
@@ -41,6 +41,8 @@ pub enum ErrorKind {
     KeyNotFound,
     /// There is no such lease, or it has expired.
     LeaseNotFound,
+    /// A change of the members is refused.
+    Member(MemberRefusal),
     /// This store has no such function, or what it found was written by a newer version.
     Unsupported,
     /// Another process has it open.
@@ -131,6 +133,7 @@ impl fmt::Display for ErrorKind {
             Self::KeyNotFound => f.write_str("no such key"),
             Self::LeaseNotFound => f.write_str("no such lease"),
             Self::Unsupported => f.write_str("not supported by this store"),
+            Self::Member(why) => why.fmt(f),
             Self::InUse => f.write_str("another process has it open"),
             Self::Foreign => f.write_str("it belongs to another cluster"),
             Self::Corrupt => f.write_str("the stored data is damaged"),

@@ -23,11 +23,13 @@
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
 //! ```
 //!
+//! A store offers those of the optional parts that it has: [`Leases`], [`Backup`], [`Quota`], [`Membership`].
+//!
 //! # A store of your own
 //! - With storage that orders writes and keeps revisions, as etcd does: implement [`Store`].
 //! - With a disk or a database that can append: the [`State`] machine does the rest. Put [`Command`]s in order, keep them, apply
 //!   them to a [`Machine`], and let [`LocalStore`] make a [`Store`] of it. Feature `journal` has that ready for anything that can
-//!   append bytes and read them back.
+//!   append bytes and read them back; `examples/redb-journal` does so over redb.
 //!
 //! Feature `testing` has the contract as test functions, for any [`Store`].
 //!
@@ -49,6 +51,7 @@ mod keys;
 mod lease;
 mod local;
 mod machine;
+mod membership;
 mod quota;
 mod range;
 mod state;
@@ -68,6 +71,7 @@ pub use keys::{KeyValue, Keys, Revision};
 pub use lease::{Lease, LeaseId, Leases};
 pub use local::{InMemory, Limits, LocalStore, MemoryStore, Sequencer};
 pub use machine::Machine;
+pub use membership::{ClusterStatus, Latencies, MemberRefusal, MemberStatus, Membership};
 pub use quota::Quota;
 pub use range::{RangeRequest, RangeResponse};
 pub use state::{Answer, Command, State};

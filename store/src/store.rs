@@ -1,6 +1,6 @@
 use crate::{
-    Error, ErrorKind, Leases, Quota, RangeRequest, RangeResponse, Result, Revision, Txn,
-    TxnResponse, WatchRequest, WatchStream,
+    Error, ErrorKind, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision,
+    Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -40,6 +40,10 @@ pub trait Store: Debug + Send + Sync + 'static {
     }
     /// The part for the quota, if there is one.
     fn quota(&self) -> Option<&dyn Quota> {
+        None
+    }
+    /// The part for members, if the store is replicated.
+    fn membership(&self) -> Option<&dyn Membership> {
         None
     }
     /// The part for backups, if there is one.
@@ -108,6 +112,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         async fn progress(&self) -> Result<()> { (**self).progress().await }
         fn leases(&self) -> Option<&dyn Leases> { (**self).leases() }
         fn quota(&self) -> Option<&dyn Quota> { (**self).quota() }
+        fn membership(&self) -> Option<&dyn Membership> { (**self).membership() }
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
     }
 )* } }

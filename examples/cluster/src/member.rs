@@ -102,7 +102,7 @@ async fn promote(api: &Kubeconfig, id: &str) -> Outcome {
     let done = await_condition(maps, &name, votes);
     match Env::real().timeout(Duration::from_secs(60), done).await {
         Ok(Ok(_)) => println!("{id} votes"),
-        _ => return Err("it does not vote after a minute: do most masters run?".to_owned()),
+        _ => return Err("it does not vote after a minute, and will once it has caught up: does it run, and most other masters?".to_owned()),
     }
     Ok(())
 }

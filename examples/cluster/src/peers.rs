@@ -15,6 +15,7 @@ use luthier::{
     Join,
     env::{Cancel, Env},
     pki::{self, Directory, JoinToken, MasterKeys, Subject, Template},
+    store::Membership,
 };
 use luthier_store_raft::{MemberStatus, Network, RaftStore, TcpTransport, Tls};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -105,7 +106,14 @@ pub(crate) async fn network(
     })?;
     let address = SocketAddr::new(node_ip, transport.address().port()).to_string();
     fs::write(&remembered, &address).map_err(|e| explain(&remembered, &e))?;
-    let network = Network::new(transport, address).with_join(join);
+    let name = args
+        .node
+        .node_name
+        .clone()
+        .unwrap_or_else(crate::machine::name);
+    let network = Network::new(transport, address)
+        .with_name(name)
+        .with_join(join);
     Ok(Some(match masters.learner {
         true => network.as_learner(),
         false => network,
@@ -169,11 +177,16 @@ async fn list(
         let name = name(member.id);
         let map = found.remove(&name).unwrap_or_default();
         if map.metadata.deletion_timestamp.is_some() {
-            raft.remove_member(member.id).await?;
-            continue;
+            match raft.remove_member(member.id).await {
+                Ok(()) => continue,
+                Err(e) => tracing::warn!("a master cannot be removed yet: {e}"),
+            }
         }
-        if map.annotations().contains_key(PROMOTE) && !member.votes {
-            raft.promote_member(member.id).await?;
+        if map.annotations().contains_key(PROMOTE)
+            && !member.votes
+            && let Err(e) = raft.promote_member(member.id).await
+        {
+            tracing::warn!("a master cannot be promoted yet: {e}");
         }
         let data = json!({
             "address": member.address,

@@ -174,7 +174,7 @@ impl Remains {
         place.turns.retain(|t| t.member == this.member);
         let written = checkpoint::write(&disk, this.cluster, &place, newest + 1, &this.state);
         written.map_err(|e| io_error("recover", &dir.display().to_string(), e))?;
-        this.members = MemberStatus::all(&place, None);
+        this.members = place.members(None);
         Ok(this)
     }
 
@@ -202,7 +202,7 @@ impl Remains {
         let this = Self {
             cluster: found.cluster,
             member: found.member,
-            members: MemberStatus::all(&place, None),
+            members: place.members(None),
             last: (place.term, place.index),
             uncertain: if node.alone() {
                 0

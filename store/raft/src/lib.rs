@@ -49,7 +49,9 @@
 //! ```
 //!
 //! A new member learns first, and [votes](MemberStatus::votes) by itself once it has caught up. One that lost its disk joins again as
-//! another, and takes the place of the one that was found at its address. A member is [removed](RaftStore::remove_member) for good.
+//! another, and takes the place of the one that was found at its address. Members that are all new
+//! [form a cluster together](Network::with_initial_cluster). [`Membership`](luthier_store::Membership) announces, updates, promotes and
+//! removes members through any of them, and moves the leader. The leader refuses a change that would cost the majority.
 //! When a majority is lost, one that is left can [go on alone](RaftStore::recover).
 //!
 //! # How it works
@@ -108,9 +110,10 @@ mod untouched;
 pub use directory::Remains;
 pub use entries::{Batch, LogEntry};
 pub use letter::Letter;
+pub use luthier_store::MemberStatus;
 pub use node::{Input, Node, Output};
 pub use place::{Peer, Place, Turn};
-pub use store::{MemberStatus, Options, RaftStore};
+pub use store::{Options, RaftStore};
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};
 pub use transport::{Inbox, Network, Transport};

@@ -1,8 +1,10 @@
+mod joining;
+
 use crate::{
     Input, Node, Options, Output,
     checkpoint::{self, Half},
     header::io_error,
-    letter::{Letter, Received, Welcome},
+    letter::{Letter, Received},
     log::Log,
     place::{Peer, Place},
     transfer::{self, Incoming, Parcel, Sending, Then},
@@ -10,14 +12,14 @@ use crate::{
 };
 use bytes::Bytes;
 use luthier_env::{Disk, DiskFile, DiskLock, Env, Mono, Task};
-use luthier_store::{Answer, Command, Error, ErrorKind, Machine, Result, State};
+use luthier_store::{Answer, ClusterStatus, Command, Error, ErrorKind, Machine, Result, State};
 use prost::Message;
 use std::{
     collections::BTreeMap,
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -33,7 +35,7 @@ pub(crate) enum Ask {
     /// Change who the members are.
     Change(Change, oneshot::Sender<Result<()>>),
     /// Say who the members are, and who leads.
-    Members(oneshot::Sender<(Place, Option<u64>)>),
+    Status(oneshot::Sender<ClusterStatus>),
     /// Finish what has begun, and stop. Answered when the directory is free again.
     Close(oneshot::Sender<()>),
 }
@@ -41,6 +43,9 @@ pub(crate) enum Ask {
 /// A change of the members.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
+    Add(Peer),
+    Update(u64, String),
+    MoveLeader(u64),
     Promote(u64),
     Remove(u64),
 }
@@ -70,6 +75,11 @@ pub(crate) struct Member {
     alone: Arc<AtomicBool>,
     /// Whether this member leads, for those who end leases.
     leads: Option<Arc<AtomicBool>>,
+    term: Arc<AtomicU64>,
+    /// The last term in which a leader was known.
+    led_term: u64,
+    /// What is counted since the start; the rest is filled in for whoever asks.
+    counted: ClusterStatus,
     next_ticket: u64,
     waiting: BTreeMap<u64, Proposal>,
     reads: BTreeMap<u64, oneshot::Sender<Result<()>>>,
@@ -115,6 +125,8 @@ pub(crate) struct Files {
 
 type Beside<T> = Task<io::Result<T>>;
 
+/// Why a member stops that is none any more.
+pub(crate) const REMOVED: &str = "the others have removed this member";
 /// So many asks are taken at a time.
 const BATCH: usize = 1024;
 /// What a record has beside its commands, for each of them and in all.
@@ -123,8 +135,6 @@ const SLACK: usize = 64;
 const RESERVE: u64 = 16;
 /// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
 const TICK: Duration = Duration::from_millis(50);
-/// How long a member that wants to join, or has another address than before, waits before it says so again.
-const WORD: Duration = Duration::from_secs(1);
 /// How long a leader that is closed waits for another to lead.
 const FAREWELL: Duration = Duration::from_secs(2);
 
@@ -137,6 +147,7 @@ pub(crate) struct Parts {
     pub(crate) network: Option<Network>,
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) leads: Option<Arc<AtomicBool>>,
+    pub(crate) term: Arc<AtomicU64>,
 }
 
 impl Member {
@@ -151,6 +162,9 @@ impl Member {
             network: parts.network,
             alone: parts.alone,
             leads: parts.leads,
+            term: parts.term,
+            led_term: 0,
+            counted: ClusterStatus::default(),
             next_ticket: 0,
             waiting: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -298,13 +312,16 @@ impl Member {
                 }
                 Ask::Change(change, answer) => {
                     inputs.push(match change {
+                        Change::Add(peer) => Input::Add(ticket, peer),
+                        Change::Update(id, address) => Input::Add(ticket, self.moved(id, address)),
+                        Change::MoveLeader(id) => Input::MoveLeader(ticket, id),
                         Change::Promote(id) => Input::Promote(ticket, id),
                         Change::Remove(id) => Input::Remove(ticket, id),
                     });
                     self.changes.insert(ticket, answer);
                 }
-                Ask::Members(answer) => {
-                    let _ = answer.send((self.node.place().clone(), self.node.leader()));
+                Ask::Status(answer) => {
+                    let _ = answer.send(self.status());
                 }
                 Ask::Close(answer) => {
                     *closed = Some(answer);
@@ -318,31 +335,15 @@ impl Member {
         inputs
     }
 
-    /// Asks to become a member, as long as this is none; tells the others where it is found, if they know another address.
-    fn introduce(&mut self) -> Option<Input> {
-        self.next_word = self.env.now() + WORD;
-        let (id, place) = (self.node.id(), self.node.place());
-        let network = self.network.as_ref()?;
-        let peers = place.peers.iter().map(|p| (p.id, p.clone()));
-        self.strangers.extend(peers);
-        let known = place.peer(id).cloned().unwrap_or_default();
-        if place.voters.is_empty() {
-            network.knock(&Letter {
-                join: Some(known),
-                ..self.letter(0)
-            });
-            return None;
-        }
-        if known.address == network.address || !place.has(id) {
-            return None;
-        }
-        let peer = Peer {
-            id,
-            address: network.address.clone(),
-            ..known
-        };
-        self.next_ticket += 1;
-        Some(Input::Add(self.next_ticket, peer))
+    fn status(&self) -> ClusterStatus {
+        let mut status = self.counted.clone();
+        status.member = self.node.id();
+        status.members = self.node.place().members(self.node.leader());
+        status.store = self.machine.status();
+        status.committed = self.node.committed();
+        status.applied = self.node.place().index;
+        status.proposals_pending = self.waiting.len() as u64;
+        status
     }
 
     fn letter(&self, to: u64) -> Letter {
@@ -401,34 +402,6 @@ impl Member {
             join: None,
             ..letter
         })));
-    }
-
-    /// Answers one who wants to know the cluster, or to be a member of it.
-    fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
-        let place = self.node.place();
-        if !place.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
-            return;
-        }
-        if cluster != 0 && !place.has(peer.id) {
-            // whoever was found at its address before has lost all it had
-            let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
-            let input = match place.peers.iter().find(same) {
-                Some(old) => Input::Remove(self.next_ticket, old.id),
-                None => Input::Add(self.next_ticket, peer.clone()),
-            };
-            inputs.push(input);
-            self.next_ticket += 1;
-        }
-        let welcome = Welcome {
-            peers: place.peers.clone(),
-        };
-        let letter = Letter {
-            welcome: Some(welcome),
-            ..self.letter(peer.id)
-        };
-        if let Some(network) = &self.network {
-            network.transport.send(&peer, letter);
-        }
     }
 
     fn piece(&mut self, from: u64, piece: crate::letter::Piece) {
@@ -539,6 +512,7 @@ impl Member {
         half.publish(self.log.newest() + 1).map_err(failed)?;
         self.log.renew(next).map_err(failed)?;
         self.machine.replace(state);
+        self.next_word = self.env.now();
         tracing::info!(index = place.index, "took over the state of another member");
         Ok(())
     }
@@ -614,6 +588,11 @@ impl Member {
         if let Some(leads) = &self.leads {
             leads.store(self.node.leads(), Ordering::Release);
         }
+        self.term.store(self.node.term(), Ordering::Relaxed);
+        if self.node.leader().is_some() && self.led_term != self.node.term() {
+            self.led_term = self.node.term();
+            self.counted.leader_changes += 1;
+        }
         self.post(out.letters);
         for (to, place) in out.behind {
             self.send_state(to, place);
@@ -630,7 +609,9 @@ impl Member {
             }
             let last = batch.entries.last().map(|e| e.index);
             let revision = self.machine.status().revision;
+            let began = self.env.now();
             self.log.append(revision, &body, last).map_err(failed)?;
+            self.counted.log_syncs.record(self.env.now() - began);
             inputs.push(Input::Written(number));
         }
         if let Some(place) = out.install {
@@ -663,7 +644,7 @@ impl Member {
         }
         if out.removed {
             let why = Error::new(ErrorKind::Unavailable, "write");
-            return Err(why.with_subject("the others have removed this member"));
+            return Err(why.with_subject(REMOVED));
         }
         Ok(())
     }
@@ -673,6 +654,7 @@ impl Member {
         let why =
             |op| Error::new(kind.clone(), op).with_subject("no majority of the members answers");
         if let Some(p) = self.waiting.remove(&ticket) {
+            self.counted.proposals_failed += 1;
             let _ = p.answer.send(Err(why("write")));
         } else if let Some(answer) = self.reads.remove(&ticket) {
             let _ = answer.send(Err(why("read")));
@@ -745,7 +727,7 @@ impl Member {
                 Ask::Barrier(answer) | Ask::Change(_, answer) => {
                     let _ = answer.send(Err(ended.clone()));
                 }
-                Ask::Members(answer) => drop(answer),
+                Ask::Status(answer) => drop(answer),
                 Ask::Close(answer) => others.push(answer),
             }
         }

@@ -1,3 +1,5 @@
+mod members;
+
 use crate::{
     entries::{Batch, CHANGE, COMMAND, Entries, LogEntry},
     letter::{Forward, Letter},
@@ -8,11 +10,11 @@ use crate::{
 use bytes::Bytes;
 use luthier_env::Rng;
 use luthier_store::{Error, ErrorKind, Result};
-use prost::Message as _;
 use raft::{
     Config, RawNode, SnapshotStatus, StateRole,
     eraftpb::{Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata},
 };
+use std::collections::BTreeMap;
 
 /// One member's part in raft as a pure function: inputs in, outputs out. It has no clock, disk or network, and its chance is
 /// given; whoever drives it has those, a thread in production and tests.
@@ -49,6 +51,11 @@ pub struct Node {
     /// Somebody is being sent the state, and needs the entries after it: more of them are kept.
     pinned: bool,
     ticks: u64,
+    /// For how many ticks it has led.
+    led: u64,
+    /// The tick at which each member was last heard.
+    heard: BTreeMap<u64, u64>,
+    handovers: Vec<members::Handover>,
 }
 
 /// What a node can be told.
@@ -61,6 +68,8 @@ pub enum Input {
     Campaign,
     /// Let another member lead, if this one does.
     Resign,
+    /// Have this member lead. The ticket, which comes first, is answered in [`Output::changed`].
+    MoveLeader(u64, u64),
     /// Have this command ordered. The ticket names it in the output.
     Propose(u64, Bytes),
     /// Have a member added, or what is known of it changed.
@@ -115,8 +124,6 @@ const ELECTION: usize = 10;
 const PATIENCE: u64 = 200;
 /// So many times more bytes of entries are kept while a member is being sent the state.
 const PINNED: usize = 16;
-/// A learner that lacks no more entries than these may vote.
-const CAUGHT_UP: u64 = 1000;
 
 impl Node {
     /// Member `id`, with the log that it has on disk, after the state at `place`. It keeps so many bytes of entries for others.
@@ -163,6 +170,9 @@ impl Node {
             kept,
             pinned: false,
             ticks: 0,
+            led: 0,
+            heard: BTreeMap::new(),
+            handovers: vec![],
         })
     }
 
@@ -190,6 +200,11 @@ impl Node {
     /// The term it is in.
     pub fn term(&self) -> u64 {
         self.raft.raft.term
+    }
+
+    /// The index of the last entry that it knows to be committed.
+    pub fn committed(&self) -> u64 {
+        self.raft.raft.raft_log.committed
     }
 
     /// Where the state stands once everything that was given out is applied.
@@ -228,6 +243,7 @@ impl Node {
         }
         self.propose(&mut out);
         self.ask_reads();
+        self.settle_handovers(&mut out);
         if self.raft.has_ready() {
             self.ready(&mut out);
         } else {
@@ -245,7 +261,8 @@ impl Node {
                 msg_type: MessageType::MsgHup,
                 ..Message::default()
             }),
-            Input::Resign => self.resign(None),
+            Input::Resign => self.resign(),
+            Input::MoveLeader(ticket, id) => self.move_leader(ticket, id, out),
             Input::Propose(ticket, data) => self.proposals.add(ticket, COMMAND, data, now),
             Input::Add(ticket, peer) => self.change(ticket, &Change::add(peer)),
             Input::Promote(ticket, id) => self.change(ticket, &Change::promote(id)),
@@ -280,44 +297,11 @@ impl Node {
         out.failed
             .extend(reads.map(|t| (t, ErrorKind::Unavailable)));
         if self.leads() {
+            self.led += 1;
             self.promote();
+        } else {
+            self.led = 0;
         }
-    }
-
-    /// A learner votes by itself once it has caught up.
-    fn promote(&mut self) {
-        let last = self.raft.raft.raft_log.last_index();
-        let progress = self.raft.raft.prs();
-        let ready = self.place.learners.iter().find(|id| {
-            let stays = self.place.peer(**id).is_some_and(|p| p.stays_learner);
-            let caught_up = |p: &raft::Progress| p.recent_active && p.matched + CAUGHT_UP > last;
-            !stays && progress.get(**id).is_some_and(caught_up)
-        });
-        if let Some(id) = ready.copied() {
-            let data = Change::promote(id).encode_to_vec().into();
-            if self.may_change(&data) {
-                self.append(vec![entry(CHANGE, data, Turn::default())]);
-            }
-        }
-    }
-
-    /// Hands over to the voter that knows most, but not to `except`.
-    fn resign(&mut self, except: Option<u64>) {
-        let others = self.raft.raft.prs().iter().filter(|(id, p)| {
-            **id != self.id()
-                && Some(**id) != except
-                && p.recent_active
-                && self.place.voters.contains(id)
-        });
-        let next = others.max_by_key(|(id, p)| (p.matched, **id));
-        if let Some(next) = next.map(|(id, _)| *id).filter(|_| self.leads()) {
-            self.raft.transfer_leader(next);
-        }
-    }
-
-    fn change(&mut self, ticket: u64, change: &Change) {
-        let data = change.encode_to_vec().into();
-        self.proposals.add(ticket, CHANGE, data, self.ticks);
     }
 
     /// Stale and senseless messages are part of a network's life; the library says why it drops them.
@@ -338,11 +322,10 @@ impl Node {
         if let Some(forward) = letter.forward.filter(|_| self.leads()) {
             for p in forward.proposals {
                 let turn = p.turn(from, forward.life);
-                let new = entry(p.kind, p.data, turn);
                 if p.kind != CHANGE {
-                    self.forwarded.push(new);
-                } else if self.may_change(&new.data) {
-                    self.append(vec![new]);
+                    self.forwarded.push(entry(p.kind, p.data, turn));
+                } else if let Some(data) = self.review(&p.data) {
+                    self.append(vec![entry(CHANGE, data, turn)]);
                 }
             }
         }
@@ -353,6 +336,9 @@ impl Node {
                 ..Letter::new(to, from)
             });
             return;
+        }
+        if self.place.has(from) {
+            self.heard.insert(from, self.ticks);
         }
         let Some(m) = raft.into_message(from, to) else {
             return;
@@ -464,14 +450,14 @@ impl Node {
         }
         let mut new = Vec::with_capacity(proposals.len());
         for p in proposals {
-            if p.kind == CHANGE && !(new.is_empty() && self.may_change(&p.data)) {
-                break; // and what comes after it: the order of the numbers is kept
+            let turn = p.turn(id, life);
+            if p.kind == CHANGE {
+                if new.is_empty() {
+                    new.extend(self.review(&p.data).map(|data| entry(CHANGE, data, turn)));
+                }
+                break; // a change goes alone, and the order of the numbers is kept
             }
-            let (turn, alone) = (p.turn(id, life), p.kind == CHANGE);
             new.push(entry(p.kind, p.data, turn));
-            if alone {
-                break;
-            }
         }
         let count = new.len();
         if count > 0 && self.append(new) {
@@ -491,21 +477,6 @@ impl Node {
             ..Message::default()
         };
         self.raft.raft.step(m).is_ok()
-    }
-
-    /// One change at a time, and the first one of a term after something of that term is committed: two leaders could otherwise
-    /// count majorities that do not overlap.
-    fn may_change(&mut self, change: &Bytes) -> bool {
-        let raft = &self.raft.raft;
-        if raft.has_pending_conf() || !raft.apply_to_current_term() {
-            return false;
-        }
-        let removes = Change::read(change).ok().and_then(|c| c.removes());
-        if removes == Some(self.id()) && self.place.voters.len() > 1 {
-            self.resign(None); // the next leader does it
-            return false;
-        }
-        true
     }
 
     /// A leader can only vouch for reads once it has committed something in its term, and drops them before without a word.
@@ -597,22 +568,6 @@ impl Node {
         } else if taken && !entry.data.is_empty() {
             out.committed.push((ticket, entry.data));
         }
-    }
-
-    fn commit_change(&mut self, data: &Bytes) -> Result<()> {
-        let Some(change) = self.place.change(&Change::read(data)?)? else {
-            return Ok(());
-        };
-        let members = self.raft.apply_conf_change(&change).map_err(|e| {
-            let kind = ErrorKind::Invalid;
-            Error::new(kind, "change members").with_source(e)
-        })?;
-        (self.place.voters, self.place.learners) =
-            (members.voters.clone(), members.learners.clone());
-        self.place.voters.sort_unstable();
-        self.place.learners.sort_unstable();
-        self.raft.mut_store().members = members;
-        Ok(())
     }
 
     /// Entries that nobody will ask for go.

@@ -1,4 +1,4 @@
-use luthier_store::{Error, ErrorKind, Result};
+use luthier_store::{Error, ErrorKind, MemberRefusal, MemberStatus, Result};
 use prost::Message;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 
@@ -38,6 +38,18 @@ pub struct Peer {
     /// It is not to vote, however much it knows.
     #[prost(bool, tag = "3")]
     pub stays_learner: bool,
+    /// Its name.
+    #[prost(string, tag = "4")]
+    pub name: String,
+    /// Where clients reach it.
+    #[prost(string, repeated, tag = "5")]
+    pub client_urls: Vec<String>,
+    /// It was announced, and has not introduced itself yet. Whoever starts at its address takes its id.
+    #[prost(bool, tag = "6")]
+    pub unstarted: bool,
+    /// The address that an operator replaced, or empty. The member does not undo that while it still runs there.
+    #[prost(string, tag = "7")]
+    pub former_address: String,
 }
 
 /// Names a proposal: what a member sent twice is applied once.
@@ -91,6 +103,14 @@ pub(crate) struct Change {
     steps: Vec<Step>,
     #[prost(message, optional, tag = "3")]
     peer: Option<Peer>,
+    /// Set by the leader, who alone knows which members answer. The change does nothing then, and its proposer learns why.
+    #[prost(bool, tag = "4")]
+    pub(crate) vetoed: bool,
+}
+
+/// The error for a change of member `id`.
+pub(crate) fn refused(id: u64, why: MemberRefusal) -> Error {
+    Error::new(ErrorKind::Member(why), "change member").with_subject(format!("{id:x}"))
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -108,7 +128,11 @@ const LEARN: u32 = ConfChangeType::AddLearnerNode as u32;
 impl Change {
     fn new(kind: u32, member: u64, peer: Option<Peer>) -> Self {
         let steps = vec![Step { kind, member }];
-        Self { steps, peer }
+        Self {
+            steps,
+            peer,
+            vetoed: false,
+        }
     }
 
     /// A new member, which learns first; or what is known of a member is another now.
@@ -137,6 +161,11 @@ impl Change {
         };
         good.then_some(change)
             .ok_or_else(|| Error::new(ErrorKind::Corrupt, "decode").with_subject("member change"))
+    }
+
+    /// The learner that is to vote, if one is.
+    pub(crate) fn promotes(&self) -> Option<u64> {
+        self.steps.iter().find(|s| s.kind == VOTE).map(|s| s.member)
     }
 
     /// The member that is to go, if one is.
@@ -176,6 +205,26 @@ impl Place {
         self.peers.iter().find(|p| p.id == id)
     }
 
+    /// The members, voters first.
+    pub(crate) fn members(&self, leader: Option<u64>) -> Vec<MemberStatus> {
+        let status = |id: &u64| {
+            let peer = self.peer(*id).cloned().unwrap_or_default();
+            let mut member = MemberStatus::default();
+            member.id = *id;
+            member.name = peer.name;
+            member.address = peer.address;
+            member.client_urls = peer.client_urls;
+            member.votes = self.voters.contains(id);
+            member.leads = leader == Some(*id);
+            member
+        };
+        self.voters
+            .iter()
+            .chain(&self.learners)
+            .map(status)
+            .collect()
+    }
+
     /// Whether a proposal is to be applied: it is the first time that it is met, and its proposer is a member.
     ///
     /// Invariant: once a later one of the same member was taken, an earlier one never is. So a proposer that sees a later one
@@ -200,19 +249,25 @@ impl Place {
 
     /// Takes note of a change, which all members do in the same way; what the raft library is to do, if it is to do something.
     pub(crate) fn change(&mut self, change: &Change) -> Result<Option<ConfChangeV2>> {
-        let refused = |what: &str| {
-            let e = Error::new(ErrorKind::Invalid, "change members");
-            Err(e.with_subject(what))
-        };
         let Some(step) = change.steps.first().copied() else {
-            return refused("nothing to change");
+            return Ok(None);
         };
         let id = step.member;
+        let refused = |why| Err(refused(id, why));
+        if change.vetoed {
+            return refused(match step.kind {
+                VOTE => MemberRefusal::LearnerBehind,
+                _ => MemberRefusal::QuorumAtRisk,
+            });
+        }
         if let Some(peer) = &change.peer {
+            if !peer.former_address.is_empty() && !self.has(id) {
+                return refused(MemberRefusal::NotFound); // removed while it was being updated
+            }
             let same = |p: &Peer| p.address == peer.address && !p.address.is_empty();
             let mut others = self.peers.iter().filter(|p| p.id != id && same(p));
             if others.any(|p| self.has(p.id)) {
-                return refused("another member has this address: remove it first");
+                return refused(MemberRefusal::AddressTaken);
             }
             self.peers.retain(|p| p.id != id && !same(p));
             self.peers.push(peer.clone());
@@ -220,11 +275,12 @@ impl Place {
         let needed = match step.kind {
             LEARN => !self.has(id),
             VOTE => self.learners.contains(&id),
-            _ if self.voters == [id] => return refused("the only member that votes stays"),
+            _ if self.voters == [id] => return refused(MemberRefusal::QuorumAtRisk),
             _ => self.has(id),
         };
         if step.kind == REMOVE {
             self.turns.retain(|t| t.member != id);
+            self.peers.retain(|p| p.id != id || !p.unstarted);
         }
         if !needed {
             return Ok(None);
@@ -295,7 +351,7 @@ mod tests {
         let peer = |id, address: &str| Peer {
             id,
             address: address.into(),
-            stays_learner: false,
+            ..Peer::default()
         };
         let raft = |place: &mut Place, change: &Change| {
             let read = Change::read(&change.encode_to_vec()).expect("its own");

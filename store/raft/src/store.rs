@@ -1,25 +1,26 @@
+mod membership;
+
 use crate::{
     directory::{self, New, Remains},
     header::io_error,
     letter::Letter,
-    member::{Ask, Change, Member, Parts, Proposal},
-    place::{Peer, Place},
+    member::{Ask, Member, Parts, Proposal},
+    place::Place,
     transport::{Inbox, Network},
 };
 use async_trait::async_trait;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
-    Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, Quota,
-    RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store, StoreStatus, Txn,
-    TxnResponse, WatchRequest, WatchStream,
+    Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, MemberStatus,
+    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
+    StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -42,6 +43,8 @@ pub struct RaftStore {
     store: LocalStore<Ordered>,
     cluster: u64,
     member: u64,
+    term: Arc<AtomicU64>,
+    env: Env,
 }
 
 /// How to open a [`RaftStore`].
@@ -142,16 +145,19 @@ impl RaftStore {
             network.transport.open(Inbox(letters.downgrade()));
         }
         let joins = network.as_ref().filter(|n| !n.join.is_empty());
-        let new = match joins {
-            Some(network) if directory::is_new(&*disk)? => join(env, network, &mut post).await?,
-            _ => New {
-                cluster: options
-                    .cluster
-                    .unwrap_or_else(|| new_number(env, "cluster")),
-                member: 1,
-                place: Place::first(1),
-            },
+        let joined = match joins {
+            Some(network) if directory::is_new(&*disk)? => {
+                membership::join(env, network, &mut post).await?
+            }
+            _ => None,
         };
+        let new = joined.unwrap_or_else(|| New {
+            cluster: options
+                .cluster
+                .unwrap_or_else(|| new_number(env, "cluster")),
+            member: 1,
+            place: Place::first(1),
+        });
         let load = move || directory::load(disk, &new, &options, chance);
         let loaded = env.blocking(load).await;
         let (files, node, log, machine) =
@@ -160,7 +166,9 @@ impl RaftStore {
         let alone = Arc::new(AtomicBool::new(node.alone()));
         let leads = network.as_ref().map(|_| Arc::new(AtomicBool::new(false)));
         let (asks, taken) = mpsc::channel(1024);
+        let term = Arc::new(AtomicU64::new(node.term()));
         let parts = Parts {
+            term: term.clone(),
             files,
             node,
             log,
@@ -192,6 +200,8 @@ impl RaftStore {
             store: LocalStore::with(env, machine, ordered, options.limits),
             cluster,
             member,
+            term,
+            env: env.clone(),
         })
     }
 
@@ -276,34 +286,7 @@ impl RaftStore {
     /// # Errors
     /// [`Unavailable`](ErrorKind::Unavailable) once the store has stopped.
     pub async fn members(&self) -> Result<Vec<MemberStatus>> {
-        let (answer, told) = oneshot::channel();
-        self.ask(Ask::Members(answer), "list members").await?;
-        let (place, leader) = told.await.map_err(|_| closed("list members"))?;
-        Ok(MemberStatus::all(&place, leader))
-    }
-
-    /// Removes a member for good: its number never comes back. It stops when it hears of it.
-    ///
-    /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid) for the only one that votes, and those of a write.
-    pub async fn remove_member(&self, id: u64) -> Result<()> {
-        self.change(Change::Remove(id)).await
-    }
-
-    /// Lets a member vote that was [to learn only](Network::as_learner).
-    ///
-    /// # Errors
-    /// Those of a write.
-    pub async fn promote_member(&self, id: u64) -> Result<()> {
-        self.change(Change::Promote(id)).await
-    }
-
-    async fn change(&self, change: Change) -> Result<()> {
-        let (answer, told) = oneshot::channel();
-        self.ask(Ask::Change(change, answer), "change members")
-            .await?;
-        let unknown = || Error::new(ErrorKind::Indeterminate, "change members");
-        told.await.unwrap_or_else(|_| Err(unknown()))
+        Ok(self.cluster_status().await?.members)
     }
 
     async fn ask(&self, ask: Ask, op: &'static str) -> Result<()> {
@@ -329,85 +312,10 @@ impl RaftStore {
     }
 }
 
-/// How one member stands.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemberStatus {
-    /// Its number.
-    pub id: u64,
-    /// Where the others reach it; empty if it never said.
-    pub address: String,
-    /// Whether it counts for majorities. One that is new does so once it has caught up.
-    pub votes: bool,
-    /// Whether it leads.
-    pub leads: bool,
-}
-
-impl MemberStatus {
-    pub(crate) fn all(place: &Place, leader: Option<u64>) -> Vec<Self> {
-        let voters = place.voters.iter().map(|id| (*id, true));
-        let all = voters.chain(place.learners.iter().map(|id| (*id, false)));
-        let status = |(id, votes)| {
-            let address = place.peer(id).map(|p| p.address.clone());
-            Self {
-                id,
-                address: address.unwrap_or_default(),
-                votes,
-                leads: leader == Some(id),
-            }
-        };
-        all.map(status).collect()
-    }
-}
-
 fn new_number(env: &Env, name: &str) -> u64 {
     let mut number = [0; 8];
     env.secret(name, &mut number);
     u64::from_le_bytes(number).max(2)
-}
-
-/// How long to wait for the cluster to answer before asking again.
-const ASK: Duration = Duration::from_millis(500);
-
-/// Finds out which cluster a new member joins.
-async fn join(env: &Env, network: &Network, post: &mut mpsc::Receiver<Letter>) -> Result<New> {
-    let me = Peer {
-        id: new_number(env, "member"),
-        address: network.address.clone(),
-        stays_learner: network.learns,
-    };
-    let question = Letter {
-        join: Some(me.clone()),
-        ..Letter::new(me.id, 0)
-    };
-    loop {
-        network.knock(&question);
-        let answer = async {
-            while let Some(letter) = post.recv().await {
-                if let Some(welcome) = letter.welcome {
-                    return Some((letter.cluster, welcome.peers));
-                }
-            }
-            None
-        };
-        match env.timeout(ASK, answer).await {
-            Ok(Some((cluster, mut peers))) => {
-                let member = me.id;
-                peers.push(me);
-                let place = Place {
-                    peers,
-                    ..Place::default()
-                };
-                return Ok(New {
-                    cluster,
-                    member,
-                    place,
-                });
-            }
-            Ok(None) => return Err(closed("open")),
-            Err(_) => tracing::info!("no member of the store answers yet"),
-        }
-    }
 }
 
 /// Bytes of commands that may wait at a time; whoever brings more waits before it is taken.
@@ -512,6 +420,9 @@ impl Store for RaftStore {
     }
     fn quota(&self) -> Option<&dyn Quota> {
         self.store.quota()
+    }
+    fn membership(&self) -> Option<&dyn Membership> {
+        Some(self)
     }
     fn backup(&self) -> Option<&dyn Backup> {
         self.store.backup()

@@ -41,8 +41,14 @@ pub struct Network {
     pub address: String,
     /// Addresses of members to ask when this one is none yet. Without any, a new directory is a new cluster.
     pub join: Vec<String>,
-    /// A new member is to learn only, until it is [promoted](crate::RaftStore::promote_member).
+    /// A new member is to learn only, until it is [promoted](luthier_store::Membership::promote_member).
     pub learns: bool,
+    /// See [`with_initial_cluster`](Self::with_initial_cluster).
+    pub bootstrap: bool,
+    /// This member's name in lists of members.
+    pub name: String,
+    /// Where clients reach this member, for lists of members.
+    pub client_urls: Vec<String>,
 }
 
 impl Network {
@@ -53,10 +59,13 @@ impl Network {
             address: address.into(),
             join: vec![],
             learns: false,
+            bootstrap: false,
+            name: String::new(),
+            client_urls: vec![],
         }
     }
 
-    /// Keeps a new member from voting until it is [promoted](crate::RaftStore::promote_member).
+    /// Keeps a new member from voting until it is [promoted](luthier_store::Membership::promote_member).
     pub fn as_learner(mut self) -> Self {
         self.learns = true;
         self
@@ -66,6 +75,44 @@ impl Network {
     pub fn with_join(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.join = addresses.into_iter().map(Into::into).collect();
         self
+    }
+
+    /// Forms a new cluster with the members at these addresses, which are all given the same list, or joins the one they have.
+    ///
+    /// The member with the least address begins it, once all others have said that they are new too: so one that lost its disk
+    /// never begins a second cluster.
+    pub fn with_initial_cluster(
+        mut self,
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.bootstrap = true;
+        self.with_join(addresses)
+    }
+
+    /// Sets this member's name.
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Sets where clients reach this member.
+    pub fn with_client_urls(mut self, urls: impl IntoIterator<Item = String>) -> Self {
+        self.client_urls = urls.into_iter().collect();
+        self
+    }
+
+    /// What the others should know of this member, given what they know.
+    pub(crate) fn describe(&self, mut known: Peer) -> Peer {
+        if known.former_address != self.address {
+            known.address.clone_from(&self.address);
+            known.former_address.clear();
+        }
+        Peer {
+            name: self.name.clone(),
+            client_urls: self.client_urls.clone(),
+            unstarted: false,
+            ..known
+        }
     }
 
     /// Sends a letter to whoever is at each address of [`join`](Self::join).

@@ -2,7 +2,10 @@
 
 use luthier_env::{Env, RealDisk};
 use luthier_pki::{Authority, Directory, ServerIdentity, Subject, Template};
-use luthier_store::{ErrorKind, Keys, RangeRequest, Revision, Store, StoreExt, WatchRequest};
+use luthier_store::{
+    ErrorKind, Keys, MemberRefusal, Membership, RangeRequest, Revision, Store, StoreExt,
+    WatchRequest,
+};
 use luthier_store_raft::{Network, Options, RaftStore, TcpTransport, Tls};
 use rustls_pki_types::{CertificateDer, ServerName};
 use std::{
@@ -133,7 +136,7 @@ async fn one_member_becomes_three_and_one_again_while_it_serves() {
     b.put("alone", "again").await.expect("writes");
     assert_eq!(voters(&b).await, 1);
     let e = b.remove_member(b.member()).await.expect_err("the last one");
-    assert_eq!(e.kind(), &ErrorKind::Invalid);
+    assert_eq!(e.kind(), &ErrorKind::Member(MemberRefusal::QuorumAtRisk));
     b.close().await;
 }
 

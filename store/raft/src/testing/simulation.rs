@@ -7,7 +7,8 @@ use crate::{Network, Options, RaftStore};
 use futures::StreamExt;
 use luthier_env::{Env, MemoryDisk, Mono, Rng, Skewed, Task};
 use luthier_store::{
-    Compare, Delete, ErrorKind, Keys, Put, RangeRequest, Revision, Store, Txn, WatchRequest,
+    Compare, Delete, ErrorKind, Keys, MemberRefusal, Membership, Put, RangeRequest, Revision,
+    Store, Txn, WatchRequest,
 };
 use std::{
     cell::Cell,
@@ -670,10 +671,9 @@ impl World {
             let other = (i + attempt) % self.places.len();
             let other = self.machine(other).store.clone();
             if let Some(other) = other.filter(|o| o.member() != member)
-                && let Ok(Ok(())) = self
-                    .env
-                    .timeout(Duration::from_secs(20), other.remove_member(member))
-                    .await
+                && let Ok(removed) = self.env.timeout(Duration::from_secs(20), other.remove_member(member)).await
+                // an earlier attempt may have done it
+                && removed.err().is_none_or(|e| *e.kind() == ErrorKind::Member(MemberRefusal::NotFound))
             {
                 self.machine(i).node.kill();
                 self.wipe(i);

@@ -1,0 +1,85 @@
+//! How members come to know each other.
+
+use super::Member;
+use crate::{Input, Letter, Peer, letter::Welcome};
+use std::time::Duration;
+
+/// How long a member that wants to join, or has another address than before, waits before it says so again.
+const WORD: Duration = Duration::from_secs(1);
+
+impl Member {
+    /// Asks to become a member, as long as this is none; tells the others its name and addresses, if they know other ones.
+    pub(super) fn introduce(&mut self) -> Option<Input> {
+        self.next_word = self.env.now() + WORD;
+        let (id, place) = (self.node.id(), self.node.place());
+        let network = self.network.as_ref()?;
+        let peers = place.peers.iter().map(|p| (p.id, p.clone()));
+        self.strangers.extend(peers);
+        let known = place.peer(id).cloned().unwrap_or_default();
+        if place.voters.is_empty() {
+            network.knock(&Letter {
+                join: Some(known),
+                ..self.letter(0)
+            });
+            return None;
+        }
+        let peer = network.describe(Peer {
+            id,
+            ..known.clone()
+        });
+        if peer == known || !place.has(id) {
+            return None;
+        }
+        let input = Input::Add(self.next_ticket, peer);
+        self.next_ticket += 1;
+        Some(input)
+    }
+
+    /// Answers one who wants to know the cluster, or to be a member of it.
+    pub(super) fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
+        let place = self.node.place();
+        if !place.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
+            return;
+        }
+        if cluster == 0 && !self.node.leads() {
+            // a follower may be behind on whether this one was announced, and has started before
+            let leader = self.node.leader().and_then(|id| place.peer(id));
+            if let (Some(network), Some(leader)) = (&self.network, leader) {
+                let mut question = Letter::new(peer.id, 0);
+                question.join = Some(peer);
+                network.transport.send(leader, question);
+            }
+            return;
+        }
+        if cluster != 0 && !place.has(peer.id) {
+            // whoever was found at its address before has lost all it had
+            let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
+            let input = match place.peers.iter().find(same) {
+                Some(old) => Input::Remove(self.next_ticket, old.id),
+                None => Input::Add(self.next_ticket, peer.clone()),
+            };
+            inputs.push(input);
+            self.next_ticket += 1;
+        }
+        let welcome = Welcome {
+            peers: place.peers.clone(),
+        };
+        let letter = Letter {
+            welcome: Some(welcome),
+            ..self.letter(peer.id)
+        };
+        if let Some(network) = &self.network {
+            network.transport.send(&peer, letter);
+        }
+    }
+
+    /// A member with the address that an operator gives it.
+    pub(super) fn moved(&self, id: u64, address: String) -> Peer {
+        let mut peer = self.node.place().peer(id).cloned().unwrap_or_default();
+        let before = std::mem::replace(&mut peer.address, address);
+        if peer.former_address.is_empty() {
+            peer.former_address = before;
+        }
+        Peer { id, ..peer }
+    }
+}

@@ -1,0 +1,160 @@
+//! How a store finds its cluster, and how operators change the members.
+
+use super::{RaftStore, closed, new_number, source};
+use crate::{
+    Letter, Network, Peer, Place,
+    directory::New,
+    member::{Ask, Change, REMOVED},
+    place::refused,
+};
+use async_trait::async_trait;
+use luthier_env::Env;
+use luthier_store::{
+    ClusterStatus, Error, ErrorKind, MemberRefusal, MemberStatus, Membership, Result, Sequencer,
+};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use tokio::sync::{mpsc, oneshot};
+
+/// How long to wait for the cluster to answer before asking again.
+const ASK: Duration = Duration::from_millis(500);
+
+#[async_trait]
+impl Membership for RaftStore {
+    fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
+    }
+
+    async fn cluster_status(&self) -> Result<ClusterStatus> {
+        let (answer, told) = oneshot::channel();
+        self.ask(Ask::Status(answer), "list members").await?;
+        told.await.map_err(|_| closed("list members"))
+    }
+
+    async fn add_member(&self, address: &str, learner: bool) -> Result<u64> {
+        self.needs_network()?;
+        // a simulated Env gives one number for one name
+        let index = self.cluster_status().await?.applied;
+        let id = new_number(&self.env, &format!("member {address} {index}"));
+        let peer = Peer {
+            id,
+            address: address.to_owned(),
+            stays_learner: learner,
+            unstarted: true,
+            ..Peer::default()
+        };
+        self.change(Change::Add(peer)).await?;
+        Ok(id)
+    }
+
+    async fn remove_member(&self, id: u64) -> Result<()> {
+        self.find(id).await?;
+        match self.change(Change::Remove(id)).await {
+            // it may hear that it is out before it hears that its proposal was taken
+            Err(e) if id == self.member && source(&e).is_some_and(|s| s.subject() == REMOVED) => {
+                Ok(())
+            }
+            done => done,
+        }
+    }
+
+    async fn update_member(&self, id: u64, address: &str) -> Result<()> {
+        self.needs_network()?;
+        self.find(id).await?;
+        self.change(Change::Update(id, address.to_owned())).await
+    }
+
+    async fn promote_member(&self, id: u64) -> Result<()> {
+        if self.find(id).await?.votes {
+            return Err(refused(id, MemberRefusal::NotLearner));
+        }
+        self.change(Change::Promote(id)).await
+    }
+
+    async fn move_leader(&self, id: u64) -> Result<()> {
+        self.change(Change::MoveLeader(id)).await
+    }
+}
+
+impl RaftStore {
+    /// A member as of now, whatever was changed through others.
+    async fn find(&self, id: u64) -> Result<MemberStatus> {
+        self.store.sequencer().barrier().await?;
+        let found = self.cluster_status().await?.get(id).cloned();
+        found.ok_or_else(|| refused(id, MemberRefusal::NotFound))
+    }
+
+    fn needs_network(&self) -> Result<()> {
+        if self.store.sequencer().leads.is_none() {
+            let error = Error::new(ErrorKind::Unsupported, "change members");
+            return Err(error.with_subject("without listening for peers"));
+        }
+        Ok(())
+    }
+
+    async fn change(&self, change: Change) -> Result<()> {
+        let (answer, told) = oneshot::channel();
+        self.ask(Ask::Change(change, answer), "change members")
+            .await?;
+        let unknown = || Error::new(ErrorKind::Indeterminate, "change members");
+        told.await.unwrap_or_else(|_| Err(unknown()))
+    }
+}
+
+/// Finds out which cluster a new member joins. `None`: there is none yet, and this member is to begin it.
+pub(super) async fn join(
+    env: &Env,
+    network: &Network,
+    post: &mut mpsc::Receiver<Letter>,
+) -> Result<Option<New>> {
+    let me = network.describe(Peer {
+        id: new_number(env, "member"),
+        stays_learner: network.learns,
+        ..Peer::default()
+    });
+    let question = Letter {
+        join: Some(me.clone()),
+        ..Letter::new(me.id, 0)
+    };
+    let begins = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
+    let mut may_have_data: BTreeSet<_> = network.join.iter().cloned().collect();
+    may_have_data.remove(&me.address);
+    loop {
+        network.knock(&question);
+        let answer = async {
+            while !(begins && may_have_data.is_empty()) {
+                let letter = post.recv().await.ok_or_else(|| closed("open"))?;
+                if let Some(welcome) = letter.welcome.filter(|_| letter.to == me.id) {
+                    return Ok(Some(welcomed(letter.cluster, welcome.peers, &me)));
+                }
+                if let Some(new) = letter.join.filter(|_| letter.cluster == 0) {
+                    may_have_data.remove(&new.address);
+                }
+            }
+            Ok(None)
+        };
+        match env.timeout(ASK, answer).await {
+            Ok(found) => return found,
+            Err(_) => tracing::info!("no member of the store answers yet"),
+        }
+    }
+}
+
+/// A member that was announced takes the id that it was given then.
+fn welcomed(cluster: u64, mut peers: Vec<Peer>, me: &Peer) -> New {
+    let announced = peers
+        .iter()
+        .find(|p| p.unstarted && p.address == me.address);
+    let member = announced.map_or(me.id, |p| p.id);
+    if member == me.id {
+        peers.push(me.clone());
+    }
+    let place = Place {
+        peers,
+        ..Place::default()
+    };
+    New {
+        cluster,
+        member,
+        place,
+    }
+}
