@@ -1,13 +1,15 @@
+mod catch_up;
 mod joining;
+mod storage;
 
 use crate::{
     Input, Node, Options, Output,
-    checkpoint::{self, Half},
+    checkpoint::Half,
     header::io_error,
-    letter::{Letter, Received},
+    letter::Letter,
     log::Log,
-    place::{Peer, Place},
-    transfer::{self, Incoming, Parcel, Sending, Then},
+    place::Peer,
+    transfer::{Incoming, Sending},
     transport::Network,
 };
 use bytes::Bytes;
@@ -131,8 +133,6 @@ pub(crate) const REMOVED: &str = "the others have removed this member";
 const BATCH: usize = 1024;
 /// What a record has beside its commands, for each of them and in all.
 const SLACK: usize = 64;
-/// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
-const RESERVE: u64 = 16;
 /// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
 const TICK: Duration = Duration::from_millis(50);
 /// How long a leader that is closed waits for another to lead.
@@ -239,7 +239,7 @@ impl Member {
                     }
                     vec![]
                 }
-                (index, written) = finished(&mut self.checkpoint) => {
+                (index, written) = storage::finished(&mut self.checkpoint) => {
                     self.checkpointed(index, written);
                     vec![]
                 }
@@ -404,169 +404,6 @@ impl Member {
         })));
     }
 
-    fn piece(&mut self, from: u64, piece: crate::letter::Piece) {
-        let index = piece.place.as_ref().map_or(0, |p| p.index);
-        let received = if index <= self.node.place().index {
-            Received {
-                term: piece.term,
-                index,
-                next: 0,
-                done: true,
-            }
-        } else {
-            match Incoming::take(&mut self.incoming, &self.files, from, piece) {
-                Ok(Then::Answer(received)) => received,
-                Ok(Then::Wait) => return,
-                Ok(Then::Finish(writer)) => return self.finish(writer),
-                Err(e) => {
-                    self.incoming = None;
-                    return tracing::warn!(error = %e, "a state that comes in cannot be written");
-                }
-            }
-        };
-        let letter = Letter {
-            received: Some(received),
-            ..self.letter(from)
-        };
-        self.post(vec![letter]);
-    }
-
-    fn finish(&self, writer: checkpoint::Writer) {
-        let (env, files, done) = (self.env.clone(), self.files.clone(), self.done.0.clone());
-        let work = async move {
-            let whole = env.blocking(move || transfer::finish(writer)).await;
-            let gone = |e| Error::new(ErrorKind::Corrupt, "receive").with_source(e);
-            let whole = whole.map_err(gone).flatten().map(Box::new);
-            let _ = done.send(Done::Arrived(whole));
-            drop(files);
-        };
-        self.env.spawn("store arrival", work).detach();
-    }
-
-    fn done(&mut self, done: Done) -> Vec<Input> {
-        match done {
-            Done::Sent(to, whole) => {
-                self.sending.remove(&to);
-                self.node.pin(!self.sending.is_empty());
-                vec![Input::Sent(to, whole)]
-            }
-            Done::Arrived(Err(e)) => {
-                tracing::warn!(error = %e, "a state that came in cannot be used");
-                self.incoming = None;
-                vec![]
-            }
-            Done::Arrived(Ok(whole)) => {
-                let (half, state) = *whole;
-                let Some(incoming) = self.incoming.take() else {
-                    return vec![];
-                };
-                let place = half.place.clone();
-                self.arrived = Some((half, state));
-                vec![Input::Arrived(incoming.from, incoming.term, place)]
-            }
-        }
-    }
-
-    /// Sends the state as it is now, beside.
-    fn send_state(&mut self, to: u64, place: Place) {
-        let known = place.peer(to).or_else(|| self.strangers.get(&to)).cloned();
-        let (Some(network), Some(peer)) = (&self.network, known) else {
-            return drop(self.done.0.send(Done::Sent(to, false)));
-        };
-        let (term, index) = (self.node.term(), place.index);
-        tracing::info!(to, index, "a member is sent the state");
-        let parcel = Parcel {
-            network: network.clone(),
-            cluster: self.files.cluster,
-            from: self.node.id(),
-            to: peer,
-            term,
-            place,
-            state: self.machine.state(),
-        };
-        let (answers, told) = mpsc::channel(16);
-        let sending = Sending {
-            term,
-            index,
-            answers,
-        };
-        if self.sending.insert(to, sending).is_some() {
-            return; // the end of the one before is still to come, and begins another
-        }
-        self.node.pin(true);
-        let (env, done) = (self.env.clone(), self.done.0.clone());
-        let work = async move {
-            let whole = parcel.send(env, told).await;
-            let _ = done.send(Done::Sent(to, whole));
-        };
-        self.env.spawn("store transfer", work).detach();
-    }
-
-    /// Puts the state that arrived in place of the one there is, with a log that begins there.
-    async fn install(&mut self, place: &Place) -> Result<()> {
-        let failed = |e| io_error("write", "the state of another member", e);
-        let (half, state) = self.arrived.take().ok_or_else(|| {
-            Error::new(ErrorKind::Corrupt, "receive").with_subject("a state that never came")
-        })?;
-        let next = self.make_segment(0).await.map_err(failed)?;
-        half.publish(self.log.newest() + 1).map_err(failed)?;
-        self.log.renew(next).map_err(failed)?;
-        self.machine.replace(state);
-        self.next_word = self.env.now();
-        tracing::info!(index = place.index, "took over the state of another member");
-        Ok(())
-    }
-
-    /// Sees to it that the next record finds room, before anything is promised.
-    async fn make_room(&mut self, length: usize) -> Result<()> {
-        let length = length + (self.options.segment / RESERVE) as usize;
-        if self.log.fits(length) {
-            return Ok(());
-        }
-        let made = self.next_segment(length).await;
-        made.map_err(|e| io_error("write", "the next segment of the log", e))
-    }
-
-    async fn next_segment(&mut self, length: usize) -> io::Result<()> {
-        let next = self.make_segment(length).await?;
-        self.log.advance(next)?;
-        self.ahead = Some(self.beside("segment", self.log.next(self.options.segment, 0)));
-        Ok(())
-    }
-
-    async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
-        let size = self.options.segment;
-        let next = match self.ahead.take() {
-            Some(made) => Some(made.await.map_err(io::Error::other)??),
-            None => None,
-        };
-        match next {
-            Some(next) if next.len()? >= Log::needs(length) => Ok(next),
-            // none was made ahead, or it is too small for a record beyond the usual size
-            _ => self
-                .beside("segment", self.log.next(size, length))
-                .await
-                .map_err(io::Error::other)?,
-        }
-    }
-
-    fn beside<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> Beside<T> {
-        let (env, files) = (self.env.clone(), self.files.clone());
-        let work = async move {
-            let inside = move || {
-                let done = work();
-                drop(files);
-                done
-            };
-            env.blocking(inside).await.map_err(io::Error::other)?
-        };
-        self.env.spawn(format!("store {name}"), work)
-    }
-
     /// Steps the node until it has nothing more to do.
     async fn turn(&mut self, mut inputs: Vec<Input>) -> Result<()> {
         loop {
@@ -663,43 +500,6 @@ impl Member {
         }
     }
 
-    /// Begins a checkpoint when the log has grown beyond what the state is worth.
-    fn begin_checkpoint(&mut self) {
-        let worth = self.options.log.max(self.machine.status().bytes / 2);
-        let stands = self.node.place().index <= self.checkpointed;
-        if stands || self.checkpoint.is_some() || self.log.length() < worth {
-            return;
-        }
-        let (place, segment) = (self.node.place().clone(), self.log.oldest());
-        let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
-        self.checkpointed = index;
-        let write = move || checkpoint::write(&files.disk, files.cluster, &place, segment, &state);
-        self.checkpoint = Some((index, self.beside("checkpoint", write)));
-    }
-
-    /// With a checkpoint in place, what it covers can go.
-    fn checkpointed(&mut self, index: u64, written: io::Result<()>) {
-        match written {
-            Ok(()) => self.sweep(index),
-            // the log has everything, and the next one is tried after the next write
-            Err(e) => tracing::warn!(error = %e, "no checkpoint could be written"),
-        }
-    }
-
-    /// Removes what a checkpoint at `index` covers.
-    fn sweep(&mut self, index: u64) {
-        let (disk, gone) = (self.files.disk.clone(), self.log.forget(index));
-        let remove = move || {
-            let mut old = checkpoint::list(&*disk)?;
-            old.retain(|n| *n < checkpoint::name(index, 0));
-            gone.iter().chain(&old).try_for_each(|name| {
-                disk.remove(name)?;
-                disk.sync() // the oldest first, for a crash too: a gap would look like damage
-            })
-        };
-        self.sweep = Some(self.beside("sweep", remove));
-    }
-
     /// Tells everybody who waits, and frees the directory.
     async fn stop(mut self, mut asks: mpsc::Receiver<Ask>, why: Option<Error>) {
         let ended = Error::new(ErrorKind::Unavailable, "write");
@@ -745,17 +545,4 @@ impl Member {
             let _ = closed.send(());
         }
     }
-}
-
-/// The checkpoint's end, if one is being written.
-async fn finished(checkpoint: &mut Option<(u64, Beside<()>)>) -> (u64, io::Result<()>) {
-    let Some((index, written)) = checkpoint else {
-        return std::future::pending().await;
-    };
-    let (index, written) = (*index, written.await);
-    *checkpoint = None;
-    (
-        index,
-        written.unwrap_or_else(|gone| Err(io::Error::other(gone))),
-    )
 }
