@@ -1,5 +1,7 @@
 //! Members as processes that talk over TCP: one becomes three, and the leader is killed again and again.
 
+mod operations;
+
 use luthier_env::{Env, RealDisk};
 use luthier_pki::{Authority, Directory, ServerIdentity, Subject, Template};
 use luthier_store::{

@@ -1,0 +1,212 @@
+//! What operators do to a cluster, under virtual time: forming it, changing its members, and running into its quota.
+
+use super::{LONG, until, voters};
+use luthier_env::{Env, MemoryDisk};
+use luthier_store::{ErrorKind, Limits, MemberRefusal, Membership, Result, State, Store, StoreExt};
+use luthier_store_raft::{Network, Options, RaftStore, testing::SimulatedNetwork};
+use std::{fmt::Debug, sync::Arc};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const QUOTA: u64 = 200_000;
+
+struct World {
+    env: Env,
+    wires: SimulatedNetwork,
+    disks: [MemoryDisk; 3],
+}
+
+impl World {
+    fn new() -> Self {
+        let env = Env::simulated(1);
+        Self {
+            wires: SimulatedNetwork::new(&env),
+            disks: NAMES.map(|_| MemoryDisk::new()),
+            env,
+        }
+    }
+
+    fn at(&self, address: &str) -> Network {
+        Network::new(self.wires.at(address), address).with_name(address)
+    }
+
+    async fn open(&self, disk: &MemoryDisk, network: Network) -> RaftStore {
+        let node = self
+            .env
+            .node(&format!("{} {:?}", network.name, self.env.now()), None);
+        let options = super::small().with_limits(Limits::default().with_quota(QUOTA));
+        let opens = RaftStore::open_member(&node, Arc::new(disk.clone()), options, network);
+        self.env
+            .timeout(LONG, opens)
+            .await
+            .expect("in time")
+            .expect("opens")
+    }
+
+    async fn three(&self) -> [RaftStore; 3] {
+        let open = |i: usize| {
+            self.open(
+                &self.disks[i],
+                self.at(NAMES[i]).with_initial_cluster(NAMES),
+            )
+        };
+        let all: [RaftStore; 3] = futures::join!(open(0), open(1), open(2)).into();
+        for store in &all {
+            until(&self.env, "all vote", async || voters(store).await == 3).await;
+        }
+        all
+    }
+}
+
+#[track_caller]
+fn refused<T: Debug>(result: Result<T>, why: MemberRefusal) {
+    assert_eq!(result.expect_err("refused").kind(), &ErrorKind::Member(why));
+}
+
+#[track_caller]
+fn full<T: Debug>(result: Result<T>) {
+    assert_eq!(result.expect_err("full").kind(), &ErrorKind::NoSpace);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_alarm_holds_on_all_members_and_across_restarts_until_it_is_disarmed() {
+    let world = World::new();
+    let [a, b, c] = world.three().await;
+    for _ in 0..120 {
+        a.put("k", vec![0; 1000]).await.expect("there is room");
+    }
+    full(b.put("large", vec![0; 150_000]).await);
+    full(c.put("small", "").await);
+    full(a.leases().expect("it has").grant(LONG, None).await);
+    let backup = a.backup().expect("it has").save().await.expect("saves");
+    let pieces: Vec<_> = futures::StreamExt::collect(backup).await;
+    assert!(State::load(pieces).expect("whole").status().no_space);
+    futures::join!(a.close(), b.close(), c.close());
+
+    let [a, b, c] = world.three().await;
+    assert!(a.delete("k").await.expect("deletions go on"));
+    let now = a.status().await.expect("reads go on").revision;
+    a.compact(now).await.expect("compactions go on");
+    full(a.put("small", "").await);
+    c.quota()
+        .expect("it has")
+        .set_alarm(false)
+        .await
+        .expect("disarmed");
+    b.put("large", vec![0; 150_000])
+        .await
+        .expect("room that another member made counts");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_announced_member_keeps_its_id_and_has_no_vote_before_it_starts() {
+    let world = World::new();
+    let a = world.open(&world.disks[0], world.at("a")).await;
+    let id = a.add_member("b", false).await.expect("announced");
+    refused(a.add_member("b", false).await, MemberRefusal::AddressTaken);
+    world.env.sleep(LONG * 5).await;
+    a.put("k", "").await.expect("it still decides alone");
+    let b = world
+        .open(&world.disks[1], world.at("b").with_join(["a"]))
+        .await;
+    assert_eq!(b.member(), id);
+    until(&world.env, "it votes", async || voters(&a).await == 2).await;
+    let status = a.cluster_status().await.expect("answers");
+    assert_eq!(status.get(id).expect("a member").name, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_votes_only_when_it_runs_and_is_promoted() {
+    let world = World::new();
+    let [_a, b, _c] = world.three().await;
+    let id = b.add_member("d", true).await.expect("announced");
+    refused(b.promote_member(id).await, MemberRefusal::LearnerBehind);
+    let d = world
+        .open(&MemoryDisk::new(), world.at("d").with_join(["c"]))
+        .await;
+    world.env.sleep(LONG).await;
+    assert_eq!((d.member(), voters(&d).await), (id, 3));
+    b.promote_member(id).await.expect("it has caught up");
+    assert_eq!(voters(&b).await, 4);
+    refused(b.promote_member(id).await, MemberRefusal::NotLearner);
+    refused(b.promote_member(7).await, MemberRefusal::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_that_would_cost_the_majority_is_refused() {
+    let world = World::new();
+    let [a, b, c] = world.three().await;
+    c.close().await;
+    world.env.sleep(LONG).await;
+    for running in [&a, &b] {
+        refused(
+            b.remove_member(running.member()).await,
+            MemberRefusal::QuorumAtRisk,
+        );
+    }
+    b.remove_member(c.member())
+        .await
+        .expect("it is gone anyway");
+    b.remove_member(b.member()).await.expect("one is left");
+    a.put("k", "").await.expect("it goes on");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_hands_over_to_the_voter_that_is_named() {
+    let world = World::new();
+    let [a, b, c] = world.three().await;
+    refused(b.move_leader(c.member()).await, MemberRefusal::NotLeader);
+    refused(a.move_leader(7).await, MemberRefusal::NotVoter);
+    let term = a.term();
+    a.move_leader(c.member()).await.expect("moved");
+    let status = c.cluster_status().await.expect("answers");
+    assert_eq!((status.leader(), c.term()), (Some(c.member()), term + 1));
+    b.close().await;
+    let late = c
+        .move_leader(b.member())
+        .await
+        .expect_err("it does not run");
+    assert_eq!(late.kind(), &ErrorKind::Indeterminate);
+    c.put("k", "").await.expect("it goes on");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_is_found_at_the_address_that_it_was_updated_to() {
+    let world = World::new();
+    let [a, b, c] = world.three().await;
+    refused(
+        b.update_member(c.member(), "a").await,
+        MemberRefusal::AddressTaken,
+    );
+    b.update_member(c.member(), "new").await.expect("updated");
+    world.env.sleep(LONG).await;
+    c.close().await;
+    a.put("k", "").await.expect("writes");
+    let moved = world.open(&world.disks[2], world.at("new")).await;
+    assert!(moved.get("k").await.expect("reads").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_founder_of_a_cluster_joins_it_after_losing_its_disk() {
+    let world = World::new();
+    let [a, b, _c] = world.three().await;
+    a.put("k", "").await.expect("writes");
+    a.close().await;
+    let a = world
+        .open(
+            &MemoryDisk::new(),
+            world.at("a").with_initial_cluster(NAMES),
+        )
+        .await;
+    assert_eq!(a.cluster(), b.cluster());
+    assert!(a.get("k").await.expect("reads").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_without_a_network_takes_no_members() {
+    let (env, disk) = (Env::simulated(1), Arc::new(MemoryDisk::new()));
+    let store = RaftStore::open_on(&env, disk, Options::default())
+        .await
+        .expect("new");
+    let e = store.add_member("b", false).await.expect_err("no network");
+    assert_eq!(e.kind(), &ErrorKind::Unsupported);
+}
