@@ -31,8 +31,8 @@
 //! | KV | everything: nested transactions, all flags and orders of a range, answers in a stream |
 //! | Watch | any number on one stream; filters, fragments, previous values, progress |
 //! | Lease | everything, if the store has leases |
-//! | Maintenance | status, snapshot (see [`snapshot`]), hashes; a defragmentation has nothing to do |
-//! | Cluster | this member; others do not join through this protocol |
+//! | Maintenance | status, snapshot (see [`snapshot`]), hashes, the NOSPACE alarm of a [`Quota`](luthier_store::Quota), moving the leader; a defragmentation has nothing to do |
+//! | Cluster | list; add, remove, update and promote if the store has [`Membership`](luthier_store::Membership). A member has one peer URL: see [`peer_address`] |
 //! | Auth | answered as switched off: TLS decides who gets in |
 //! | gRPC health and reflection; `/health`, `/readyz`, `/version` over HTTP | |
 //!
@@ -55,4 +55,4 @@ mod streams;
 mod wire;
 
 pub use client::{Channel, ClientOptions, EtcdStore};
-pub use server::{EtcdServer, Member, ServerOptions};
+pub use server::{EtcdServer, Member, ServerOptions, peer_address};

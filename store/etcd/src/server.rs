@@ -8,12 +8,14 @@ mod kv;
 mod lease;
 mod maintenance;
 mod preface;
+mod probes;
 mod range;
 mod totals;
 mod txn;
 mod watch;
 
 use crate::proto::ResponseHeader;
+pub use cluster::peer_address;
 use flight::Flight;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
@@ -175,12 +177,20 @@ impl EtcdServer {
 }
 
 impl Core {
+    fn term(&self) -> u64 {
+        self.store.membership().map_or(1, |m| m.term())
+    }
+
+    fn quota(&self) -> Option<u64> {
+        self.store.quota()?.limit()
+    }
+
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.options.cluster,
             member_id: self.options.member.id,
             revision: crate::wire::signed(revision.0),
-            raft_term: 1,
+            raft_term: self.term(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Errors in etcd's words: its clients tell them apart by code and text.
 
-use luthier_store::{Error, ErrorKind, Revision};
+use luthier_store::{Error, ErrorKind, MemberRefusal, Revision};
 use tonic::{Code, Status};
 
 /// A refusal as etcd words it.
@@ -32,6 +32,10 @@ refusals! {
     LEASE_EXISTS FailedPrecondition "lease already exists"
     LEASE_TOO_LONG OutOfRange "too large lease TTL"
     MEMBER_NOT_FOUND NotFound "member not found"
+    PEER_URL_EXISTS FailedPrecondition "Peer URLs already exists"
+    BAD_URLS InvalidArgument "given member URLs are invalid"
+    LEARNER_BEHIND FailedPrecondition "can only promote a learner member which is in sync with leader"
+    NOT_LEADER FailedPrecondition "not leader"
     MEMBER_NO_LEARNER FailedPrecondition "can only promote a learner member"
     TOO_FEW_STARTED FailedPrecondition "re-configuration failed due to not enough started members"
     TOO_LARGE InvalidArgument "request is too large"
@@ -61,6 +65,13 @@ pub(crate) fn refuse(error: &Error) -> Status {
         ErrorKind::KeyNotFound => KEY_NOT_FOUND,
         ErrorKind::LeaseNotFound => LEASE_NOT_FOUND,
         ErrorKind::Corrupt => CORRUPT,
+        ErrorKind::Member(MemberRefusal::NotFound) => MEMBER_NOT_FOUND,
+        ErrorKind::Member(MemberRefusal::AddressTaken) => PEER_URL_EXISTS,
+        ErrorKind::Member(MemberRefusal::NotLearner) => MEMBER_NO_LEARNER,
+        ErrorKind::Member(MemberRefusal::LearnerBehind) => LEARNER_BEHIND,
+        ErrorKind::Member(MemberRefusal::QuorumAtRisk) => TOO_FEW_STARTED,
+        ErrorKind::Member(MemberRefusal::NotLeader) => NOT_LEADER,
+        ErrorKind::Member(MemberRefusal::NotVoter) => BAD_TRANSFEREE,
         ErrorKind::Unsupported => return Status::unimplemented(error.to_string()),
         _ => return Status::unknown(error.to_string()),
     };

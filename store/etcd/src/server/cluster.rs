@@ -3,23 +3,77 @@ use crate::{
     proto::{
         Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
         MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-        MemberUpdateRequest, MemberUpdateResponse, cluster_server::Cluster,
+        MemberUpdateRequest, MemberUpdateResponse, ResponseHeader, cluster_server::Cluster,
     },
-    status::{MEMBER_NO_LEARNER, MEMBER_NOT_FOUND, Refusal, TOO_FEW_STARTED, refuse},
+    status::{BAD_URLS, refuse},
 };
-use luthier_store::Store;
+use luthier_store::{ClusterStatus, MemberStatus, Membership, Store};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Who belongs to the cluster: this member alone.
+/// Who belongs to the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterService(pub(super) Arc<Core>);
 
-impl ClusterService {
-    /// Refuses to do to a member what only other members could carry.
-    fn refused<T>(&self, id: u64, why: Refusal) -> Result<T, Status> {
-        let known = id == self.0.options.member.id;
-        Err(if known { why } else { MEMBER_NOT_FOUND }.into())
+/// The address of a member, `host:port`, from its peer URL, `https://host:port`. `None`: the URL has another form.
+pub fn peer_address(url: &str) -> Option<&str> {
+    let address = url.strip_prefix("https://")?.trim_end_matches('/');
+    let parsed: http::uri::Authority = address.parse().ok()?;
+    let whole = parsed.port_u16().is_some() && !parsed.host().is_empty();
+    (whole && !address.contains('@')).then_some(address)
+}
+
+fn only_address(urls: &[String]) -> Result<&str, Status> {
+    let address = match urls {
+        [url] => peer_address(url),
+        _ => None,
+    };
+    Ok(address.ok_or(BAD_URLS)?)
+}
+
+impl Core {
+    fn membership(&self) -> Result<&dyn Membership, Status> {
+        let none = || Status::unimplemented("this store has no members to change");
+        self.store.membership().ok_or_else(none)
+    }
+
+    /// What this member knows, with or without a majority. A store that is not replicated is a cluster of one.
+    pub(super) async fn cluster(&self) -> Result<ClusterStatus, Status> {
+        if let Some(members) = self.store.membership() {
+            return members.cluster_status().await.map_err(|e| refuse(&e));
+        }
+        let (mut cluster, mut only) = (ClusterStatus::default(), MemberStatus::default());
+        (only.id, only.votes, only.leads) = (self.options.member.id, true, true);
+        cluster.member = only.id;
+        cluster.members.push(only);
+        cluster.store = self.status().await?;
+        // what a client can compare between two answers: such a store shows no other index
+        cluster.committed = cluster.store.revision.0;
+        cluster.applied = cluster.committed;
+        Ok(cluster)
+    }
+
+    async fn members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
+        let (cluster, own) = (self.cluster().await?, &self.options.member);
+        let shown = |m: MemberStatus| match m.address.is_empty() {
+            // it has never had peers, so only this server knows what it is called
+            true => Member {
+                id: m.id,
+                name: own.name.clone(),
+                peer_ur_ls: own.peer_urls.clone(),
+                client_ur_ls: own.client_urls.clone(),
+                is_learner: false,
+            },
+            false => Member {
+                id: m.id,
+                name: m.name,
+                peer_ur_ls: vec![format!("https://{}", m.address)],
+                client_ur_ls: m.client_urls,
+                is_learner: !m.votes,
+            },
+        };
+        let members = cluster.members.into_iter().map(shown).collect();
+        Ok((self.header(cluster.store.revision), members))
     }
 }
 
@@ -27,48 +81,83 @@ impl ClusterService {
 impl Cluster for ClusterService {
     async fn member_list(
         &self,
-        _: Request<MemberListRequest>,
+        r: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        let status = self.0.store.status().await.map_err(|e| refuse(&e))?;
-        let member = self.0.options.member.clone();
-        Ok(Response::new(MemberListResponse {
-            header: self.0.header(status.revision),
-            members: vec![Member {
-                id: member.id,
-                name: member.name,
-                peer_ur_ls: member.peer_urls,
-                client_ur_ls: member.client_urls,
-                is_learner: false,
-            }],
-        }))
+        if r.get_ref().linearizable {
+            self.0.status().await?;
+        }
+        let (header, members) = self.0.members().await?;
+        Ok(Response::new(MemberListResponse { header, members }))
     }
 
     async fn member_add(
         &self,
-        _: Request<MemberAddRequest>,
+        r: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        let why = "members of this cluster do not join through etcd's protocol";
-        Err(Status::unimplemented(why))
+        let r = r.into_inner();
+        let address = only_address(&r.peer_ur_ls)?;
+        let added = self.0.membership()?.add_member(address, r.is_learner).await;
+        let id = added.map_err(|e| refuse(&e))?;
+        let (header, members) = self.0.members().await?;
+        let member = members.iter().find(|m| m.id == id).cloned();
+        Ok(Response::new(MemberAddResponse {
+            header,
+            member,
+            members,
+        }))
     }
 
     async fn member_remove(
         &self,
         r: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.refused(r.into_inner().id, TOO_FEW_STARTED)
+        let id = r.into_inner().id;
+        // before: a member that removes itself cannot be asked afterwards
+        let (header, mut members) = self.0.members().await?;
+        let removed = self.0.membership()?.remove_member(id).await;
+        removed.map_err(|e| refuse(&e))?;
+        members.retain(|m| m.id != id);
+        Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
     async fn member_update(
         &self,
         r: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        self.refused(r.into_inner().id, TOO_FEW_STARTED)
+        let r = r.into_inner();
+        let address = only_address(&r.peer_ur_ls)?;
+        let updated = self.0.membership()?.update_member(r.id, address).await;
+        updated.map_err(|e| refuse(&e))?;
+        let (header, members) = self.0.members().await?;
+        Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
     async fn member_promote(
         &self,
         r: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        self.refused(r.into_inner().id, MEMBER_NO_LEARNER)
+        let promoted = self.0.membership()?.promote_member(r.into_inner().id).await;
+        promoted.map_err(|e| refuse(&e))?;
+        let (header, members) = self.0.members().await?;
+        Ok(Response::new(MemberPromoteResponse { header, members }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_url_is_https_with_host_and_port() {
+        assert_eq!(peer_address("https://[::1]:2380/"), Some("[::1]:2380"));
+        for bad in [
+            "http://a:1",
+            "https://a",
+            "https://:1",
+            "https://a:1/b",
+            "https://u@a:1",
+        ] {
+            assert_eq!(peer_address(bad), None, "{bad}");
+        }
     }
 }

@@ -1,22 +1,20 @@
 //! The server on a socket: TLS, HTTP/2 for gRPC, and the few HTTP/1.1 paths by which etcd is probed.
 
 use super::{
-    Core, VERSION, auth::AuthService, cluster::ClusterService, flight::Held, kv::KvService,
+    Core, auth::AuthService, cluster::ClusterService, flight::Held, kv::KvService,
     lease::LeaseService, maintenance::MaintenanceService, preface::Begun, watch::WatchService,
 };
 use crate::{
     proto::{self, DESCRIPTORS},
     streams::Streams,
 };
-use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
-use http_body_util::Full;
+use http::{HeaderValue, header::CONTENT_TYPE};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
 };
 use luthier_env::{Cancel, Env};
-use luthier_store::Store;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -193,7 +191,7 @@ impl Services {
     async fn answer(&self, request: http::Request<Incoming>) -> Answer {
         let grpc = request.headers().get(CONTENT_TYPE);
         if !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc")) {
-            return self.probe(request.uri().path()).await;
+            return self.core.probe(request.uri().path()).await;
         }
         let uri = request.uri().clone();
         let name = uri.path().split('/').nth(1).unwrap_or_default();
@@ -222,32 +220,6 @@ impl Services {
             Some(held) => answer.map(|body| held.until_sent(body)),
             None => answer,
         }
-    }
-
-    /// What load balancers and scripts ask of an etcd without gRPC.
-    async fn probe(&self, path: &str) -> Answer {
-        let well = || async { self.core.store.status().await.is_ok() };
-        let (status, text) = match path {
-            "/health" | "/livez" | "/readyz" if !well().await => (
-                StatusCode::SERVICE_UNAVAILABLE,
-                r#"{"health":"false"}"#.to_owned(),
-            ),
-            "/health" => (
-                StatusCode::OK,
-                r#"{"health":"true","reason":""}"#.to_owned(),
-            ),
-            "/livez" | "/readyz" => (StatusCode::OK, "ok\n".to_owned()),
-            "/version" => {
-                let text = format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}"}}"#);
-                (StatusCode::OK, text)
-            }
-            _ => (StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
-        };
-        let mut answer = http::Response::new(Body::new(Full::from(text)));
-        *answer.status_mut() = status;
-        let json = answer.headers_mut();
-        json.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        answer
     }
 }
 

@@ -1,13 +1,13 @@
 use super::{Core, VERSION};
 use crate::{
     proto::{
-        AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-        DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
-        MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
-        StatusResponse, alarm_request::AlarmAction, maintenance_server::Maintenance,
+        AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+        DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
+        HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
+        StatusRequest, StatusResponse, alarm_request::AlarmAction, maintenance_server::Maintenance,
     },
     snapshot,
-    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, refuse},
+    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, NO_LEADER, refuse},
     wire,
 };
 use futures::stream::{BoxStream, StreamExt};
@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct MaintenanceService(pub(super) Arc<Core>);
 
 impl Core {
-    async fn status(&self) -> Result<StoreStatus, Status> {
+    pub(super) async fn status(&self) -> Result<StoreStatus, Status> {
         self.store.status().await.map_err(|e| refuse(&e))
     }
 
@@ -52,32 +52,55 @@ impl Core {
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let status = self.0.status().await?;
-        let (size, index) = (wire::signed(status.bytes), status.revision.0);
+        let cluster = self.0.cluster().await?;
+        let size = wire::signed(cluster.store.bytes);
+        let mut errors = vec![];
+        if cluster.leader().is_none() {
+            errors.push(Status::from(NO_LEADER).message().to_owned());
+        }
+        if cluster.store.no_space {
+            errors.push(format!("memberID:{} alarm:NOSPACE ", cluster.member));
+        }
         Ok(Response::new(StatusResponse {
-            header: self.0.header(status.revision),
+            header: self.0.header(cluster.store.revision),
             version: VERSION.to_owned(),
             storage_version: VERSION.to_owned(),
             db_size: size,
             db_size_in_use: size,
-            leader: self.0.options.member.id,
-            raft_term: 1,
-            // what a client can compare between two answers: the store shows no other index
-            raft_index: index,
-            raft_applied_index: index,
-            ..StatusResponse::default()
+            db_size_quota: self.0.quota().map_or(0, wire::signed),
+            leader: cluster.leader().unwrap_or(0),
+            is_learner: cluster.get(cluster.member).is_some_and(|m| !m.votes),
+            raft_term: self.0.term(),
+            raft_index: cluster.committed,
+            raft_applied_index: cluster.applied,
+            errors,
         }))
     }
 
+    /// All members have the same state, so there is one alarm for the cluster. Each member reports it as its own.
     async fn alarm(&self, r: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        if r.get_ref().action() == AlarmAction::Activate {
-            return Err(Status::unimplemented(
-                "alarms are raised by the store alone",
-            ));
-        }
-        let header = self.0.header(self.0.status().await?.revision);
-        let alarms = vec![];
-        Ok(Response::new(AlarmResponse { header, alarms }))
+        let (r, before) = (r.into_inner(), self.0.status().await?);
+        let raise = r.action() == AlarmAction::Activate;
+        let listed = match (r.action(), r.alarm(), self.0.store.quota()) {
+            (AlarmAction::Get, kind, _) => before.no_space && kind != AlarmType::Corrupt,
+            (_, AlarmType::Nospace, Some(quota)) => {
+                quota.set_alarm(raise).await.map_err(|e| refuse(&e))?;
+                raise || before.no_space
+            }
+            (AlarmAction::Deactivate, ..) => false,
+            (AlarmAction::Activate, kind, _) => {
+                let why = format!("this store has no alarm {}", kind.as_str_name());
+                return Err(Status::unimplemented(why));
+            }
+        };
+        let alarm = AlarmMember {
+            member_id: self.0.options.member.id,
+            alarm: AlarmType::Nospace.into(),
+        };
+        Ok(Response::new(AlarmResponse {
+            header: self.0.header(before.revision),
+            alarms: listed.then_some(alarm).into_iter().collect(),
+        }))
     }
 
     type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
@@ -133,9 +156,13 @@ impl Maintenance for MaintenanceService {
 
     async fn move_leader(
         &self,
-        _: Request<MoveLeaderRequest>,
+        r: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        Err(BAD_TRANSFEREE.into())
+        let members = self.0.store.membership().ok_or(BAD_TRANSFEREE)?;
+        let moved = members.move_leader(r.into_inner().target_id).await;
+        moved.map_err(|e| refuse(&e))?;
+        let header = self.0.header(self.0.cluster().await?.store.revision);
+        Ok(Response::new(MoveLeaderResponse { header }))
     }
 
     async fn downgrade(

@@ -1,0 +1,51 @@
+//! What load balancers, scripts and monitoring ask of an etcd without gRPC.
+
+use super::{Core, VERSION};
+use http::{HeaderValue, Response, StatusCode, header::CONTENT_TYPE};
+use http_body_util::Full;
+use tonic::{Status, body::Body};
+
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+
+impl Core {
+    pub(super) async fn probe(&self, path: &str) -> Response<Body> {
+        let ok = || answer(StatusCode::OK, TEXT, "ok\n");
+        let answered = match path {
+            "/health" => Ok(self.health().await),
+            // without a majority too: a restart would not bring one back
+            "/livez" => self.cluster().await.map(|_| ok()),
+            "/readyz" => self.status().await.map(|_| ok()),
+            "/version" => {
+                let text = format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}"}}"#);
+                Ok(answer(StatusCode::OK, JSON, text))
+            }
+            _ => Ok(answer(StatusCode::NOT_FOUND, TEXT, "404 page not found\n")),
+        };
+        answered
+            .unwrap_or_else(|e: Status| answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, e.message()))
+    }
+
+    async fn health(&self) -> Response<Body> {
+        let (code, reason) = match self.status().await {
+            Ok(status) if !status.no_space => (StatusCode::OK, ""),
+            Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "ALARM NOSPACE"),
+            Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "RAFT NO LEADER"),
+        };
+        let well = code.is_success();
+        answer(
+            code,
+            JSON,
+            format!(r#"{{"health":"{well}","reason":"{reason}"}}"#),
+        )
+    }
+}
+
+fn answer(code: StatusCode, kind: &'static str, text: impl Into<String>) -> Response<Body> {
+    let mut answer = Response::new(Body::new(Full::from(text.into())));
+    *answer.status_mut() = code;
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer
+}
