@@ -34,7 +34,8 @@
 //! | Maintenance | status, snapshot (see [`snapshot`]), hashes, the NOSPACE alarm of a [`Quota`](luthier_store::Quota), moving the leader; a defragmentation has nothing to do |
 //! | Cluster | list; add, remove, update and promote if the store has [`Membership`](luthier_store::Membership). A member has one peer URL: see [`peer_address`] |
 //! | Auth | answered as switched off: TLS decides who gets in |
-//! | gRPC health and reflection; `/health`, `/readyz`, `/version` over HTTP | |
+//! | gRPC health and reflection; `/health`, `/livez`, `/readyz`, `/version` over HTTP | |
+//! | `/metrics` | under etcd's names, where they mean the same |
 //!
 //! # Bounds
 //! | what | bound | when it is reached |

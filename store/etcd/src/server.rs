@@ -7,6 +7,7 @@ mod http;
 mod kv;
 mod lease;
 mod maintenance;
+mod metrics;
 mod preface;
 mod probes;
 mod range;

@@ -6,6 +6,7 @@ use http_body_util::Full;
 use tonic::{Status, body::Body};
 
 const JSON: &str = "application/json";
+const METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 impl Core {
@@ -16,6 +17,10 @@ impl Core {
             // without a majority too: a restart would not bring one back
             "/livez" => self.cluster().await.map(|_| ok()),
             "/readyz" => self.status().await.map(|_| ok()),
+            "/metrics" => self
+                .metrics()
+                .await
+                .map(|text| answer(StatusCode::OK, METRICS, text)),
             "/version" => {
                 let text = format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}"}}"#);
                 Ok(answer(StatusCode::OK, JSON, text))

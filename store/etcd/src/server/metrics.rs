@@ -1,0 +1,99 @@
+//! Figures for monitoring, under etcd's names: its dashboards and alerts read them.
+
+use super::Core;
+use crate::wire::signed;
+use luthier_store::{ClusterStatus, Latencies, Store};
+use prometheus_client::{
+    encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text::encode},
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
+    registry::Registry,
+};
+use std::fmt;
+use tonic::Status;
+
+/// Name, help, and where the figure is found.
+type Row = (&'static str, &'static str, fn(&ClusterStatus) -> u64);
+
+#[rustfmt::skip]
+const GAUGES: &[Row] = &[
+    ("server_has_leader", "1 if this member knows a leader", |c| c.leader().is_some().into()),
+    ("server_is_leader", "1 if this member leads", |c| (c.leader() == Some(c.member)).into()),
+    ("server_is_learner", "1 if this member has no vote", |c| c.get(c.member).is_some_and(|m| !m.votes).into()),
+    ("mvcc_db_total_size_in_bytes", "Size of the state with its history", |c| c.store.bytes),
+    ("mvcc_db_total_size_in_use_in_bytes", "The same, as nothing is fragmented", |c| c.store.bytes),
+    ("debugging_mvcc_keys_total", "Keys there are", |c| c.store.keys),
+    ("debugging_mvcc_current_revision", "The newest revision", |c| c.store.revision.0),
+    ("debugging_mvcc_compact_revision", "The oldest revision that can be read", |c| c.store.compacted.0),
+];
+
+#[rustfmt::skip]
+const LOG_GAUGES: &[Row] = &[
+    ("server_proposals_committed_total", "Index of the last committed entry", |c| c.committed),
+    ("server_proposals_applied_total", "Index of the last applied entry", |c| c.applied),
+    ("server_proposals_pending", "Writes that wait for their answer", |c| c.proposals_pending),
+];
+
+/// The encoder appends `_total`.
+#[rustfmt::skip]
+const LOG_COUNTERS: &[Row] = &[
+    ("server_proposals_failed", "Writes that no majority answered in time", |c| c.proposals_failed),
+    ("server_leader_changes_seen", "Leaders that this member has seen", |c| c.leader_changes),
+];
+
+impl Core {
+    /// In the OpenMetrics text format.
+    pub(super) async fn metrics(&self) -> Result<String, Status> {
+        let cluster = self.cluster().await?;
+        let replicated = self.store.membership().is_some();
+        let mut registry = Registry::with_prefix("etcd");
+        for (name, help, figure) in GAUGES
+            .iter()
+            .chain(LOG_GAUGES.iter().filter(|_| replicated))
+        {
+            registry.register(*name, *help, ConstGauge::new(signed(figure(&cluster))));
+        }
+        if let Some(quota) = self.quota() {
+            let help = "Size at which the NOSPACE alarm is raised";
+            registry.register(
+                "server_quota_backend_bytes",
+                help,
+                ConstGauge::new(signed(quota)),
+            );
+        }
+        if replicated {
+            for (name, help, figure) in LOG_COUNTERS {
+                registry.register(*name, *help, ConstCounter::new(figure(&cluster)));
+            }
+            let help = "Time to write and sync one record of the log";
+            registry.register(
+                "disk_wal_fsync_duration_seconds",
+                help,
+                Histogram(cluster.log_syncs),
+            );
+        }
+        let mut text = String::new();
+        encode(&mut text, &registry).map_err(|e| Status::internal(e.to_string()))?;
+        Ok(text)
+    }
+}
+
+#[derive(Debug)]
+struct Histogram(Latencies);
+
+impl EncodeMetric for Histogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let Latencies { buckets, sum, .. } = self.0;
+        let bounds = (0..buckets.len() - 1).map(|i| f64::from(1u32 << i) / 1000.0);
+        let bounded: Vec<_> = bounds.chain([f64::INFINITY]).zip(buckets).collect();
+        encoder.encode_histogram::<NoLabelSet>(
+            sum.as_secs_f64(),
+            buckets.iter().sum(),
+            &bounded,
+            None,
+        )
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+}
