@@ -71,7 +71,7 @@ impl fmt::Debug for Shared {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// The members, as `https://host:port`.
+    /// The members, as `https://host:port` or `unix://path`.
     pub endpoints: Vec<String>,
     /// For endpoints with `https`: whom to trust, and what certificate to show.
     pub tls: Option<Arc<rustls::ClientConfig>>,

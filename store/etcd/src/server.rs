@@ -20,8 +20,8 @@ pub use cluster::peer_address;
 use flight::Flight;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
-use std::{sync::Arc, time::Duration};
-use tokio::net::TcpListener;
+use std::{sync::Arc, task::Context, time::Duration};
+use tokio::net::{TcpListener, UnixListener};
 use totals::Totals;
 
 /// The version of etcd's protocol that is spoken. Clients look at it before they use what older ones lack.
@@ -173,7 +173,20 @@ impl EtcdServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        http::serve(self.core.clone(), listener, tls, stop).await;
+        let accept = move |cx: &mut Context<'_>| {
+            listener.poll_accept(cx).map_ok(|(stream, _)| {
+                let _ = stream.set_nodelay(true);
+                stream
+            })
+        };
+        http::serve(self.core.clone(), accept, tls, stop).await;
+    }
+
+    /// [`serve`](Self::serve) on a Unix socket: the permissions of its path decide who gets in.
+    pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
+        let accept =
+            move |cx: &mut Context<'_>| listener.poll_accept(cx).map_ok(|(stream, _)| stream);
+        http::serve(self.core.clone(), accept, None, stop).await;
     }
 }
 

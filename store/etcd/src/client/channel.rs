@@ -14,7 +14,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
 use tonic::{Status, body::Body};
@@ -62,8 +62,9 @@ struct Connected {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
     tls: bool,
+    /// Without a port, the path of a Unix socket.
     host: String,
-    port: u16,
+    port: Option<u16>,
     authority: Authority,
 }
 
@@ -97,6 +98,14 @@ impl fmt::Debug for Channel {
 impl Endpoint {
     fn parse(url: &str) -> Result<Self, String> {
         let wrong = |why: &str| format!("the endpoint `{url}` {why}");
+        if let Some(path) = url.strip_prefix("unix://") {
+            return Ok(Self {
+                tls: false,
+                host: path.to_owned(),
+                port: None,
+                authority: Authority::from_static("localhost"),
+            });
+        }
         let uri: Uri = url.parse().map_err(|e| wrong(&format!("is no URL: {e}")))?;
         let tls = match uri.scheme_str() {
             Some("https") => true,
@@ -111,14 +120,14 @@ impl Endpoint {
         Ok(Self {
             tls,
             host: host.to_owned(),
-            port: authority.port_u16().unwrap_or(2379),
+            port: Some(authority.port_u16().unwrap_or(2379)),
             authority: authority.clone(),
         })
     }
 }
 
 impl Channel {
-    /// A channel to the members that answer at `endpoints`, as `https://host:port`. TLS needs a configuration.
+    /// A channel to the members that answer at `endpoints`, as `https://host:port` or `unix://path`. TLS needs a configuration.
     ///
     /// # Errors
     /// Words about what is wrong with an endpoint.
@@ -228,7 +237,10 @@ impl Inner {
         &self,
         endpoint: &Endpoint,
     ) -> Result<http2::SendRequest<Body>, Box<dyn StdError + Send + Sync>> {
-        let stream = TcpStream::connect((&endpoint.host[..], endpoint.port)).await?;
+        let Some(port) = endpoint.port else {
+            return self.begin(UnixStream::connect(&endpoint.host).await?).await;
+        };
+        let stream = TcpStream::connect((&endpoint.host[..], port)).await?;
         stream.set_nodelay(true)?;
         match &self.tls {
             Some(tls) if endpoint.tls => {
@@ -331,8 +343,8 @@ mod tests {
     #[test]
     fn endpoints_are_urls_of_hosts() {
         let e = Endpoint::parse("https://[::1]:2390/").expect("good");
-        assert_eq!((e.tls, &e.host[..], e.port), (true, "::1", 2390));
-        assert_eq!(Endpoint::parse("http://a").expect("good").port, 2379);
+        assert_eq!((e.tls, &e.host[..], e.port), (true, "::1", Some(2390)));
+        assert_eq!(Endpoint::parse("http://a").expect("good").port, Some(2379));
         for (bad, why) in [
             ("a:2379", "neither"),
             ("ftp://x", "neither"),

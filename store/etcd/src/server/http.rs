@@ -15,11 +15,15 @@ use hyper_util::{
     server::conn::auto,
 };
 use luthier_env::{Cancel, Env};
-use std::{convert::Infallible, sync::Arc, time::Duration};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    io,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
 };
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Status, body::Body, server::NamedService};
 use tower::{Service, ServiceExt, util::BoxCloneSyncService};
@@ -35,9 +39,9 @@ const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
 /// Beyond a request's own limit, so that it is refused in the right words and not by the transport.
 const SLACK: usize = 512 << 10;
 
-pub(super) async fn serve(
+pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     core: Arc<Core>,
-    listener: TcpListener,
+    accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<S>>,
     tls: Option<Arc<rustls::ServerConfig>>,
     stop: Cancel,
 ) {
@@ -49,10 +53,10 @@ pub(super) async fn serve(
     loop {
         let accepted = luthier_env::select! {
             () = stop.cancelled() => break,
-            accepted = listener.accept() => accepted,
+            accepted = poll_fn(&accept) => accepted,
         };
         let stream = match accepted {
-            Ok((stream, _)) => stream,
+            Ok(stream) => stream,
             Err(error) => {
                 // out of file descriptors, mostly: others close in time
                 tracing::warn!(%error, "cannot accept a connection");
@@ -60,7 +64,6 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        let _ = stream.set_nodelay(true);
         let (services, closing, alive) = (services.clone(), closing.clone(), alive.clone());
         let (acceptor, own) = (acceptor.clone(), env.clone());
         let work = async move {
@@ -74,7 +77,7 @@ pub(super) async fn serve(
         };
         env.spawn("etcd/connection", work).detach();
     }
-    drop((listener, alive));
+    drop((accept, alive));
     closing.cancel();
     let _ = env.timeout(DRAIN, ended.recv()).await;
 }
