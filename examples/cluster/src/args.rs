@@ -1,5 +1,9 @@
 //! The command line. Names and meanings follow k3s where it has the same thing.
 
+mod store;
+
+pub(crate) use store::{ClusterState, Etcd, EtcdPeers};
+
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -177,47 +181,6 @@ pub(crate) struct Datastore {
         hide_env_values = true
     )]
     pub(crate) datastore_user: Option<String>,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct Etcd {
-    #[command(flatten)]
-    pub(crate) data: DataDir,
-    /// The member's name
-    #[arg(long, value_name = "NAME", default_value = "default")]
-    pub(crate) name: String,
-    /// Where to listen, separated by commas
-    #[arg(
-        long,
-        value_name = "URLS",
-        default_value = "http://localhost:2379",
-        value_delimiter = ','
-    )]
-    pub(crate) listen_client_urls: Vec<String>,
-    /// Where clients are told to come; where it listens, if not given
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    pub(crate) advertise_client_urls: Vec<String>,
-    /// The server's certificate, for https
-    #[arg(long, value_name = "FILE", requires = "key_file")]
-    pub(crate) cert_file: Option<PathBuf>,
-    /// The certificate's key
-    #[arg(long, value_name = "FILE", requires = "cert_file")]
-    pub(crate) key_file: Option<PathBuf>,
-    /// Let in only clients with a certificate of this authority
-    #[arg(long, value_name = "FILE", requires = "cert_file")]
-    pub(crate) trusted_ca_file: Option<PathBuf>,
-    /// Ask clients for a certificate, as --trusted-ca-file alone does
-    #[arg(long, requires = "trusted_ca_file")]
-    pub(crate) client_cert_auth: bool,
-    /// Bytes of a request
-    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864)]
-    pub(crate) max_request_bytes: usize,
-    /// Operations of a transaction
-    #[arg(long, value_name = "N", default_value_t = 128)]
-    pub(crate) max_txn_ops: usize,
-    /// How often a watch that asked for it hears that nothing happened
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
-    pub(crate) watch_progress_notify_interval: Duration,
 }
 
 #[derive(Args, Clone, Debug)]

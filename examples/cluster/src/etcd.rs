@@ -1,5 +1,7 @@
 //! `luthier etcd`: a store and nothing else, for clients of etcd.
 
+mod peers;
+
 use crate::{
     Outcome,
     args::Etcd,
@@ -11,8 +13,10 @@ use crate::{
 use luthier::{
     env::Env,
     pki::{self, ServerIdentity},
+    store::Limits,
 };
 use luthier_store_etcd::{EtcdServer, Member, ServerOptions};
+use luthier_store_raft::{Network, Options};
 use rustls::{
     RootCertStore, ServerConfig,
     pki_types::{CertificateDer, pem::PemObject},
@@ -20,6 +24,9 @@ use rustls::{
 };
 use std::{path::Path, sync::Arc};
 use tokio::net::TcpListener;
+
+/// Bytes of the state unless told otherwise, as with etcd.
+const QUOTA: u64 = 2 << 30;
 
 pub(crate) async fn run(args: Etcd) -> Outcome {
     let env = Env::real();
@@ -33,7 +40,21 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         given => given.to_vec(),
     };
     let data = DataDir::open(&args.data.data_dir)?;
-    let store = open_store(&env, &data, None).await?;
+    let limits = match u64::try_from(args.quota_backend_bytes) {
+        Ok(0) => Limits::default().with_quota(QUOTA),
+        Ok(bytes) => Limits::default().with_quota(bytes),
+        Err(_) => Limits::default(),
+    };
+    let network = peers::network(&env, &args.name, &args.peers).await?;
+    let network = network.map(|n| n.with_client_urls(urls.clone()));
+    if let Some(Network { address, .. }) = &network {
+        println!("waiting for the other members, who reach this one at https://{address}");
+    }
+    let stop = asked_to_end(&env);
+    let store = luthier::env::select! {
+        () = stop.cancelled() => return Err("ended before the store was open".to_owned()),
+        store = open_store(&env, &data, Options::default().with_limits(limits), network) => store?,
+    };
     let options = ServerOptions::default()
         .with_cluster(store.cluster())
         .with_member(Member::new(store.member(), &args.name).with_client_urls(urls))
@@ -41,7 +62,6 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         .with_txn_ops(args.max_txn_ops)
         .with_progress(args.watch_progress_notify_interval);
     let server = EtcdServer::new(&env, store.clone(), options);
-    let stop = asked_to_end(&env);
     let mut serving = vec![];
     for Listening { url, listener, tls } in listeners {
         let (server, stop) = (server.clone(), stop.clone());
@@ -49,12 +69,17 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         serving.push(env.spawn("etcd", serve));
         println!("clients of etcd are served at {url}");
     }
+    let ended = luthier::env::select! {
+        () = stop.cancelled() => Ok(()),
+        why = store.stopped() => Err(format!("the store has stopped: {why}")),
+    };
+    stop.cancel();
     for served in serving {
         let _ = served.await;
     }
     store.close().await;
     data.release();
-    Ok(())
+    ended
 }
 
 struct Listening {

@@ -68,7 +68,10 @@ impl Master {
             StoreKind::Raft => {
                 let network = peers::network(env, args, data, &pki, node_ip, join).await?;
                 let several = network.is_some();
-                (Some(open_store(env, data, network).await?), several)
+                (
+                    Some(open_store(env, data, Options::default(), network).await?),
+                    several,
+                )
             }
         };
         let store: Arc<dyn Store> = match &raft {
@@ -172,9 +175,10 @@ impl Master {
 pub(crate) async fn open_store(
     env: &Env,
     data: &DataDir,
+    options: Options,
     network: Option<Network>,
 ) -> Outcome<Arc<RaftStore>> {
-    let (dir, options) = (data.join("store"), Options::default());
+    let dir = data.join("store");
     let opened = match network {
         None => RaftStore::open(env, dir, options).await,
         Some(network) => {

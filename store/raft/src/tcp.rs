@@ -46,8 +46,8 @@ pub struct Tls {
     pub server: Arc<ServerConfig>,
     /// For connecting: it has to show a certificate.
     pub client: Arc<ClientConfig>,
-    /// What the certificate of every member's server is for.
-    pub name: ServerName<'static>,
+    /// What the certificate of every member's server is for; `None`: the host in its address.
+    pub name: Option<ServerName<'static>>,
     /// Whether a certificate, which is verified, is a member's: the same authority may sign others.
     pub is_member: fn(&CertificateDer<'_>) -> bool,
 }
@@ -57,13 +57,13 @@ impl Tls {
     pub fn new(
         server: Arc<ServerConfig>,
         client: Arc<ClientConfig>,
-        name: ServerName<'static>,
+        name: impl Into<Option<ServerName<'static>>>,
         is_member: fn(&CertificateDer<'_>) -> bool,
     ) -> Self {
         Self {
             server,
             client,
-            name,
+            name: name.into(),
             is_member,
         }
     }
@@ -260,7 +260,15 @@ async fn converse(
         nix::sys::socket::sockopt::TcpUserTimeout,
         &patience,
     )?;
-    let connect = TlsConnector::from(tls.client.clone()).connect(tls.name.clone(), stream);
+    let name = match &tls.name {
+        Some(name) => name.clone(),
+        None => {
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            let host = host.trim_matches(['[', ']']).to_owned();
+            ServerName::try_from(host).map_err(io::Error::other)?
+        }
+    };
+    let connect = TlsConnector::from(tls.client.clone()).connect(name, stream);
     let mut stream = in_time(env, connect).await?;
     let mut buffer = Vec::with_capacity(BUFFER);
     loop {

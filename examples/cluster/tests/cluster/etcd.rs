@@ -11,7 +11,7 @@ use luthier::{
 use std::path::PathBuf;
 
 /// A program of etcd, or a word about its absence.
-fn tool(name: &str) -> Option<PathBuf> {
+pub(crate) fn tool(name: &str) -> Option<PathBuf> {
     let tools = PathBuf::from(std::env::var_os("LUTHIER_TOOLS")?);
     let found = Some(tools.join(name)).filter(|p| p.exists());
     if found.is_none() {
@@ -21,7 +21,7 @@ fn tool(name: &str) -> Option<PathBuf> {
 }
 
 /// An authority, and certificates for a server and a client, as files.
-fn certificates(place: &Place) {
+pub(crate) fn certificates(place: &Place) {
     let env = Env::real();
     let authority = Authority::create(&env, "etcd").unwrap();
     place.file("ca.pem", authority.certificate_pem());

@@ -10,3 +10,4 @@ mod masters;
 mod parts;
 mod place;
 mod scheduling;
+mod store;

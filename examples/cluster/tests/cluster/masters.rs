@@ -3,11 +3,11 @@
 use crate::place::{Place, Running};
 
 /// A further master, which joins the one at `first` over its API.
-fn join(first: &Place, new: &Place) -> Running {
+fn join(first: &Place, new: &Place, more: &[&str]) -> Running {
     let added = first.sh("luthier member add --data-dir data --ttl 10m");
     let token = added.split_whitespace().last().expect("it ends with one");
     let url = format!("https://{}:6443", first.address);
-    new.master(&["--server", &url, "--token", token])
+    new.master(&[&["--server", &url, "--token", token], more].concat())
 }
 
 #[test]
@@ -34,8 +34,8 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
         a.address
     ));
     assert!(wrong.contains("member add"), "{wrong}");
-    let _second = join(&a, &b);
-    let mut third = join(&b, &c);
+    let _second = join(&a, &b, &[]);
+    let mut third = join(&b, &c, &[]);
     let voters = "luthier member list --kubeconfig data/kubeconfig | grep -c ' true '";
     c.sh(&format!("until [ $({voters}) = 3 ]; do sleep 0.2; done"));
     c.sh("kubectl get configmap old");
@@ -81,4 +81,24 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     ));
     assert!(!third.ended(), "it has no more use");
     assert!(third.said().contains("removed this member"));
+}
+
+#[test]
+fn a_learner_serves_the_api_and_votes_only_when_promoted() {
+    let (Some(a), Some(b)) = (Place::new(), Place::new()) else {
+        return;
+    };
+    let _first = a.master(&["--cluster-init"]);
+    a.sh("kubectl wait --for=create configmap -n kube-system -l luthier.dev/master --timeout 30s");
+    let learner = join(&a, &b, &["--learner"]);
+    b.sh("kubectl create configmap through-the-learner");
+    drop(learner);
+    a.sh("kubectl delete configmap through-the-learner"); // one of two voters could not
+
+    let _learner = b.master(&[]);
+    let listed = "until luthier member list | grep $IP:; do sleep 0.2; done";
+    let column = |n| b.sh(listed).split_whitespace().nth(n).unwrap().to_owned();
+    assert_eq!(column(2), "false");
+    b.sh(&format!("luthier member promote {}", column(0)));
+    assert_eq!(column(2), "true");
 }

@@ -1,0 +1,104 @@
+//! The commands for a store alone. Names and meanings follow etcd.
+
+use super::{DataDir, duration};
+use clap::{Args, ValueEnum};
+use std::{path::PathBuf, time::Duration};
+
+#[derive(Args, Debug)]
+pub(crate) struct Etcd {
+    #[command(flatten)]
+    pub(crate) data: DataDir,
+    /// The member's name
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    pub(crate) name: String,
+    /// Where to listen, separated by commas
+    #[arg(
+        long,
+        value_name = "URLS",
+        default_value = "http://localhost:2379",
+        value_delimiter = ','
+    )]
+    pub(crate) listen_client_urls: Vec<String>,
+    /// Where clients are told to come; where it listens, if not given
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    pub(crate) advertise_client_urls: Vec<String>,
+    /// The server's certificate, for https
+    #[arg(long, value_name = "FILE", requires = "key_file")]
+    pub(crate) cert_file: Option<PathBuf>,
+    /// The certificate's key
+    #[arg(long, value_name = "FILE", requires = "cert_file")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Let in only clients with a certificate of this authority
+    #[arg(long, value_name = "FILE", requires = "cert_file")]
+    pub(crate) trusted_ca_file: Option<PathBuf>,
+    /// Ask clients for a certificate, as --trusted-ca-file alone does
+    #[arg(long, requires = "trusted_ca_file")]
+    pub(crate) client_cert_auth: bool,
+    /// Bytes of a request
+    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864)]
+    pub(crate) max_request_bytes: usize,
+    /// Operations of a transaction
+    #[arg(long, value_name = "N", default_value_t = 128)]
+    pub(crate) max_txn_ops: usize,
+    /// How often a watch that asked for it hears that nothing happened
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
+    pub(crate) watch_progress_notify_interval: Duration,
+    /// Bytes of the state, history included, beyond which the NOSPACE alarm is raised; 0 is 2 GiB, a negative number no bound
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 0,
+        allow_negative_numbers = true
+    )]
+    pub(crate) quota_backend_bytes: i64,
+    #[command(flatten)]
+    pub(crate) peers: EtcdPeers,
+}
+
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Several members")]
+pub(crate) struct EtcdPeers {
+    /// Where to listen for other members, as https://ip:port. Without it this member stays alone
+    #[arg(long, value_name = "URL")]
+    pub(crate) listen_peer_urls: Option<String>,
+    /// Where other members reach this one; as --initial-cluster says, or where it listens, if not given
+    #[arg(long, value_name = "URL", requires = "listen_peer_urls")]
+    pub(crate) initial_advertise_peer_urls: Option<String>,
+    /// All members, this one too, as name=https://host:port, separated by commas. For the first start
+    #[arg(
+        long,
+        value_name = "MEMBERS",
+        value_delimiter = ',',
+        requires = "listen_peer_urls"
+    )]
+    pub(crate) initial_cluster: Vec<String>,
+    /// Whether those members have a cluster already
+    #[arg(long, value_enum, value_name = "STATE", default_value_t = ClusterState::New, requires = "initial_cluster")]
+    pub(crate) initial_cluster_state: ClusterState,
+    /// The certificate to show other members, made out to the host of the peer URL
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_cert_file: Option<PathBuf>,
+    /// The certificate's key
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_key_file: Option<PathBuf>,
+    /// The certificate to show when calling other members, if --peer-cert-file is for servers only
+    #[arg(long, value_name = "FILE", requires = "peer_client_key_file")]
+    pub(crate) peer_client_cert_file: Option<PathBuf>,
+    /// That certificate's key
+    #[arg(long, value_name = "FILE", requires = "peer_client_cert_file")]
+    pub(crate) peer_client_key_file: Option<PathBuf>,
+    /// The authority of the members: whoever has a certificate of it can become one
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_trusted_ca_file: Option<PathBuf>,
+    /// Ask other members for a certificate, which is always done
+    #[arg(long, requires = "peer_trusted_ca_file")]
+    pub(crate) peer_client_cert_auth: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ClusterState {
+    /// They form one, once all of them have started
+    New,
+    /// The others have one, which this member joins
+    Existing,
+}

@@ -1,0 +1,105 @@
+//! How the members of `luthier etcd` reach each other.
+
+use crate::{
+    Outcome,
+    args::{ClusterState, EtcdPeers},
+    datastore::{credentials, read},
+};
+use luthier::{
+    env::Env,
+    pki::{self, ServerIdentity},
+};
+use luthier_store_etcd::peer_address;
+use luthier_store_raft::{Network, TcpTransport, Tls};
+use std::{net::SocketAddr, sync::Arc};
+
+/// Listens for other members; `None` if this one is to stay alone.
+pub(super) async fn network(env: &Env, name: &str, args: &EtcdPeers) -> Outcome<Option<Network>> {
+    let Some(url) = &args.listen_peer_urls else {
+        return Ok(None);
+    };
+    let listen = address("--listen-peer-urls", url)?;
+    let (own, all) = members(name, listen, args)?;
+    let failed = |why: String| format!("--listen-peer-urls: {url}: {why}");
+    let found = tokio::net::lookup_host(listen).await;
+    let at = found.map_err(|e| failed(e.to_string()))?.next();
+    let at = at.ok_or_else(|| failed("the host has no address".to_owned()))?;
+    let transport = TcpTransport::bind(env, at, tls(env, args)?).await;
+    let network = Network::new(transport.map_err(|e| failed(e.to_string()))?, own).with_name(name);
+    Ok(Some(match args.initial_cluster_state {
+        ClusterState::New => network.with_initial_cluster(all),
+        ClusterState::Existing => network.with_join(all),
+    }))
+}
+
+fn address<'a>(flag: &str, url: &'a str) -> Outcome<&'a str> {
+    peer_address(url.trim()).ok_or_else(|| {
+        format!(
+            "{flag}: `{url}` is not one URL such as https://10.0.0.1:2380; members always use TLS"
+        )
+    })
+}
+
+/// The address of this member, and those of the initial cluster.
+fn members<'a>(
+    name: &str,
+    listen: &'a str,
+    args: &'a EtcdPeers,
+) -> Outcome<(&'a str, Vec<&'a str>)> {
+    const ADVERTISE: &str = "--initial-advertise-peer-urls";
+    let (mut listed, mut all) = (None, vec![]);
+    for member in &args.initial_cluster {
+        let parts = member.split_once('=');
+        let (called, url) =
+            parts.ok_or_else(|| format!("--initial-cluster: `{member}` is no name=URL"))?;
+        let address = address("--initial-cluster", url)?;
+        if all.contains(&address) || called.trim() == name && listed.replace(address).is_some() {
+            return Err(format!(
+                "--initial-cluster: `{member}` repeats a name or a URL"
+            ));
+        }
+        all.push(address);
+    }
+    let own = match &args.initial_advertise_peer_urls {
+        Some(url) => address(ADVERTISE, url)?,
+        None => listed.unwrap_or(listen),
+    };
+    if own
+        .parse()
+        .is_ok_and(|a: SocketAddr| a.ip().is_unspecified() || a.port() == 0)
+    {
+        return Err(format!("{ADVERTISE}: other members cannot call {own}"));
+    }
+    if !all.is_empty() && listed != Some(own) {
+        return Err(format!(
+            "--initial-cluster: this member is missing: {name}=https://{own}"
+        ));
+    }
+    Ok((own, all))
+}
+
+fn tls(env: &Env, args: &EtcdPeers) -> Outcome<Tls> {
+    let files = (
+        &args.peer_cert_file,
+        &args.peer_key_file,
+        &args.peer_trusted_ca_file,
+    );
+    let (Some(certificate), Some(key), Some(trusted)) = files else {
+        return Err(
+            "--listen-peer-urls needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+                .to_owned(),
+        );
+    };
+    let serves = credentials("--peer-cert-file", certificate, key)?;
+    let identity = ServerIdentity::new(&serves).map_err(|e| format!("--peer-cert-file: {e}"))?;
+    let calls = match (&args.peer_client_cert_file, &args.peer_client_key_file) {
+        (Some(certificate), Some(key)) => credentials("--peer-client-cert-file", certificate, key)?,
+        _ => serves,
+    };
+    let authority = read(trusted)?;
+    let failed = |e| format!("--peer-trusted-ca-file: {}: {e}", trusted.display());
+    let server = pki::server_config(env, &identity, &authority).map_err(failed)?;
+    let client = pki::client_config(env, &authority, Some(&calls)).map_err(failed)?;
+    // the transport turns away whoever shows no certificate
+    Ok(Tls::new(server, Arc::new(client), None, |_| true))
+}
