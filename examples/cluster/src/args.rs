@@ -2,7 +2,7 @@
 
 mod store;
 
-pub(crate) use store::{ClusterState, Etcd, EtcdPeers};
+pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Restore, Snapshot};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -47,6 +47,9 @@ pub(crate) enum Command {
     /// Show, add and remove the masters of a cluster
     #[command(subcommand)]
     Member(Member),
+    /// Save the state to a file, look at one, or begin a new cluster from one
+    #[command(subcommand)]
+    Snapshot(Snapshot),
     /// Read the store of a master that does not run, and say whether it is whole
     Check(Check),
 }

@@ -1,5 +1,6 @@
 //! The `luthier` command: a whole cluster, or any part of one.
 
+mod admin_socket;
 mod agent;
 mod args;
 mod ask;
@@ -13,6 +14,7 @@ mod member;
 mod parts;
 mod peers;
 mod progress;
+mod snapshot;
 mod token;
 mod up;
 mod worker;
@@ -69,6 +71,7 @@ async fn run(cli: Cli) -> Outcome {
         Some(Command::Etcd(args)) => etcd::run(args).await,
         Some(Command::Token(command)) => token::run(command).await,
         Some(Command::Member(command)) => member::run(command).await,
+        Some(Command::Snapshot(command)) => snapshot::run(command).await,
         Some(Command::Check(args)) => member::check(&args.dir).await,
         Some(Command::Down(args)) => down::run(&args.data.data_dir).await,
     }

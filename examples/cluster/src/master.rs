@@ -186,9 +186,12 @@ pub(crate) async fn open_store(
             RaftStore::open_member(env, Arc::new(disk), options, network).await
         }
     };
-    opened
-        .map(Arc::new)
-        .map_err(|e| format!("the store cannot be opened: {e}"))
+    let store = Arc::new(opened.map_err(|e| format!("the store cannot be opened: {e}"))?);
+    if let Err(why) = crate::admin_socket::serve(env, data, store.clone()) {
+        // some file systems hold no sockets
+        tracing::error!("no snapshot can be saved while the store runs: {why}");
+    }
+    Ok(store)
 }
 
 async fn listen(address: IpAddr, port: u16) -> Outcome<TcpListener> {

@@ -184,7 +184,7 @@ fn client_address(api: &Kubeconfig) -> Outcome<String> {
 }
 
 /// Where a master keeps its store.
-fn store(dir: &Path) -> Outcome<PathBuf> {
+pub(crate) fn store(dir: &Path) -> Outcome<PathBuf> {
     let store = dir.join("store");
     match store.is_dir() {
         true => Ok(store),

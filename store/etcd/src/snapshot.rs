@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, Stream, StreamExt};
-use luthier_store::{BackupStream, Error, ErrorKind, Result};
+use luthier_store::{Error, ErrorKind, Result};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::{self, Read};
 
@@ -13,8 +13,10 @@ const MAGIC: &[u8; 8] = b"LUTHSNAP";
 /// etcdctl takes a file for one with a checksum if it is that much longer than a multiple of this.
 const SECTOR: usize = 512;
 
-/// The file, part by part.
-pub(crate) fn write(pieces: BackupStream) -> impl Stream<Item = Result<Bytes>> + Send {
+/// The file for the pieces of a backup, part by part. It ends with the first error among them.
+pub fn write(
+    pieces: impl Stream<Item = Result<Bytes>> + Send + Unpin,
+) -> impl Stream<Item = Result<Bytes>> + Send {
     let begin = (Some(pieces), Context::new(&SHA256), 0);
     stream::try_unfold(begin, |(pieces, mut sum, mut length)| async move {
         let Some(mut pieces) = pieces else {

@@ -1,7 +1,7 @@
 //! The commands for a store alone. Names and meanings follow etcd.
 
 use super::{DataDir, duration};
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use std::{path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
@@ -101,4 +101,33 @@ pub(crate) enum ClusterState {
     New,
     /// The others have one, which this member joins
     Existing,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Snapshot {
+    /// Write the state of a master or of `luthier etcd` on this machine to a file, whether it runs or not
+    Save {
+        /// Where to; a file that is there is replaced once the new one is whole
+        file: PathBuf,
+        #[command(flatten)]
+        data: DataDir,
+    },
+    /// Make a data directory the only member of a new cluster that has the state of a file
+    Restore(Restore),
+    /// Verify a file and say what it holds
+    Status {
+        /// What `snapshot save` wrote
+        file: PathBuf,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Restore {
+    /// What `snapshot save` wrote
+    pub(crate) file: PathBuf,
+    #[command(flatten)]
+    pub(crate) data: DataDir,
+    /// Skip so many revisions and compact all before, so that clients of the old cluster list again; 0 keeps revisions and history
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) bump_revision: u64,
 }

@@ -1,4 +1,4 @@
-//! Operating a store: its members, its quota, its metrics, its disk.
+//! Operating a store: its members, its quota, its metrics, its disk, its snapshots.
 
 use crate::{
     etcd::{certificates, tool},
@@ -200,4 +200,60 @@ fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
         ctl 1 put again < large";
     p.file("script", format!("{CTL}{script}"));
     p.sh(&format!("{UNSHARE} bash -euxo pipefail script"));
+}
+
+#[test]
+fn a_snapshot_is_restored_with_its_revisions_kept_or_bumped() {
+    let Some(p) = place() else { return };
+    let first = start(&p, 1, "", SERVES);
+    sh(
+        &p,
+        "ctl 1 put a 1; ctl 1 put a 2; luthier snapshot save running.db -d m1
+            etcdctl-3.5 --endpoints unix://$PWD/m1/admin/etcd.sock snapshot save etcdctl.db",
+    );
+    drop(first);
+    let status = p.sh("luthier snapshot save stopped.db -d m1; cmp running.db stopped.db; cmp running.db etcdctl.db
+         luthier snapshot status running.db");
+    assert!(
+        status.contains("revision 3, compacted to 0, 1 keys"),
+        "{status}"
+    );
+    let restore = "luthier snapshot restore running.db";
+    refused(&p, &format!("{restore} -d m1"), "move it away");
+    refused(
+        &p,
+        &format!("{restore} --bump-revision {}", u64::MAX),
+        "at most",
+    );
+    refused(
+        &p,
+        "head -c 520 running.db > cut.db; luthier snapshot restore cut.db",
+        "cut.db is no whole snapshot",
+    );
+
+    p.sh(&format!(
+        "{restore} -d m2; {restore} -d m3 --bump-revision 1000"
+    ));
+    let _restored = [2, 3].map(|n| start(&p, n, "", SERVES));
+    assert_eq!(sh(&p, "ctl 2 get a --rev 2"), "a\n1\n");
+    assert_eq!(sh(&p, "ctl 3 get a --rev 1003"), "a\n2\n");
+    refused(&p, "ctl 3 get a --rev 3", "has been compacted");
+}
+
+#[test]
+fn a_master_comes_back_from_a_snapshot_and_its_keys() {
+    let Some(p) = Place::new() else { return };
+    let lost = p.master(&[]);
+    p.sh("kubectl create secret generic saved --from-literal=k=v
+          luthier snapshot save backup.db -d data; cp -a data/pki pki
+          kubectl create secret generic later");
+    drop(lost);
+    let told = p.sh("rm -r data; luthier snapshot restore backup.db -d data --bump-revision 1000000000; cp -a pki data/");
+    assert!(told.contains("copy the old cluster's keys"), "{told}");
+    let _restored = p.master(&[]);
+    assert_eq!(
+        p.sh("kubectl get secret saved -o jsonpath={.data.k} | base64 -d"),
+        "v"
+    );
+    refused(&p, "kubectl get secret later", "NotFound");
 }
