@@ -20,6 +20,7 @@ const PACKAGES: &[&str] = &[
     "luthier-runtime-oci",
     "luthier-net",
     "luthier-example-own-store",
+    "luthier-example-redb-journal",
     "luthier-strangers",
 ];
 const LIAR: &str = "liar";
