@@ -28,7 +28,7 @@ pub(crate) fn segment_of(name: &str) -> u64 {
 /// The checkpoints there are, oldest first.
 pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
-    names.retain(|n| n.starts_with("state-"));
+    names.retain(|n| n.starts_with("state-") && !n.ends_with(HALF));
     Ok(names)
 }
 

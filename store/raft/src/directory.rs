@@ -37,10 +37,14 @@ pub(crate) fn is_new(disk: &dyn Disk) -> Result<bool> {
     if names.iter().any(|n| n == IDENTITY) {
         return Ok(false);
     }
-    match names.iter().any(|n| n.starts_with("log-")) {
+    match has_log(&names) {
         true => Err(damaged("the file `identity` is missing beside a log")),
         false => Ok(true),
     }
+}
+
+fn has_log(names: &[String]) -> bool {
+    names.iter().any(|n| n.starts_with("log-"))
 }
 
 /// A cluster begins with a state rather than with nothing, so that members who join later begin with one too.
@@ -77,6 +81,13 @@ fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Found> {
     let newest = checkpoint::list(&**disk).map_err(failed)?.pop();
     let newest = newest.ok_or_else(|| damaged("the state is missing"))?;
     let (place, state) = checkpoint::read(&**disk, cluster, &newest)?;
+    // only the state that a directory begins with is written before any segment
+    if place.index > 1 && !has_log(&disk.list().map_err(failed)?) {
+        let revision = state.status().revision.next();
+        return Err(damaged(&format!(
+            "the log is missing; revisions from {revision} on are at stake"
+        )));
+    }
     let begins = checkpoint::segment_of(&newest);
     let mut entries = Entries::after(&place);
     let mut revision = state.status().revision;

@@ -117,7 +117,9 @@ fn read(data: &[u8], at: usize) -> Found {
         Some(&FIRST) => {}
         Some(_) => return Found::Damaged(None),
     }
-    let head = &sectors[1..=HEAD];
+    let Some(head) = sectors.get(1..=HEAD) else {
+        return Found::Damaged(None);
+    };
     if u32_at(head, 16) != crc32fast::hash(&head[..16]) {
         return Found::Damaged(None);
     }

@@ -1,5 +1,7 @@
 //! Crashes at any moment, torn writes, full disks and damage: nothing acknowledged is lost, and nothing half is there.
 
+mod damage;
+
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
 use luthier_store::{ErrorKind, Keys, Put, RangeRequest, Revision, State, Store, StoreExt, Txn};
 use luthier_store_raft::{Options, RaftStore};

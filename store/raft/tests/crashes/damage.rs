@@ -1,0 +1,108 @@
+//! Each kind of damage to a data directory has an error of its own, which says where it is.
+
+use luthier_env::{Disk, Env, MemoryDisk, Rng};
+use luthier_store::{ErrorKind, StoreExt};
+use luthier_store_raft::{Options, RaftStore};
+use std::{io, sync::Arc};
+
+/// A directory with a checkpoint and several segments after it.
+async fn used(env: &Env, cluster: u64) -> MemoryDisk {
+    let disk = MemoryDisk::new();
+    for log in [8 << 10, 1 << 30] {
+        let options = Options::default()
+            .with_log(8 << 10, log)
+            .with_cluster(cluster);
+        let store = RaftStore::open_on(env, Arc::new(disk.clone()), options)
+            .await
+            .expect("opens");
+        for _ in 0..40 {
+            store.put("k", "v").await.expect("writes");
+        }
+        store.close().await;
+    }
+    disk
+}
+
+fn files(disk: &MemoryDisk, prefix: &str) -> Vec<String> {
+    let mut names = disk.list().expect("lists");
+    names.retain(|name| name.starts_with(prefix));
+    names
+}
+
+fn flip_last(data: &mut [u8]) {
+    *data.iter_mut().rfind(|b| **b != 0).expect("in use") ^= 0x10;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_kind_of_damage_is_named() {
+    use ErrorKind::{Corrupt, Foreign, Unavailable};
+    let env = Env::simulated(1);
+    let (whole, other) = (used(&env, 7).await, used(&env, 8).await);
+    let (logs, state) = (
+        files(&whole, "log-"),
+        files(&whole, "state-").pop().expect("one"),
+    );
+    let [.., older, last, _made_ahead] = &logs[..] else {
+        panic!("{logs:?}");
+    };
+    let mut foreign = vec![];
+    other
+        .damage(last, |data| foreign.clone_from(data))
+        .expect("there");
+    let refused = async |kind, words: &str, harm: &dyn Fn(&MemoryDisk) -> io::Result<()>| {
+        let disk = whole.after_crash(&mut Rng::new(1));
+        harm(&disk).expect("the file is there");
+        let opened = RaftStore::open_on(&env, Arc::new(disk), Options::default()).await;
+        let e = opened.expect_err(words);
+        assert!(
+            *e.kind() == kind && e.to_string().contains(words),
+            "{words}: {e}"
+        );
+    };
+    refused(Corrupt, "revisions from 81 on", &|d| {
+        d.damage(last, |f| flip_last(f))
+    })
+    .await;
+    refused(Corrupt, older, &|d| d.damage(older, |f| flip_last(f))).await;
+    refused(Corrupt, &state, &|d| d.damage(&state, |f| f[600] ^= 1)).await;
+    refused(Corrupt, &state, &|d| d.damage(&state, |f| f.truncate(600))).await;
+    refused(Corrupt, "shorter", &|d| {
+        d.damage(last, |f| f.truncate(1024))
+    })
+    .await;
+    refused(Corrupt, "at stake", &|d| d.remove(older)).await;
+    refused(Corrupt, "the log is missing", &|d| {
+        logs.iter().try_for_each(|l| d.remove(l))
+    })
+    .await;
+    refused(Corrupt, "the state is missing", &|d| {
+        files(d, "state-").iter().try_for_each(|s| d.remove(s))
+    })
+    .await;
+    refused(Corrupt, "`identity` is missing", &|d| d.remove("identity")).await;
+    refused(Foreign, last, &|d| {
+        d.damage(last, |f| f.clone_from(&foreign))
+    })
+    .await;
+    let read_only = |d: &MemoryDisk| {
+        d.fail(Some(io::ErrorKind::ReadOnlyFilesystem));
+        Ok(())
+    };
+    refused(Unavailable, "read-only", &read_only).await;
+}
+
+#[tokio::test]
+async fn a_checkpoint_that_a_crash_left_unfinished_is_no_damage() {
+    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+    let store = RaftStore::open(&env, dir.path(), super::small())
+        .await
+        .expect("new");
+    let written = store.put("k", "v").await.expect("writes");
+    store.close().await;
+    let half = dir
+        .path()
+        .join("state-0000000000000003-0000000000000001.new");
+    std::fs::write(half, "half").expect("written");
+    let found = RaftStore::read(&env, dir.path()).await.expect("whole");
+    assert_eq!(found.state.status().revision, written);
+}
