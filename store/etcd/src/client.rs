@@ -2,7 +2,7 @@
 
 mod channel;
 mod lease;
-mod requests;
+pub(crate) mod requests;
 mod watch;
 
 use crate::{

@@ -48,6 +48,9 @@
 
 mod client;
 mod codec;
+#[cfg(test)]
+#[path = "../../fuzz/mutation.rs"]
+mod mutation;
 pub mod proto;
 mod server;
 pub mod snapshot;

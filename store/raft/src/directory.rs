@@ -243,3 +243,6 @@ fn existing(dir: &Path) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
     let lock = disk.lock().map_err(|e| io_error("read", &name, e))?;
     Ok((Arc::new(disk), lock))
 }
+
+#[cfg(test)]
+mod tests;

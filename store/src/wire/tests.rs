@@ -1,6 +1,5 @@
 use super::*;
-use crate::{Answer, State};
-use proptest::prelude::*;
+use crate::{Answer, State, mutation::fuzz};
 
 fn every_command() -> Vec<Command> {
     let txn = Txn::new()
@@ -108,20 +107,56 @@ fn a_state_is_loaded_with_its_history_and_leases() {
     State::load(short).expect_err("the keys are missing");
 }
 
-proptest! {
-    #[test]
-    fn no_bytes_are_too_strange(bytes: Vec<u8>) {
-        let _ = Command::decode(bytes.clone().into());
-        let _ = State::load([Ok(bytes.into())]);
+/// A few keys, with a lease, a compaction and a deletion.
+fn lived_in() -> State {
+    let put = |key| Command::Txn(Txn::new().then(Put::new(key, "x").with_lease(LeaseId(5))));
+    let delete = Command::Txn(Txn::new().then(Delete::new("c")));
+    let mut state = State::new();
+    for command in [
+        Command::Grant(LeaseId(5), 9),
+        put("b"),
+        put("a"),
+        Command::Compact(Revision(3)),
+        put("c"),
+        put("b"),
+        delete,
+    ] {
+        state.apply(&command).expect("good");
     }
+    state
+}
 
-    #[test]
-    fn a_flipped_bit_is_no_panic(at in 0usize..400, bit in 0u8..8) {
-        let mut bytes = every_command()[0].encode().to_vec();
-        let at = at % bytes.len();
-        bytes[at] ^= 1 << bit;
-        if let Ok(c) = Command::decode(bytes.into()) {
-            let _ = State::new().apply(&c);
+#[test]
+fn fuzz_commands() {
+    let state = lived_in();
+    let seeds = every_command().iter().map(|c| c.encode().into()).collect();
+    fuzz("command", seeds, |bytes| -> Result<_> {
+        let command = Command::decode(Bytes::copy_from_slice(bytes))?;
+        assert_eq!(Command::decode(command.encode()).expect("its own"), command);
+        let mut state = state.clone();
+        let refused = state.apply(&command).err().map(|e| e.kind().clone());
+        State::load(state.save().map(Ok)).expect("what a command leaves can be loaded");
+        Ok(format!("{refused:?}"))
+    });
+}
+
+#[test]
+fn fuzz_states() {
+    // concatenated messages are one message: it serves as the head and as the keys
+    let seed = lived_in().save().flatten().collect();
+    fuzz("state", vec![seed], |bytes| -> Result<_> {
+        let piece = Bytes::copy_from_slice(bytes);
+        let mut state = State::load([Ok(piece.clone()), Ok(piece)])?;
+        let leases: Vec<_> = state.leases.keys().copied().collect();
+        let ends = leases
+            .into_iter()
+            .flat_map(|id| [Command::Renew(id), Command::Revoke(id)]);
+        for command in every_command().into_iter().chain(ends) {
+            let _ = state.apply(&command);
         }
-    }
+        state.skip(0);
+        while state.prune(100) {}
+        assert_eq!(state.history_bytes(), 0);
+        Ok("loaded".to_owned())
+    });
 }

@@ -28,7 +28,7 @@ pub(super) fn range(r: RangeRequest) -> proto::RangeRequest {
     }
 }
 
-pub(super) fn txn(t: Txn) -> Result<proto::TxnRequest> {
+pub(crate) fn txn(t: Txn) -> Result<proto::TxnRequest> {
     let ops = |ops: Vec<Op>| ops.into_iter().map(op).collect::<Result<_>>();
     Ok(proto::TxnRequest {
         compare: t.when.into_iter().map(compare).collect::<Result<_>>()?,
@@ -124,7 +124,7 @@ pub(super) fn range_answer(r: proto::RangeResponse, at: Revision) -> RangeRespon
 }
 
 /// Every part of an answer names the revision at which the whole stands.
-pub(super) fn txn_answer(t: proto::TxnResponse, at: Revision) -> TxnResponse {
+pub(crate) fn txn_answer(t: proto::TxnResponse, at: Revision) -> TxnResponse {
     let one = |r: proto::ResponseOp| match r.response? {
         Response::ResponseRange(r) => Some(OpResponse::Range(range_answer(r, at))),
         Response::ResponsePut(p) => Some(OpResponse::Put(p.prev_kv.map(Into::into))),

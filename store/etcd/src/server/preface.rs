@@ -280,4 +280,19 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn fuzz_prefaces() {
+        let request = frame(1, 4, b"\x83\x40\x01x\x01y\x41\x04host\x86");
+        let seed = [PREFACE, &frame(4, 0, &[0; 6]), &request].concat();
+        crate::mutation::fuzz("preface", vec![seed], |bytes| -> io::Result<_> {
+            let (mut begun, mut got) = (Begun::new(bytes), vec![]);
+            futures::FutureExt::now_or_never(begun.read_to_end(&mut got)).expect("all is there")?;
+            assert!(
+                got == bytes || got.len() < bytes.len(),
+                "a host only becomes shorter"
+            );
+            Ok(format!("changed: {}", got != bytes))
+        });
+    }
 }

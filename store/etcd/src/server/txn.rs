@@ -205,3 +205,59 @@ pub(crate) fn delete_answer(
         prev_kvs: prev.into_iter().map(Into::into).collect(),
     }
 }
+
+/// A transaction holds every other request and answer of the KV service.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{client::requests, mutation::fuzz, status::refuse};
+    use luthier_store::{Answer, Command, Keys, RangeRequest, State};
+    use prost::Message;
+
+    fn request() -> Vec<u8> {
+        let all = RangeRequest::new(Keys::all()).with_limit(2);
+        let txn = Txn::new()
+            .when(Compare::version("a", 1))
+            .when(Compare::value("b", "v"))
+            .then(Put::new("a", "w").with_prev())
+            .then(all.clone().with_revision(Revision(3)).with_keys_only())
+            .then(Txn::new().then(Delete::new(Keys::prefix("b")).with_prev()))
+            .otherwise(all);
+        requests::txn(txn).expect("good").encode_to_vec()
+    }
+
+    fn serve(bytes: &[u8]) -> Result<proto::TxnResponse, Status> {
+        let request = Message::decode(bytes).map_err(|_| Status::internal("no message"))?;
+        let (txn, shapes) = read(request, 128)?;
+        let mut state = State::new();
+        for key in ["a", "b", "c"] {
+            let put = Txn::new().then(Put::new(key, "v"));
+            state.apply(&Command::Txn(put)).expect("good");
+        }
+        match state.apply(&Command::Txn(txn)).map_err(|e| refuse(&e))? {
+            Answer::Txn(done) => Ok(txn_answer(None, done, &shapes)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn fuzz_requests() {
+        fuzz("request", vec![request()], |bytes| {
+            serve(bytes).map(|a| a.succeeded.to_string())
+        });
+    }
+
+    #[test]
+    fn fuzz_responses() {
+        let seed = serve(&request()).expect("good").encode_to_vec();
+        fuzz("response", vec![seed], |bytes| {
+            let answer = Message::decode(bytes).map_err(|_| "no message")?;
+            let answer = requests::txn_answer(answer, Revision(1));
+            Ok::<_, &str>(format!(
+                "{} {}",
+                answer.succeeded,
+                answer.first_kv().is_some()
+            ))
+        });
+    }
+}

@@ -40,7 +40,9 @@ impl Members {
     fn step(&mut self, id: u64, input: Input) {
         let mut inputs = vec![input];
         loop {
-            let node = self.nodes.get_mut(&id).expect("a member");
+            let Some(node) = self.nodes.get_mut(&id) else {
+                return; // the answer to a forged letter
+            };
             let out = node.step(inputs.drain(..));
             self.network.extend(out.letters);
             inputs.extend(out.write.map(|(number, _)| Input::Written(number)));
@@ -177,9 +179,41 @@ fn no_member_makes_another_panic() {
     }
 }
 
-proptest::proptest! {
-    #[test]
-    fn no_bytes_are_too_strange(bytes: Vec<u8>) {
-        let _ = Letter::decode(bytes.into());
-    }
+#[test]
+fn fuzz_letters() {
+    // Members after an election, a write, a read and a change, and the letters that this took.
+    let busy = || {
+        let (mut m, mut sent) = (Members::new(1), vec![]);
+        let peer = Peer {
+            id: 3,
+            address: "c".into(),
+            ..Peer::default()
+        };
+        m.step(1, Input::Campaign);
+        for input in [
+            Input::Propose(1, "x".into()),
+            Input::Read(2),
+            Input::Add(3, peer),
+        ] {
+            m.step(2, input);
+        }
+        while !m.network.is_empty() {
+            let letter = Letter {
+                cluster: 1,
+                ..m.network.remove(0)
+            };
+            sent.push(letter.encode().to_vec());
+            m.step(letter.to, Input::Letter(Box::new(letter)));
+        }
+        m.step(1, Input::Propose(4, "y".into()));
+        (m, sent)
+    };
+    crate::mutation::fuzz("letter", busy().1, |bytes| -> Result<_> {
+        let letter = Letter::decode(Bytes::copy_from_slice(bytes))?;
+        let (mut m, kind) = (busy().0, letter.raft.as_ref().and_then(|r| r.kind()));
+        m.step(letter.to.clamp(1, 3), Input::Letter(Box::new(letter)));
+        m.tick();
+        m.tick();
+        Ok(format!("{kind:?}"))
+    });
 }
