@@ -33,6 +33,9 @@
 //!
 //! Feature `testing` has the contract as test functions, for any [`Store`].
 //!
+//! The decoders of this crate and of those below it are fuzzed in their unit tests. For ten minutes each:
+//! `LUTHIER_FUZZ_SECONDS=600 cargo test -p 'luthier-store*' --lib fuzz`.
+//!
 //! # Bounds
 //! | what | bound | when it is reached |
 //! |---|---|---|

@@ -54,6 +54,8 @@
 //! removes members through any of them, and moves the leader. The leader refuses a change that would cost the majority.
 //! When a majority is lost, one that is left can [go on alone](RaftStore::recover).
 //!
+//! `docs/store.md` in the repository is about sizing, backups and disasters.
+//!
 //! # How it works
 //! A thread of its own drives the [`Node`], which is raft as a pure function: commands that came together are written as one
 //! record with one fdatasync, committed, applied to the state machine of `luthier-store`, and answered. The reads of one that is
