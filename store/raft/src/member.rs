@@ -374,6 +374,9 @@ impl Member {
         if letter.cluster != self.files.cluster {
             return tracing::warn!(from, "a letter from another cluster");
         }
+        if letter.to != self.node.id() {
+            return tracing::debug!(from, "a letter for a former member at this address");
+        }
         if let Some(welcome) = letter.welcome {
             self.strangers
                 .extend(welcome.peers.into_iter().map(|p| (p.id, p)));
