@@ -37,6 +37,9 @@ impl Member {
 
     /// Answers one who wants to know the cluster, or to be a member of it.
     pub(super) fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
+        if peer.id == self.node.id() {
+            return; // its own question, which was passed on to the leader so late that it is the leader
+        }
         let place = self.node.place();
         if !place.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
             return;
