@@ -256,7 +256,9 @@ impl Stream for Watch {
                 return Poll::Ready(Some(Err(e)));
             }
             Ok(all) => {
-                if all && core.watchers.take_progress(this.id) {
+                // resumed at a member that is behind: progress would lead its reader back
+                let begun = this.request.after <= Some(core.state.view.revision);
+                if all && begun && core.watchers.take_progress(this.id) {
                     this.ready
                         .push_back(Changes::new(core.state.view.revision, vec![]));
                 }

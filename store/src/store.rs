@@ -31,6 +31,7 @@ pub trait Store: Debug + Send + Sync + 'static {
     async fn status(&self) -> Result<StoreStatus>;
     /// Has every watch that asked for [`progress`](WatchRequest::progress) say, with an item, that it has seen at least the
     /// revision current at this call. That is how a cache learns that it is fresh though none of its keys changed.
+    /// A watch after a revision that is still to come says nothing.
     async fn progress(&self) -> Result<()> {
         Err(Error::new(ErrorKind::Unsupported, "progress"))
     }

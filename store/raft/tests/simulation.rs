@@ -12,8 +12,8 @@ fn keeps(simulation: &Simulation, seed: u64) {
 
 /// Seeds that once showed a fault: a crash that kept an old segment of the log, and not the removal of the next; a checker that
 /// took one write of unknown outcome for another; a state sent by one that had just ceased to lead; a member that
-/// answered its own question to join.
-const SHOWED: &[u64] = &[100_246, 100_596, 101_191, 1043];
+/// answered its own question to join; progress from before the beginning of a watch.
+const SHOWED: &[u64] = &[100_246, 100_596, 101_191, 1043, 1092];
 
 #[test]
 fn three_members_keep_their_promises_under_faults() {

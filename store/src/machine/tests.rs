@@ -121,6 +121,18 @@ fn progress_comes_after_all_that_was_before() {
 }
 
 #[test]
+fn progress_is_never_before_the_beginning_of_a_watch() {
+    let m = Machine::default();
+    let request = WatchRequest::new("a").with_after(Revision(2));
+    let mut w = m.watch(request.with_progress()).expect("watches");
+    m.progress();
+    assert_eq!(ready(&mut w), []);
+    put(&m, "b");
+    m.progress();
+    assert_eq!(ready(&mut w), [(2, 0)]);
+}
+
+#[test]
 fn a_watch_of_the_future_waits_for_it() {
     let m = Machine::default();
     let mut w = m
