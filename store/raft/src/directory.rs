@@ -130,10 +130,12 @@ pub(crate) fn load(
     let kept = (options.log / 2) as usize;
     let node = Node::new(found.member, found.place, found.entries, kept, chance)?;
     let (start, mut log) = (node.hard().encode_to_vec(), found.log);
-    if log.newest() < found.begins {
+    // what is written to an earlier segment would count as superseded at the next start
+    while log.newest() < found.begins {
         let next = log.next(options.segment, start.len())().map_err(failed)?;
         log.renew(next).map_err(failed)?;
-    } else if !log.fits(start.len()) {
+    }
+    if !log.fits(start.len()) {
         let next = log.next(options.segment, start.len())().map_err(failed)?;
         log.advance(next).map_err(failed)?;
     }

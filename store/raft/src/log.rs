@@ -17,6 +17,8 @@ pub(crate) struct Log {
     full: VecDeque<(u64, u64, u64)>,
     now: Segment,
     last_index: u64,
+    /// Of the last record.
+    revision: Revision,
 }
 
 /// The segment that is written to.
@@ -232,6 +234,7 @@ impl Log {
             full,
             now,
             last_index,
+            revision: newest,
         })
     }
 
@@ -257,8 +260,11 @@ impl Log {
         move || prepare(&*disk, cluster, number, size)
     }
 
-    /// Goes on in the next segment.
+    /// Goes on in the next segment. One that is left unused gets an empty record, or it would be read as a gap.
     pub(crate) fn advance(&mut self, next: Box<dyn DiskFile>) -> io::Result<()> {
+        if self.now.at == SECTOR as u64 {
+            self.append(self.revision, &[], None)?;
+        }
         let next = Segment {
             number: self.now.number + 1,
             at: SECTOR as u64,
@@ -300,6 +306,7 @@ impl Log {
         let sectors = frame(revision, body);
         self.now.file.write(self.now.at, &sectors)?;
         self.now.file.sync()?;
+        self.revision = revision;
         self.now.at += sectors.len() as u64;
         self.last_index = last_index.unwrap_or(self.last_index);
         Ok(())

@@ -24,7 +24,8 @@ fn three_members_keep_their_promises_under_faults() {
 
 #[test]
 fn five_members_keep_their_promises_under_faults() {
-    for seed in 0..12 {
+    // 14 once showed entries written to a segment that a state had superseded
+    for seed in (0..12).chain([14]) {
         keeps(&Simulation::new(seed).with_members(5), seed);
     }
 }

@@ -69,7 +69,7 @@ fn a_record_larger_than_a_segment_gets_its_own() {
     log.advance(next).expect("space");
     assert!(log.fits(large.len()));
     log.append(Revision(1), &large, Some(1)).expect("space");
-    assert!(open(&disk).expect("its own").1[0].body == large);
+    assert!(open(&disk).expect("its own").1[1].body == large);
 }
 
 #[test]
@@ -139,6 +139,21 @@ fn an_acknowledged_record_that_became_zeros_is_damage() {
     let e = open(&disk).expect_err("a hole");
     assert_eq!(e.kind(), &ErrorKind::Corrupt);
     assert!(e.subject().contains("revisions 2 to 3 are at stake"), "{e}");
+}
+
+#[test]
+fn a_segment_that_was_left_unused_is_no_gap() {
+    let disk = MemoryDisk::new();
+    let mut log = open(&disk).expect("new").0;
+    fill(&mut log, 1, 2);
+    for _ in 0..2 {
+        log.advance(log.next(SIZE, 0)().expect("space"))
+            .expect("space");
+    }
+    fill(&mut log, 2, 3);
+    let mut found = open(&disk).expect("its own").1;
+    found.retain(|r| !r.body.is_empty());
+    check(&found, 2);
 }
 
 #[test]

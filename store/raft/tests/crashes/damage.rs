@@ -106,3 +106,21 @@ async fn a_checkpoint_that_a_crash_left_unfinished_is_no_damage() {
     let found = RaftStore::read(&env, dir.path()).await.expect("whole");
     assert_eq!(found.state.status().revision, written);
 }
+
+/// Each recovery has the log begin one segment later.
+#[tokio::test]
+async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<()> {
+    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+    let open = || RaftStore::open(&env, dir.path(), super::small());
+    open().await?.close().await;
+    for _ in 0..2 {
+        RaftStore::recover(&env, dir.path()).await?;
+    }
+    let store = open().await?;
+    store.put("k", "v").await?;
+    store.close().await;
+    let store = open().await?;
+    assert!(store.get("k").await?.is_some());
+    store.close().await;
+    Ok(())
+}
