@@ -263,6 +263,7 @@ impl Member {
                 inputs.push(Input::Tick);
                 if self.env.now() >= self.next_word {
                     inputs.extend(self.introduce());
+                    self.remind();
                 }
             }
             self.turn(inputs).await?;

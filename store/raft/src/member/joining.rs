@@ -64,15 +64,27 @@ impl Member {
             inputs.push(input);
             self.next_ticket += 1;
         }
-        let welcome = Welcome {
-            peers: place.peers.clone(),
-        };
-        let letter = Letter {
-            welcome: Some(welcome),
-            ..self.letter(peer.id)
-        };
         if let Some(network) = &self.network {
-            network.transport.send(&peer, letter);
+            network.transport.send(&peer, self.addresses(peer.id));
+        }
+    }
+
+    /// Tells those who do not answer where the members are: one that was away when this member joined has no address to answer to.
+    pub(super) fn remind(&self) {
+        if self.node.leader().is_some() && !self.node.leads() {
+            return; // followers do not hear each other
+        }
+        let place = self.node.place();
+        let members = place.voters.iter().chain(&place.learners);
+        let silent = members.filter(|id| !self.node.answers(**id));
+        self.post(silent.map(|id| self.addresses(*id)).collect());
+    }
+
+    fn addresses(&self, to: u64) -> Letter {
+        let peers = self.node.place().peers.clone();
+        Letter {
+            welcome: Some(Welcome { peers }),
+            ..self.letter(to)
         }
     }
 

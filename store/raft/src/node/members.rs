@@ -116,7 +116,7 @@ impl Node {
 
     /// The library's `recent_active` will not do: it is set for a member that was just added, and cleared for all at each check of
     /// the quorum.
-    fn answers(&self, id: u64) -> bool {
+    pub(crate) fn answers(&self, id: u64) -> bool {
         id == self.id()
             || self
                 .heard

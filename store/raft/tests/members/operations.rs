@@ -202,6 +202,20 @@ async fn the_founder_of_a_cluster_joins_it_after_losing_its_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_that_was_away_answers_a_leader_that_joined_meanwhile() {
+    let world = World::new();
+    let [a, _b, c] = world.three().await;
+    c.close().await;
+    let d = world
+        .open(&MemoryDisk::new(), world.at("d").with_join(["a"]))
+        .await;
+    until(&world.env, "it votes", async || voters(&d).await == 4).await;
+    a.move_leader(d.member()).await.expect("moved");
+    let c = world.open(&world.disks[2], world.at("c")).await;
+    assert_eq!(voters(&c).await, 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_store_without_a_network_takes_no_members() {
     let (env, disk) = (Env::simulated(1), Arc::new(MemoryDisk::new()));
     let store = RaftStore::open_on(&env, disk, Options::default())
