@@ -645,6 +645,27 @@ async fn progress_is_told_once_all_watches_of_the_stream_have_seen_it() {
 }
 
 #[tokio::test]
+async fn progress_is_not_told_before_all_watches_of_the_stream_have_begun() {
+    let s = serve(ServerOptions::default()).await;
+    let mut w = Talk::open(&s).await;
+    let progress = || RequestUnion::ProgressRequest(Default::default());
+    w.create(WatchCreateRequest {
+        start_revision: 3,
+        ..watch("a")
+    })
+    .await;
+    w.ask(progress()).await;
+    assert!(w.create(watch("b")).await.created);
+    let now = s.put("c", "").await;
+    w.ask(progress()).await;
+    let told = w.next().await;
+    assert_eq!(
+        (told.watch_id, told.header.expect("always").revision),
+        (-1, now)
+    );
+}
+
+#[tokio::test]
 async fn a_quiet_watch_hears_that_nothing_happened() {
     let every = std::time::Duration::from_millis(100);
     let s = serve(ServerOptions::default().with_progress(every)).await;

@@ -88,6 +88,8 @@ struct Known {
     notify: bool,
     /// Something happened since the last time.
     told: bool,
+    /// It begins after this revision, which was still to come when last looked at.
+    ahead: Option<Revision>,
     report: Report,
 }
 
@@ -99,6 +101,13 @@ enum Report {
     Stream,
     /// The watch has been quiet for long.
     Quiet,
+}
+
+fn begins_after(r: &WatchCreateRequest, now: Revision) -> Revision {
+    match r.start_revision {
+        0 => now,
+        first => Revision(wire::unsigned(first.saturating_sub(1))),
+    }
 }
 
 impl Core {
@@ -113,13 +122,9 @@ impl Core {
         } else {
             r.key.clone()
         };
-        let after = match r.start_revision {
-            0 => now,
-            first => Revision(wire::unsigned(first.saturating_sub(1))),
-        };
         let keys = wire::keys(key, r.range_end.clone());
         let mut request = store::WatchRequest::new(keys)
-            .with_after(after)
+            .with_after(begins_after(r, now))
             .with_progress();
         request.prev = r.prev_kv;
         (now, self.store.watch(request).await)
@@ -168,6 +173,9 @@ impl Talk {
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
+                if !self.all_have_begun().await {
+                    return; // as with etcd: the answer would lead that watch back
+                }
                 for known in self.known.values_mut() {
                     known.report = Report::Stream;
                 }
@@ -222,6 +230,10 @@ impl Talk {
             puts: wants(FilterType::Noput),
             deletes: wants(FilterType::Nodelete),
         });
+        let ahead = Some(begins_after(&r, now)).filter(|after| *after > now);
+        if ahead.is_some() {
+            self.give_up_progress();
+        }
         let report = if self.waiting > 0 {
             self.waiting += 1;
             self.ask();
@@ -234,6 +246,7 @@ impl Talk {
             fragment: r.fragment,
             notify: r.progress_notify,
             told: false,
+            ahead,
             report,
         };
         self.known.insert(id, known);
@@ -309,14 +322,28 @@ impl Talk {
         self.asking = Some(Box::pin(async move { core.store.progress().await }));
     }
 
+    async fn all_have_begun(&mut self) -> bool {
+        if let Some(last) = self.known.values().filter_map(|k| k.ahead).max() {
+            if !self.core.status().await.is_ok_and(|s| s.revision >= last) {
+                return false;
+            }
+            self.known.values_mut().for_each(|k| k.ahead = None);
+        }
+        true
+    }
+
+    fn give_up_progress(&mut self) {
+        let all = self.known.values_mut();
+        all.for_each(|k| k.report = Report::Nothing);
+        (self.waiting, self.seen_by_all) = (0, None);
+    }
+
     fn asked(&mut self, asked: store::Result<()>) {
         self.asking = None;
         if let Err(error) = asked {
             // the client asks again, or does without
             tracing::debug!(%error, "the store does not report progress");
-            let all = self.known.values_mut();
-            all.for_each(|k| k.report = Report::Nothing);
-            self.waiting = 0;
+            self.give_up_progress();
         } else if std::mem::take(&mut self.again) {
             self.ask();
         }
