@@ -23,18 +23,24 @@
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
 //! ```
 //!
+//! A store offers those of the optional parts that it has: [`Leases`], [`Backup`], [`Quota`], [`Membership`].
+//!
 //! # A store of your own
 //! - With storage that orders writes and keeps revisions, as etcd does: implement [`Store`].
 //! - With a disk or a database that can append: the [`State`] machine does the rest. Put [`Command`]s in order, keep them, apply
 //!   them to a [`Machine`], and let [`LocalStore`] make a [`Store`] of it. Feature `journal` has that ready for anything that can
-//!   append bytes and read them back.
+//!   append bytes and read them back; `examples/redb-journal` does so over redb.
 //!
 //! Feature `testing` has the contract as test functions, for any [`Store`].
+//!
+//! The decoders of this crate and of those below it are fuzzed in their unit tests. For ten minutes each:
+//! `LUTHIER_FUZZ_SECONDS=600 cargo test -p 'luthier-store*' --lib fuzz`.
 //!
 //! # Bounds
 //! | what | bound | when it is reached |
 //! |---|---|---|
 //! | a transaction | [`Limits::txn`] | `TooLarge` |
+//! | the whole state | [`Limits::quota`] | `NoSpace`, until the alarm is disarmed: see [`Quota`] |
 //! | history | [`Limits::history`] | the older half is compacted |
 //! | a watch that is not read | its place in the history | `Compacted`, when history goes beyond it |
 
@@ -48,6 +54,11 @@ mod keys;
 mod lease;
 mod local;
 mod machine;
+mod membership;
+#[cfg(test)]
+#[path = "../fuzz/mutation.rs"]
+mod mutation;
+mod quota;
 mod range;
 mod state;
 mod store;
@@ -66,6 +77,8 @@ pub use keys::{KeyValue, Keys, Revision};
 pub use lease::{Lease, LeaseId, Leases};
 pub use local::{InMemory, Limits, LocalStore, MemoryStore, Sequencer};
 pub use machine::Machine;
+pub use membership::{ClusterStatus, Latencies, MemberRefusal, MemberStatus, Membership};
+pub use quota::Quota;
 pub use range::{RangeRequest, RangeResponse};
 pub use state::{Answer, Command, State};
 pub use store::{Backup, BackupStream, Store, StoreStatus};

@@ -1,6 +1,6 @@
 use crate::{
-    Error, ErrorKind, Leases, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse,
-    WatchRequest, WatchStream,
+    Error, ErrorKind, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision,
+    Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,11 +31,20 @@ pub trait Store: Debug + Send + Sync + 'static {
     async fn status(&self) -> Result<StoreStatus>;
     /// Has every watch that asked for [`progress`](WatchRequest::progress) say, with an item, that it has seen at least the
     /// revision current at this call. That is how a cache learns that it is fresh though none of its keys changed.
+    /// A watch after a revision that is still to come says nothing.
     async fn progress(&self) -> Result<()> {
         Err(Error::new(ErrorKind::Unsupported, "progress"))
     }
     /// The part for leases, if there is one.
     fn leases(&self) -> Option<&dyn Leases> {
+        None
+    }
+    /// The part for the quota, if there is one.
+    fn quota(&self) -> Option<&dyn Quota> {
+        None
+    }
+    /// The part for members, if the store is replicated.
+    fn membership(&self) -> Option<&dyn Membership> {
         None
     }
     /// The part for backups, if there is one.
@@ -56,6 +65,8 @@ pub struct StoreStatus {
     pub keys: u64,
     /// Bytes of keys and values, history included.
     pub bytes: u64,
+    /// Whether the alarm of the [`Quota`] is raised.
+    pub no_space: bool,
 }
 
 impl StoreStatus {
@@ -66,6 +77,11 @@ impl StoreStatus {
             compacted,
             ..Self::default()
         }
+    }
+    /// With the state of its alarm.
+    pub fn with_no_space(mut self, raised: bool) -> Self {
+        self.no_space = raised;
+        self
     }
     /// With its size.
     pub fn with_size(mut self, keys: u64, bytes: u64) -> Self {
@@ -96,6 +112,8 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         async fn status(&self) -> Result<StoreStatus> { (**self).status().await }
         async fn progress(&self) -> Result<()> { (**self).progress().await }
         fn leases(&self) -> Option<&dyn Leases> { (**self).leases() }
+        fn quota(&self) -> Option<&dyn Quota> { (**self).quota() }
+        fn membership(&self) -> Option<&dyn Membership> { (**self).membership() }
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
     }
 )* } }

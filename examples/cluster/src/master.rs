@@ -70,7 +70,10 @@ impl Master {
             StoreKind::Raft => {
                 let network = peers::network(env, args, data, &pki, node_ip, join).await?;
                 let several = network.is_some();
-                (Some(open_store(env, data, network).await?), several)
+                (
+                    Some(open_store(env, data, Options::default(), network).await?),
+                    several,
+                )
             }
         };
         let store: Arc<dyn Store> = match &raft {
@@ -178,9 +181,10 @@ impl Master {
 pub(crate) async fn open_store(
     env: &Env,
     data: &DataDir,
+    options: Options,
     network: Option<Network>,
 ) -> Outcome<Arc<RaftStore>> {
-    let (dir, options) = (data.join("store"), Options::default());
+    let dir = data.join("store");
     let opened = match network {
         None => RaftStore::open(env, dir, options).await,
         Some(network) => {
@@ -188,9 +192,12 @@ pub(crate) async fn open_store(
             RaftStore::open_member(env, Arc::new(disk), options, network).await
         }
     };
-    opened
-        .map(Arc::new)
-        .map_err(|e| format!("the store cannot be opened: {e}"))
+    let store = Arc::new(opened.map_err(|e| format!("the store cannot be opened: {e}"))?);
+    if let Err(why) = crate::admin_socket::serve(env, data, store.clone()) {
+        // some file systems hold no sockets
+        tracing::error!("no snapshot can be saved while the store runs: {why}");
+    }
+    Ok(store)
 }
 
 async fn listen(address: IpAddr, port: u16) -> Outcome<TcpListener> {

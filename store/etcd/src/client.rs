@@ -2,7 +2,7 @@
 
 mod channel;
 mod lease;
-mod requests;
+pub(crate) mod requests;
 mod watch;
 
 use crate::{
@@ -71,7 +71,7 @@ impl fmt::Debug for Shared {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// The members, as `https://host:port`.
+    /// The members, as `https://host:port` or `unix://path`.
     pub endpoints: Vec<String>,
     /// For endpoints with `https`: whom to trust, and what certificate to show.
     pub tls: Option<Arc<rustls::ClientConfig>>,
@@ -258,11 +258,7 @@ impl Shared {
         let mut found = self.range(page.clone()).await?;
         while found.more && found.kvs.len() < wanted {
             let Some(last) = found.kvs.last() else { break };
-            let next = [&last.key[..], &[0]].concat().into();
-            page.keys = match page.keys {
-                Keys::Between(_, end) => Keys::Between(next, end),
-                _ => Keys::From(next),
-            };
+            page.keys = page.keys.after(&last.key);
             page.at.get_or_insert(found.revision);
             page.limit = (wanted - found.kvs.len()).min(PAGE);
             let next = self.range(page.clone()).await?;

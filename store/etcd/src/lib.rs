@@ -31,10 +31,11 @@
 //! | KV | everything: nested transactions, all flags and orders of a range, answers in a stream |
 //! | Watch | any number on one stream; filters, fragments, previous values, progress |
 //! | Lease | everything, if the store has leases |
-//! | Maintenance | status, snapshot (see [`snapshot`]), hashes; a defragmentation has nothing to do |
-//! | Cluster | this member; others do not join through this protocol |
+//! | Maintenance | status, snapshot (see [`snapshot`]), hashes, the NOSPACE alarm of a [`Quota`](luthier_store::Quota), moving the leader; a defragmentation has nothing to do |
+//! | Cluster | list; add, remove, update and promote if the store has [`Membership`](luthier_store::Membership). A member has one peer URL: see [`peer_address`] |
 //! | Auth | answered as switched off: TLS decides who gets in |
-//! | gRPC health and reflection; `/health`, `/readyz`, `/version` over HTTP | |
+//! | gRPC health and reflection; `/health`, `/livez`, `/readyz`, `/version` over HTTP | |
+//! | `/metrics` | under etcd's names, where they mean the same |
 //!
 //! # Bounds
 //! | what | bound | when it is reached |
@@ -47,6 +48,9 @@
 
 mod client;
 mod codec;
+#[cfg(test)]
+#[path = "../../fuzz/mutation.rs"]
+mod mutation;
 pub mod proto;
 mod server;
 pub mod snapshot;
@@ -55,4 +59,4 @@ mod streams;
 mod wire;
 
 pub use client::{Channel, ClientOptions, EtcdStore};
-pub use server::{EtcdServer, Member, ServerOptions};
+pub use server::{EtcdServer, Member, ServerOptions, peer_address};

@@ -7,18 +7,21 @@ mod http;
 mod kv;
 mod lease;
 mod maintenance;
+mod metrics;
 mod preface;
+mod probes;
 mod range;
 mod totals;
 mod txn;
 mod watch;
 
 use crate::proto::ResponseHeader;
+pub use cluster::peer_address;
 use flight::Flight;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
-use std::{sync::Arc, time::Duration};
-use tokio::net::TcpListener;
+use std::{sync::Arc, task::Context, time::Duration};
+use tokio::net::{TcpListener, UnixListener};
 use totals::Totals;
 
 /// The version of etcd's protocol that is spoken. Clients look at it before they use what older ones lack.
@@ -170,17 +173,38 @@ impl EtcdServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        http::serve(self.core.clone(), listener, tls, stop).await;
+        let accept = move |cx: &mut Context<'_>| {
+            listener.poll_accept(cx).map_ok(|(stream, _)| {
+                let _ = stream.set_nodelay(true);
+                stream
+            })
+        };
+        http::serve(self.core.clone(), accept, tls, stop).await;
+    }
+
+    /// [`serve`](Self::serve) on a Unix socket: the permissions of its path decide who gets in.
+    pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
+        let accept =
+            move |cx: &mut Context<'_>| listener.poll_accept(cx).map_ok(|(stream, _)| stream);
+        http::serve(self.core.clone(), accept, None, stop).await;
     }
 }
 
 impl Core {
+    fn term(&self) -> u64 {
+        self.store.membership().map_or(1, |m| m.term())
+    }
+
+    fn quota(&self) -> Option<u64> {
+        self.store.quota()?.limit()
+    }
+
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.options.cluster,
             member_id: self.options.member.id,
             revision: crate::wire::signed(revision.0),
-            raft_term: 1,
+            raft_term: self.term(),
         })
     }
 }

@@ -37,10 +37,14 @@ pub(crate) fn is_new(disk: &dyn Disk) -> Result<bool> {
     if names.iter().any(|n| n == IDENTITY) {
         return Ok(false);
     }
-    match names.iter().any(|n| n.starts_with("log-")) {
+    match has_log(&names) {
         true => Err(damaged("the file `identity` is missing beside a log")),
         false => Ok(true),
     }
+}
+
+fn has_log(names: &[String]) -> bool {
+    names.iter().any(|n| n.starts_with("log-"))
 }
 
 /// A cluster begins with a state rather than with nothing, so that members who join later begin with one too.
@@ -77,6 +81,13 @@ fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Found> {
     let newest = checkpoint::list(&**disk).map_err(failed)?.pop();
     let newest = newest.ok_or_else(|| damaged("the state is missing"))?;
     let (place, state) = checkpoint::read(&**disk, cluster, &newest)?;
+    // only the state that a directory begins with is written before any segment
+    if place.index > 1 && !has_log(&disk.list().map_err(failed)?) {
+        let revision = state.status().revision.next();
+        return Err(damaged(&format!(
+            "the log is missing; revisions from {revision} on are at stake"
+        )));
+    }
     let begins = checkpoint::segment_of(&newest);
     let mut entries = Entries::after(&place);
     let mut revision = state.status().revision;
@@ -119,10 +130,12 @@ pub(crate) fn load(
     let kept = (options.log / 2) as usize;
     let node = Node::new(found.member, found.place, found.entries, kept, chance)?;
     let (start, mut log) = (node.hard().encode_to_vec(), found.log);
-    if log.newest() < found.begins {
+    // what is written to an earlier segment would count as superseded at the next start
+    while log.newest() < found.begins {
         let next = log.next(options.segment, start.len())().map_err(failed)?;
         log.renew(next).map_err(failed)?;
-    } else if !log.fits(start.len()) {
+    }
+    if !log.fits(start.len()) {
         let next = log.next(options.segment, start.len())().map_err(failed)?;
         log.advance(next).map_err(failed)?;
     }
@@ -174,7 +187,7 @@ impl Remains {
         place.turns.retain(|t| t.member == this.member);
         let written = checkpoint::write(&disk, this.cluster, &place, newest + 1, &this.state);
         written.map_err(|e| io_error("recover", &dir.display().to_string(), e))?;
-        this.members = MemberStatus::all(&place, None);
+        this.members = place.members(None);
         Ok(this)
     }
 
@@ -202,7 +215,7 @@ impl Remains {
         let this = Self {
             cluster: found.cluster,
             member: found.member,
-            members: MemberStatus::all(&place, None),
+            members: place.members(None),
             last: (place.term, place.index),
             uncertain: if node.alone() {
                 0
@@ -232,3 +245,6 @@ fn existing(dir: &Path) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
     let lock = disk.lock().map_err(|e| io_error("read", &name, e))?;
     Ok((Arc::new(disk), lock))
 }
+
+#[cfg(test)]
+mod tests;

@@ -49,8 +49,12 @@
 //! ```
 //!
 //! A new member learns first, and [votes](MemberStatus::votes) by itself once it has caught up. One that lost its disk joins again as
-//! another, and takes the place of the one that was found at its address. A member is [removed](RaftStore::remove_member) for good.
+//! another, and takes the place of the one that was found at its address. Members that are all new
+//! [form a cluster together](Network::with_initial_cluster). [`Membership`](luthier_store::Membership) announces, updates, promotes and
+//! removes members through any of them, and moves the leader. The leader refuses a change that would cost the majority.
 //! When a majority is lost, one that is left can [go on alone](RaftStore::recover).
+//!
+//! `docs/store.md` in the repository is about sizing, backups and disasters.
 //!
 //! # How it works
 //! A thread of its own drives the [`Node`], which is raft as a pure function: commands that came together are written as one
@@ -92,6 +96,9 @@ mod header;
 mod letter;
 mod log;
 mod member;
+#[cfg(test)]
+#[path = "../../fuzz/mutation.rs"]
+mod mutation;
 mod node;
 mod place;
 mod proposals;
@@ -108,9 +115,10 @@ mod untouched;
 pub use directory::Remains;
 pub use entries::{Batch, LogEntry};
 pub use letter::Letter;
+pub use luthier_store::MemberStatus;
 pub use node::{Input, Node, Output};
 pub use place::{Peer, Place, Turn};
-pub use store::{MemberStatus, Options, RaftStore};
+pub use store::{Options, RaftStore};
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};
 pub use transport::{Inbox, Network, Transport};

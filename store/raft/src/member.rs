@@ -1,23 +1,27 @@
+mod catch_up;
+mod joining;
+mod storage;
+
 use crate::{
     Input, Node, Options, Output,
-    checkpoint::{self, Half},
+    checkpoint::Half,
     header::io_error,
-    letter::{Letter, Received, Welcome},
+    letter::Letter,
     log::Log,
-    place::{Peer, Place},
-    transfer::{self, Incoming, Parcel, Sending, Then},
+    place::Peer,
+    transfer::{Incoming, Sending},
     transport::Network,
 };
 use bytes::Bytes;
 use luthier_env::{Disk, DiskFile, DiskLock, Env, Mono, Task};
-use luthier_store::{Answer, Command, Error, ErrorKind, Machine, Op, Result, State, Txn};
+use luthier_store::{Answer, ClusterStatus, Command, Error, ErrorKind, Machine, Result, State};
 use prost::Message;
 use std::{
     collections::BTreeMap,
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -33,7 +37,7 @@ pub(crate) enum Ask {
     /// Change who the members are.
     Change(Change, oneshot::Sender<Result<()>>),
     /// Say who the members are, and who leads.
-    Members(oneshot::Sender<(Place, Option<u64>)>),
+    Status(oneshot::Sender<ClusterStatus>),
     /// Finish what has begun, and stop. Answered when the directory is free again.
     Close(oneshot::Sender<()>),
 }
@@ -41,6 +45,9 @@ pub(crate) enum Ask {
 /// A change of the members.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
+    Add(Peer),
+    Update(u64, String),
+    MoveLeader(u64),
     Promote(u64),
     Remove(u64),
 }
@@ -70,6 +77,11 @@ pub(crate) struct Member {
     alone: Arc<AtomicBool>,
     /// Whether this member leads, for those who end leases.
     leads: Option<Arc<AtomicBool>>,
+    term: Arc<AtomicU64>,
+    /// The last term in which a leader was known.
+    led_term: u64,
+    /// What is counted since the start; the rest is filled in for whoever asks.
+    counted: ClusterStatus,
     next_ticket: u64,
     waiting: BTreeMap<u64, Proposal>,
     reads: BTreeMap<u64, oneshot::Sender<Result<()>>>,
@@ -115,16 +127,14 @@ pub(crate) struct Files {
 
 type Beside<T> = Task<io::Result<T>>;
 
+/// Why a member stops that is none any more.
+pub(crate) const REMOVED: &str = "the others have removed this member";
 /// So many asks are taken at a time.
 const BATCH: usize = 1024;
 /// What a record has beside its commands, for each of them and in all.
 const SLACK: usize = 64;
-/// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
-const RESERVE: u64 = 16;
 /// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
 const TICK: Duration = Duration::from_millis(50);
-/// How long a member that wants to join, or has another address than before, waits before it says so again.
-const WORD: Duration = Duration::from_secs(1);
 /// How long a leader that is closed waits for another to lead.
 const FAREWELL: Duration = Duration::from_secs(2);
 
@@ -137,6 +147,7 @@ pub(crate) struct Parts {
     pub(crate) network: Option<Network>,
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) leads: Option<Arc<AtomicBool>>,
+    pub(crate) term: Arc<AtomicU64>,
 }
 
 impl Member {
@@ -151,6 +162,9 @@ impl Member {
             network: parts.network,
             alone: parts.alone,
             leads: parts.leads,
+            term: parts.term,
+            led_term: 0,
+            counted: ClusterStatus::default(),
             next_ticket: 0,
             waiting: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -225,7 +239,7 @@ impl Member {
                     }
                     vec![]
                 }
-                (index, written) = finished(&mut self.checkpoint) => {
+                (index, written) = storage::finished(&mut self.checkpoint) => {
                     self.checkpointed(index, written);
                     vec![]
                 }
@@ -249,6 +263,7 @@ impl Member {
                 inputs.push(Input::Tick);
                 if self.env.now() >= self.next_word {
                     inputs.extend(self.introduce());
+                    self.remind();
                 }
             }
             self.turn(inputs).await?;
@@ -284,7 +299,7 @@ impl Member {
             self.next_ticket += 1;
             match ask {
                 Ask::Submit(p) => match &room {
-                    Err(e) if grows(&p.command) || !self.log.fits(length) => {
+                    Err(e) if p.command.growth() > 0 || !self.log.fits(length) => {
                         drop(p.answer.send(Err(e.clone())));
                     }
                     _ => {
@@ -298,13 +313,16 @@ impl Member {
                 }
                 Ask::Change(change, answer) => {
                     inputs.push(match change {
+                        Change::Add(peer) => Input::Add(ticket, peer),
+                        Change::Update(id, address) => Input::Add(ticket, self.moved(id, address)),
+                        Change::MoveLeader(id) => Input::MoveLeader(ticket, id),
                         Change::Promote(id) => Input::Promote(ticket, id),
                         Change::Remove(id) => Input::Remove(ticket, id),
                     });
                     self.changes.insert(ticket, answer);
                 }
-                Ask::Members(answer) => {
-                    let _ = answer.send((self.node.place().clone(), self.node.leader()));
+                Ask::Status(answer) => {
+                    let _ = answer.send(self.status());
                 }
                 Ask::Close(answer) => {
                     *closed = Some(answer);
@@ -318,31 +336,15 @@ impl Member {
         inputs
     }
 
-    /// Asks to become a member, as long as this is none; tells the others where it is found, if they know another address.
-    fn introduce(&mut self) -> Option<Input> {
-        self.next_word = self.env.now() + WORD;
-        let (id, place) = (self.node.id(), self.node.place());
-        let network = self.network.as_ref()?;
-        let peers = place.peers.iter().map(|p| (p.id, p.clone()));
-        self.strangers.extend(peers);
-        let known = place.peer(id).cloned().unwrap_or_default();
-        if place.voters.is_empty() {
-            network.knock(&Letter {
-                join: Some(known),
-                ..self.letter(0)
-            });
-            return None;
-        }
-        if known.address == network.address || !place.has(id) {
-            return None;
-        }
-        let peer = Peer {
-            id,
-            address: network.address.clone(),
-            ..known
-        };
-        self.next_ticket += 1;
-        Some(Input::Add(self.next_ticket, peer))
+    fn status(&self) -> ClusterStatus {
+        let mut status = self.counted.clone();
+        status.member = self.node.id();
+        status.members = self.node.place().members(self.node.leader());
+        status.store = self.machine.status();
+        status.committed = self.node.committed();
+        status.applied = self.node.place().index;
+        status.proposals_pending = self.waiting.len() as u64;
+        status
     }
 
     fn letter(&self, to: u64) -> Letter {
@@ -372,6 +374,9 @@ impl Member {
         }
         if letter.cluster != self.files.cluster {
             return tracing::warn!(from, "a letter from another cluster");
+        }
+        if letter.to != self.node.id() {
+            return tracing::debug!(from, "a letter for a former member at this address");
         }
         if let Some(welcome) = letter.welcome {
             self.strangers
@@ -403,196 +408,6 @@ impl Member {
         })));
     }
 
-    /// Answers one who wants to know the cluster, or to be a member of it.
-    fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
-        let place = self.node.place();
-        if !place.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
-            return;
-        }
-        if cluster != 0 && !place.has(peer.id) {
-            // whoever was found at its address before has lost all it had
-            let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
-            let input = match place.peers.iter().find(same) {
-                Some(old) => Input::Remove(self.next_ticket, old.id),
-                None => Input::Add(self.next_ticket, peer.clone()),
-            };
-            inputs.push(input);
-            self.next_ticket += 1;
-        }
-        let welcome = Welcome {
-            peers: place.peers.clone(),
-        };
-        let letter = Letter {
-            welcome: Some(welcome),
-            ..self.letter(peer.id)
-        };
-        if let Some(network) = &self.network {
-            network.transport.send(&peer, letter);
-        }
-    }
-
-    fn piece(&mut self, from: u64, piece: crate::letter::Piece) {
-        let index = piece.place.as_ref().map_or(0, |p| p.index);
-        let received = if index <= self.node.place().index {
-            Received {
-                term: piece.term,
-                index,
-                next: 0,
-                done: true,
-            }
-        } else {
-            match Incoming::take(&mut self.incoming, &self.files, from, piece) {
-                Ok(Then::Answer(received)) => received,
-                Ok(Then::Wait) => return,
-                Ok(Then::Finish(writer)) => return self.finish(writer),
-                Err(e) => {
-                    self.incoming = None;
-                    return tracing::warn!(error = %e, "a state that comes in cannot be written");
-                }
-            }
-        };
-        let letter = Letter {
-            received: Some(received),
-            ..self.letter(from)
-        };
-        self.post(vec![letter]);
-    }
-
-    fn finish(&self, writer: checkpoint::Writer) {
-        let (env, files, done) = (self.env.clone(), self.files.clone(), self.done.0.clone());
-        let work = async move {
-            let whole = env.blocking(move || transfer::finish(writer)).await;
-            let gone = |e| Error::new(ErrorKind::Corrupt, "receive").with_source(e);
-            let whole = whole.map_err(gone).flatten().map(Box::new);
-            let _ = done.send(Done::Arrived(whole));
-            drop(files);
-        };
-        self.env.spawn("store arrival", work).detach();
-    }
-
-    fn done(&mut self, done: Done) -> Vec<Input> {
-        match done {
-            Done::Sent(to, whole) => {
-                self.sending.remove(&to);
-                self.node.pin(!self.sending.is_empty());
-                vec![Input::Sent(to, whole)]
-            }
-            Done::Arrived(Err(e)) => {
-                tracing::warn!(error = %e, "a state that came in cannot be used");
-                self.incoming = None;
-                vec![]
-            }
-            Done::Arrived(Ok(whole)) => {
-                let (half, state) = *whole;
-                let Some(incoming) = self.incoming.take() else {
-                    return vec![];
-                };
-                let place = half.place.clone();
-                self.arrived = Some((half, state));
-                vec![Input::Arrived(incoming.from, incoming.term, place)]
-            }
-        }
-    }
-
-    /// Sends the state as it is now, beside.
-    fn send_state(&mut self, to: u64, place: Place) {
-        let known = place.peer(to).or_else(|| self.strangers.get(&to)).cloned();
-        let (Some(network), Some(peer)) = (&self.network, known) else {
-            return drop(self.done.0.send(Done::Sent(to, false)));
-        };
-        let (term, index) = (self.node.term(), place.index);
-        tracing::info!(to, index, "a member is sent the state");
-        let parcel = Parcel {
-            network: network.clone(),
-            cluster: self.files.cluster,
-            from: self.node.id(),
-            to: peer,
-            term,
-            place,
-            state: self.machine.state(),
-        };
-        let (answers, told) = mpsc::channel(16);
-        let sending = Sending {
-            term,
-            index,
-            answers,
-        };
-        if self.sending.insert(to, sending).is_some() {
-            return; // the end of the one before is still to come, and begins another
-        }
-        self.node.pin(true);
-        let (env, done) = (self.env.clone(), self.done.0.clone());
-        let work = async move {
-            let whole = parcel.send(env, told).await;
-            let _ = done.send(Done::Sent(to, whole));
-        };
-        self.env.spawn("store transfer", work).detach();
-    }
-
-    /// Puts the state that arrived in place of the one there is, with a log that begins there.
-    async fn install(&mut self, place: &Place) -> Result<()> {
-        let failed = |e| io_error("write", "the state of another member", e);
-        let (half, state) = self.arrived.take().ok_or_else(|| {
-            Error::new(ErrorKind::Corrupt, "receive").with_subject("a state that never came")
-        })?;
-        let next = self.make_segment(0).await.map_err(failed)?;
-        half.publish(self.log.newest() + 1).map_err(failed)?;
-        self.log.renew(next).map_err(failed)?;
-        self.machine.replace(state);
-        tracing::info!(index = place.index, "took over the state of another member");
-        Ok(())
-    }
-
-    /// Sees to it that the next record finds room, before anything is promised.
-    async fn make_room(&mut self, length: usize) -> Result<()> {
-        let length = length + (self.options.segment / RESERVE) as usize;
-        if self.log.fits(length) {
-            return Ok(());
-        }
-        let made = self.next_segment(length).await;
-        made.map_err(|e| io_error("write", "the next segment of the log", e))
-    }
-
-    async fn next_segment(&mut self, length: usize) -> io::Result<()> {
-        let next = self.make_segment(length).await?;
-        self.log.advance(next)?;
-        self.ahead = Some(self.beside("segment", self.log.next(self.options.segment, 0)));
-        Ok(())
-    }
-
-    async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
-        let size = self.options.segment;
-        let next = match self.ahead.take() {
-            Some(made) => Some(made.await.map_err(io::Error::other)??),
-            None => None,
-        };
-        match next {
-            Some(next) if next.len()? >= Log::needs(length) => Ok(next),
-            // none was made ahead, or it is too small for a record beyond the usual size
-            _ => self
-                .beside("segment", self.log.next(size, length))
-                .await
-                .map_err(io::Error::other)?,
-        }
-    }
-
-    fn beside<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> Beside<T> {
-        let (env, files) = (self.env.clone(), self.files.clone());
-        let work = async move {
-            let inside = move || {
-                let done = work();
-                drop(files);
-                done
-            };
-            env.blocking(inside).await.map_err(io::Error::other)?
-        };
-        self.env.spawn(format!("store {name}"), work)
-    }
-
     /// Steps the node until it has nothing more to do.
     async fn turn(&mut self, mut inputs: Vec<Input>) -> Result<()> {
         loop {
@@ -614,6 +429,11 @@ impl Member {
         if let Some(leads) = &self.leads {
             leads.store(self.node.leads(), Ordering::Release);
         }
+        self.term.store(self.node.term(), Ordering::Relaxed);
+        if self.node.leader().is_some() && self.led_term != self.node.term() {
+            self.led_term = self.node.term();
+            self.counted.leader_changes += 1;
+        }
         self.post(out.letters);
         for (to, place) in out.behind {
             self.send_state(to, place);
@@ -630,7 +450,9 @@ impl Member {
             }
             let last = batch.entries.last().map(|e| e.index);
             let revision = self.machine.status().revision;
+            let began = self.env.now();
             self.log.append(revision, &body, last).map_err(failed)?;
+            self.counted.log_syncs.record(self.env.now() - began);
             inputs.push(Input::Written(number));
         }
         if let Some(place) = out.install {
@@ -663,7 +485,7 @@ impl Member {
         }
         if out.removed {
             let why = Error::new(ErrorKind::Unavailable, "write");
-            return Err(why.with_subject("the others have removed this member"));
+            return Err(why.with_subject(REMOVED));
         }
         Ok(())
     }
@@ -673,49 +495,13 @@ impl Member {
         let why =
             |op| Error::new(kind.clone(), op).with_subject("no majority of the members answers");
         if let Some(p) = self.waiting.remove(&ticket) {
+            self.counted.proposals_failed += 1;
             let _ = p.answer.send(Err(why("write")));
         } else if let Some(answer) = self.reads.remove(&ticket) {
             let _ = answer.send(Err(why("read")));
         } else if let Some(answer) = self.changes.remove(&ticket) {
             let _ = answer.send(Err(why("change members")));
         }
-    }
-
-    /// Begins a checkpoint when the log has grown beyond what the state is worth.
-    fn begin_checkpoint(&mut self) {
-        let worth = self.options.log.max(self.machine.status().bytes / 2);
-        let stands = self.node.place().index <= self.checkpointed;
-        if stands || self.checkpoint.is_some() || self.log.length() < worth {
-            return;
-        }
-        let (place, segment) = (self.node.place().clone(), self.log.oldest());
-        let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
-        self.checkpointed = index;
-        let write = move || checkpoint::write(&files.disk, files.cluster, &place, segment, &state);
-        self.checkpoint = Some((index, self.beside("checkpoint", write)));
-    }
-
-    /// With a checkpoint in place, what it covers can go.
-    fn checkpointed(&mut self, index: u64, written: io::Result<()>) {
-        match written {
-            Ok(()) => self.sweep(index),
-            // the log has everything, and the next one is tried after the next write
-            Err(e) => tracing::warn!(error = %e, "no checkpoint could be written"),
-        }
-    }
-
-    /// Removes what a checkpoint at `index` covers.
-    fn sweep(&mut self, index: u64) {
-        let (disk, gone) = (self.files.disk.clone(), self.log.forget(index));
-        let remove = move || {
-            let mut old = checkpoint::list(&*disk)?;
-            old.retain(|n| *n < checkpoint::name(index, 0));
-            gone.iter().chain(&old).try_for_each(|name| {
-                disk.remove(name)?;
-                disk.sync() // the oldest first, for a crash too: a gap would look like damage
-            })
-        };
-        self.sweep = Some(self.beside("sweep", remove));
     }
 
     /// Tells everybody who waits, and frees the directory.
@@ -745,7 +531,7 @@ impl Member {
                 Ask::Barrier(answer) | Ask::Change(_, answer) => {
                     let _ = answer.send(Err(ended.clone()));
                 }
-                Ask::Members(answer) => drop(answer),
+                Ask::Status(answer) => drop(answer),
                 Ask::Close(answer) => others.push(answer),
             }
         }
@@ -762,33 +548,5 @@ impl Member {
         for closed in others {
             let _ = closed.send(());
         }
-    }
-}
-
-/// The checkpoint's end, if one is being written.
-async fn finished(checkpoint: &mut Option<(u64, Beside<()>)>) -> (u64, io::Result<()>) {
-    let Some((index, written)) = checkpoint else {
-        return std::future::pending().await;
-    };
-    let (index, written) = (*index, written.await);
-    *checkpoint = None;
-    (
-        index,
-        written.unwrap_or_else(|gone| Err(io::Error::other(gone))),
-    )
-}
-
-/// Whether a command may make the store larger.
-fn grows(command: &Command) -> bool {
-    fn puts(t: &Txn) -> bool {
-        t.then.iter().chain(&t.otherwise).any(|op| match op {
-            Op::Put(_) => true,
-            Op::Txn(t) => puts(t),
-            _ => false,
-        })
-    }
-    match command {
-        Command::Txn(t) => puts(t),
-        command => matches!(command, Command::Grant(..)),
     }
 }

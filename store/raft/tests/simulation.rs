@@ -11,19 +11,21 @@ fn keeps(simulation: &Simulation, seed: u64) {
 }
 
 /// Seeds that once showed a fault: a crash that kept an old segment of the log, and not the removal of the next; a checker that
-/// took one write of unknown outcome for another; a state sent by one that had just ceased to lead.
-const SHOWED: [u64; 3] = [100_246, 100_596, 101_191];
+/// took one write of unknown outcome for another; a state sent by one that had just ceased to lead; a member that
+/// answered its own question to join; progress from before the beginning of a watch.
+const SHOWED: &[u64] = &[100_246, 100_596, 101_191, 1043, 1092];
 
 #[test]
 fn three_members_keep_their_promises_under_faults() {
-    for seed in (0..100).chain(SHOWED) {
+    for seed in (0..100).chain(SHOWED.iter().copied()) {
         keeps(&Simulation::new(seed), seed);
     }
 }
 
 #[test]
 fn five_members_keep_their_promises_under_faults() {
-    for seed in 0..12 {
+    // 14 once showed entries written to a segment that a state had superseded
+    for seed in (0..12).chain([14]) {
         keeps(&Simulation::new(seed).with_members(5), seed);
     }
 }
