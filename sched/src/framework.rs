@@ -44,6 +44,10 @@ pub struct Framework {
     attempts: Option<Attempts>,
     /// Like the cluster that was seen last, to try things on.
     trial: Snapshot,
+    /// Another such, for nominated pods in their places.
+    crowd: Snapshot,
+    /// Off where everything is to be worked out the long way.
+    shortcuts: bool,
     ids: Vec<NodeId>,
     totals: Vec<i64>,
     points: Vec<i64>,
@@ -63,6 +67,8 @@ impl Default for Framework {
             memory: Some(Memory::default()),
             attempts: Some(Attempts::default()),
             trial: Snapshot::default(),
+            crowd: Snapshot::default(),
+            shortcuts: true,
             ids: vec![],
             totals: vec![],
             points: vec![],
@@ -114,6 +120,7 @@ impl Framework {
     pub fn without_memory(mut self) -> Self {
         self.memory = None;
         self.attempts = None;
+        self.shortcuts = false;
         self
     }
 
@@ -156,43 +163,56 @@ impl Framework {
             return NodeSet::default();
         };
         nodes.intersect(within);
-        let mut rivals = cluster.rivals(pod);
-        rivals.retain(|node, _| nodes.contains(*node));
-        rivals.keys().for_each(|node| nodes.remove(*node));
+        let contested = cluster.contested(pod, &nodes);
+        nodes.subtract(&contested);
         run(&mut self.filters, &active, pod, cluster, &mut nodes, why);
-        for (node, rivals) in rivals {
-            if self.beside(pod, cluster, node, &rivals, why) {
-                nodes.insert(node);
+        if !contested.is_empty() && self.is_local(&active) {
+            nodes.union(&self.beside_rivals(pod, cluster, &active, contested, why));
+        } else {
+            for one in contested.iter().map(|node| NodeSet::from_iter([node])) {
+                nodes.union(&self.beside_rivals(pod, cluster, &active, one, why));
             }
         }
         nodes
     }
 
-    /// Whether `pod` fits on `node` both with and without `rivals`, for whom room is being made there: nobody knows yet whether they will come.
-    fn beside(
+    /// Whether these filters judge each node by itself, so that the rivals of all nodes can be tried at once.
+    fn is_local(&self, active: &[bool]) -> bool {
+        let mut filters = self.filters.iter().zip(active);
+        self.shortcuts
+            && filters.all(|(filter, active)| !active || filter.scope() != Scope::Cluster)
+    }
+
+    /// Those of `nodes` on which `pod` fits both with and without its rivals: nobody knows yet whether they will come.
+    ///
+    /// A filter that has nothing to say without the rivals is not asked with them either: so kube-scheduler does it.
+    fn beside_rivals(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
-        node: NodeId,
-        rivals: &[Arc<PodInfo>],
+        active: &[bool],
+        mut nodes: NodeSet,
         why: &mut Rejection,
-    ) -> bool {
-        let mut scratch = Rejection::default();
-        let filters = &mut self.filters;
-        // Who has nothing to say without the rivals is not asked with them either: so kube-scheduler does it
-        let Some((_, active)) = prepare(filters, pod, cluster, &mut scratch) else {
-            return false;
-        };
-        let mut crowded = std::mem::take(&mut self.trial);
+    ) -> NodeSet {
+        let crowded = self.crowded(pod, cluster, &nodes);
+        for state in [&crowded, cluster] {
+            prepare(&mut self.filters, pod, state, &mut Rejection::default());
+            run(&mut self.filters, active, pod, state, &mut nodes, why);
+        }
+        self.crowd = crowded;
+        nodes
+    }
+
+    /// The cluster with the rivals of `pod` on `nodes`. To be put back into `self.crowd`.
+    fn crowded(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &NodeSet) -> Snapshot {
+        let mut crowded = std::mem::take(&mut self.crowd);
         crowded.follow(cluster);
-        rivals.iter().for_each(|rival| crowded.place(rival, node));
-        let mut one = NodeSet::from_iter([node]);
-        prepare(filters, pod, &crowded, &mut scratch);
-        run(filters, &active, pod, &crowded, &mut one, why);
-        prepare(filters, pod, cluster, &mut scratch);
-        run(filters, &active, pod, cluster, &mut one, why);
-        self.trial = crowded;
-        !one.is_empty()
+        for node in nodes.iter() {
+            cluster
+                .rivals(pod, node)
+                .for_each(|rival| crowded.place(rival, node));
+        }
+        crowded
     }
 
     /// Fills `self.totals` with the points of the nodes `self.ids`, and hands each plugin's own and its weight to `each`.
@@ -273,20 +293,21 @@ impl Framework {
             });
         }
         let mut nodes = kept.fits.clone();
-        let rivals = cluster.rivals(pod);
-        rivals.keys().for_each(|node| nodes.remove(*node));
+        let contested = cluster.contested(pod, cluster.nodes());
+        nodes.subtract(&contested);
         run(rest, &active, pod, cluster, &mut nodes, &mut why);
-        for (node, rivals) in &rivals {
-            if kept.fits.contains(*node)
-                && self.beside(pod, cluster, *node, rivals, &mut Rejection::default())
-            {
-                nodes.insert(*node);
-            }
-        }
-        if nodes.is_empty() {
+        if nodes.is_empty() && contested.is_empty() {
             let mut all = kept.why();
             all.extend(&why);
-            return rivals.is_empty().then_some(Err(all));
+            return Some(Err(all));
+        }
+        let mut promised = contested;
+        promised.intersect(&kept.fits);
+        if !promised.is_empty() {
+            nodes.union(&self.among(pod, cluster, &promised, &mut Rejection::default()));
+        }
+        if nodes.is_empty() {
+            return None;
         }
         let mut each = vec![];
         for (i, (plugin, weight)) in self.scores.iter_mut().enumerate() {

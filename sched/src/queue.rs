@@ -259,6 +259,19 @@ impl Queue {
         }
     }
 
+    /// Gives a refused pod its first place in the queue back, without a rest: the room that was made for it is free.
+    pub fn activate(&mut self, pod: &PodUid) {
+        if let Some(entry) = self.pods.get_mut(pod)
+            && matches!(
+                entry.standing,
+                Standing::Waiting | Standing::Resting(_) | Standing::Active
+            )
+        {
+            entry.since = entry.added;
+            self.stand(pod, Standing::Active);
+        }
+    }
+
     fn rest_in_full(&mut self, now: Mono, pod: &PodUid) {
         let next = match self.after_rest(now, pod) {
             Standing::Resting(until) => Standing::Failed(until),

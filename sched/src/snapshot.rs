@@ -9,6 +9,7 @@ pub(crate) mod devices;
 mod history;
 pub(crate) mod inventory;
 mod labels;
+mod nominations;
 mod pods;
 mod storage;
 mod taints;
@@ -67,7 +68,7 @@ struct State {
     nodes_version: u64,
     namespaces: Arc<BTreeMap<Arc<str>, LabelMap>>,
     /// Pods for which room is being made, and where.
-    nominated: Arc<BTreeMap<PodUid, (Arc<PodInfo>, NodeId)>>,
+    nominated: Arc<nominations::Nominations>,
     budgets: Arc<BTreeMap<Arc<str>, Budget>>,
     cpu: Arc<Amounts>,
     memory: Arc<Amounts>,
@@ -151,38 +152,6 @@ impl Snapshot {
             Some(labels) => all.insert(name.into(), labels),
             None => all.remove(&name.into()),
         };
-    }
-
-    /// Keeps room on `node` for a pod that waits for others to end there, or no longer.
-    pub fn nominate(&mut self, pod: &Arc<PodInfo>, node: Option<NodeId>) {
-        let known = self.state.nominated.get(&pod.uid);
-        let before = known.map(|(_, node)| *node);
-        if before == node {
-            return;
-        }
-        self.changed(Change::Nominations);
-        let all = Arc::make_mut(&mut self.state.nominated);
-        match node {
-            Some(node) => all.insert(pod.uid.clone(), (pod.clone(), node)),
-            None => all.remove(&pod.uid),
-        };
-        before.into_iter().for_each(|n| self.free_if_unused(n));
-    }
-
-    /// The node on which room is kept for a pod.
-    pub fn nomination(&self, pod: &PodUid) -> Option<NodeId> {
-        self.state.nominated.get(pod).map(|(_, node)| *node)
-    }
-
-    /// By node, the pods for which room is being made there and to which `pod` must yield it: those that are no less important.
-    pub fn rivals(&self, pod: &PodInfo) -> BTreeMap<NodeId, Vec<Arc<PodInfo>>> {
-        let mut by_node = BTreeMap::<_, Vec<_>>::new();
-        for (rival, node) in self.state.nominated.values() {
-            if rival.uid != pod.uid && rival.priority >= pod.priority {
-                by_node.entry(*node).or_default().push(rival.clone());
-            }
-        }
-        by_node
     }
 
     /// Sets how many pods of a kind may be ended now, under a name of the caller's, or forgets it.
@@ -457,7 +426,7 @@ impl Snapshot {
     fn free_if_unused(&mut self, id: NodeId) {
         let s = &self.state;
         let known = s.infos[id.index()].is_some() || !s.pods[id.index()].is_empty();
-        if !known && !s.nominated.values().any(|(_, node)| *node == id) {
+        if !known && self.nominees(id).next().is_none() {
             self.changed(Change::Nodes);
             let s = &mut self.state;
             let name = std::mem::take(&mut Arc::make_mut(&mut s.names)[id.index()]);

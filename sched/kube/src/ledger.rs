@@ -335,6 +335,19 @@ impl Ledger {
             self.scheduler.release(pod, p.node, &mut self.cluster);
             self.queue
                 .event(now, Event::PodRemoved(p.pod), &self.scheduler);
+            self.hand_over(p.node);
+        }
+    }
+
+    /// Once the last victim has left a node, its nominees go first: each open nomination makes every other decision dearer.
+    fn hand_over(&mut self, node: NodeId) {
+        if !self.cluster.pods(node).iter().any(|pod| pod.giving_way) {
+            // A gang needs all of its nodes
+            let single = self
+                .cluster
+                .nominees(node)
+                .filter(|pod| self.gangs.of(&pod.uid).is_none());
+            single.for_each(|pod| self.queue.activate(&pod.uid));
         }
     }
 }

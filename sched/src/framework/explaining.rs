@@ -13,9 +13,13 @@ impl Framework {
                 .is_empty()
         });
         let mut contested = BTreeMap::new();
-        for (node, rivals) in cluster.rivals(pod) {
+        let promised = cluster.contested(pod, cluster.nodes());
+        for node in promised.iter() {
             let mut why = Rejection::of(1);
-            self.beside(pod, cluster, node, &rivals, &mut why);
+            self.among(pod, cluster, &NodeSet::from_iter([node]), &mut why);
+            let mut others = cluster.nodes().clone();
+            others.remove(node);
+            why.forget(&others);
             contested.insert(node, refusal(&why));
         }
         let mut why = Rejection::of(cluster.nodes().len());
@@ -55,9 +59,8 @@ impl Framework {
                 shares.push((name, p * weight));
             }
         });
-        let rivals = cluster.rivals(pod);
         for (node, verdict) in &mut verdicts {
-            let contested = rivals.contains_key(node);
+            let contested = promised.contains(*node);
             self.advise(pod, *node, cluster, &active, contested, verdict);
         }
         verdicts.extend(fitting.into_iter().map(|(n, s)| (n, Verdict::Fits(s))));

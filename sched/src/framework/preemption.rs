@@ -1,7 +1,7 @@
 use super::{Framework, Scope, choice::draw, prepare};
 use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot};
 use luthier_env::Wall;
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+use std::{cmp::Reverse, sync::Arc};
 
 /// A node on which a pod fits once others have ended.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ struct Search {
     active: Vec<bool>,
     /// They can say so offhand.
     offhand: bool,
-    rivals: BTreeMap<NodeId, Vec<Arc<PodInfo>>>,
+    contested: NodeSet,
 }
 
 impl Search {
@@ -83,7 +83,7 @@ impl Framework {
         // What was found on a node holds only while no rival is nominated to it
         let mut known = tried.nodes.clone();
         known.intersect(&search.nodes);
-        search.rivals.keys().for_each(|node| known.remove(*node));
+        known.subtract(&search.contested);
         let rooms = tried
             .rooms
             .values()
@@ -100,7 +100,7 @@ impl Framework {
             if found >= search.most && harmless {
                 break;
             }
-            let contested = search.rivals.contains_key(&node);
+            let contested = search.contested.contains(node);
             let room = self.room_on(pod, node, cluster, &search.active, contested);
             let room = room.map(|room| (room.cost(), room));
             if let Some((cost, _)) = &room {
@@ -134,7 +134,7 @@ impl Framework {
     fn try_all(&mut self, pod: &PodInfo, cluster: &Snapshot, search: &Search) -> Vec<Room> {
         let mut rooms: Vec<Room> = vec![];
         for node in search.in_order(&search.nodes) {
-            let contested = search.rivals.contains_key(&node);
+            let contested = search.contested.contains(node);
             rooms.extend(self.room_on(pod, node, cluster, &search.active, contested));
             if rooms.len() >= search.most && rooms.iter().any(|r| r.violations == 0) {
                 break;
@@ -146,7 +146,7 @@ impl Framework {
     /// Where to look. `None`: this pod has nobody make room for it.
     fn search(&mut self, pod: &PodInfo, cluster: &Snapshot, why: &Rejection) -> Option<Search> {
         let (percent, least) = self.tried?;
-        let possible = why.curable();
+        let mut possible = why.curable();
         if pod.patient || possible.is_empty() || why.awaits_victims(pod, cluster) {
             return None;
         }
@@ -157,11 +157,24 @@ impl Framework {
         // Not always the same nodes, where not all are tried
         let skipped = if count > most { draw(pod) % count } else { 0 };
         let first = possible.iter().nth(skipped)?;
+        let contested = cluster.contested(pod, &possible);
+        if !contested.is_empty() && self.is_local(&active) {
+            // Most of them are lost to their rivals whoever ends, which is quickly seen
+            let crowded = self.crowded(pod, cluster, &contested);
+            for node in contested.iter() {
+                if self.fits_without(pod, node, &crowded, &active, &lower(pod, node, cluster))
+                    == Some(false)
+                {
+                    possible.remove(node);
+                }
+            }
+            self.crowd = crowded;
+        }
         Some(Search {
             offhand: self
                 .fits_without(pod, first, cluster, &active, &[])
                 .is_some(),
-            rivals: cluster.rivals(pod),
+            contested,
             active,
             nodes: possible,
             first,
@@ -178,9 +191,7 @@ impl Framework {
         active: &[bool],
         contested: bool,
     ) -> Option<Room> {
-        let lower = cluster.pods(node).iter();
-        let lower = lower.filter(|p| p.priority < pod.priority);
-        let mut gone: Vec<_> = lower.cloned().collect();
+        let mut gone = lower(pod, node, cluster);
         if gone.is_empty() {
             return None;
         }
@@ -249,10 +260,18 @@ impl Framework {
         }
         let one = NodeSet::from_iter([node]);
         let fits = self.among(pod, &trial, &one, &mut Rejection::default());
-        // `among` may have tried things itself
         self.trial = trial;
         !fits.is_empty()
     }
+}
+
+/// The pods of a node that `pod` may preempt.
+pub(super) fn lower(pod: &PodInfo, node: NodeId, cluster: &Snapshot) -> Vec<Arc<PodInfo>> {
+    let there = cluster.pods(node).iter();
+    there
+        .filter(|p| p.priority < pod.priority)
+        .cloned()
+        .collect()
 }
 
 /// Those whose end would break a budget, if all of `pods` were to end in this order, and the others.

@@ -1,6 +1,6 @@
 //! What a pod that must wait is told, as kube-scheduler words it.
 
-use super::Framework;
+use super::{Framework, preemption::lower};
 use crate::{
     Cure, FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Snapshot, Stamp,
     plugins::DynamicResources,
@@ -68,13 +68,10 @@ impl Framework {
             name: Default::default(),
             ..pod.clone()
         };
-        let mut changes = vec![];
-        let known = self
-            .reported
-            .as_ref()
-            .filter(|last| last.pod == like && last.possible == possible);
-        let known = known
-            .filter(|last| cluster.changes_since(&last.at, &mut changes) && changes.is_empty());
+        let same = |last: &&Reported| {
+            last.at == cluster.stamp() && last.pod == like && last.possible == possible
+        };
+        let known = self.reported.as_ref().filter(same);
         let text = match known {
             Some(last) => return Some(last.text.clone()),
             None => format!("preemption: {}", self.dry_run(pod, cluster, &possible)),
@@ -97,11 +94,8 @@ impl Framework {
         let mut without_victims = NodeSet::default();
         let mut trial = None;
         for node in possible.iter() {
-            let lower = cluster
-                .pods(node)
-                .iter()
-                .filter(|p| p.priority < pod.priority);
-            if lower.clone().next().is_none() {
+            let lower = lower(pod, node, cluster);
+            if lower.is_empty() {
                 without_victims.insert(node);
                 continue;
             }

@@ -208,9 +208,19 @@ impl Ledger {
         all: Vec<Preemption>,
         result: Result<(), String>,
     ) {
-        for Preemption { pod, why, .. } in all {
+        for Preemption {
+            pod, why, victims, ..
+        } in all
+        {
             match &result {
-                Ok(()) => self.queue.refused(now, &pod.uid, why, &self.scheduler),
+                Ok(()) => {
+                    self.queue.refused(now, &pod.uid, why, &self.scheduler);
+                    let ended = !victims.is_empty()
+                        && victims.iter().all(|v| !self.placed.contains_key(&v.uid));
+                    if let Some(node) = self.cluster.nomination(&pod.uid).filter(|_| ended) {
+                        self.hand_over(node);
+                    }
+                }
                 Err(why) => self.fail(now, pod, why.clone()),
             }
         }
