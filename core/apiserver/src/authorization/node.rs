@@ -57,8 +57,10 @@ impl NodeGraph {
                 if let Some(nodes) = self.reach.get_mut(&thing) {
                     if let Some(count) = nodes.get_mut(&node) {
                         *count -= 1;
+                        if *count == 0 {
+                            nodes.remove(&node);
+                        }
                     }
-                    nodes.retain(|_, count| *count > 0);
                     if nodes.is_empty() {
                         self.reach.remove(&thing);
                     }
