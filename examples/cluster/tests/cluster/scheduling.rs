@@ -42,7 +42,7 @@ fn pod(name: &str, cpu: &str, more: &str) -> String {
         "
 apiVersion: v1
 kind: Pod
-metadata: {{ name: {name} }}
+metadata: {{ name: '{name}' }}
 spec:
   containers: [{{ name: c, image: x, resources: {{ requests: {{ cpu: {cpu} }} }} }}]
   {more}
