@@ -12,7 +12,7 @@ const ALONE: &[(&str, &str, &str)] = &[
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let cargo = |args: &[&str]| {
-        let mut command = Command::new(env!("CARGO"));
+        let mut command = crate::cargo();
         command.args(args).current_dir(root());
         command
     };

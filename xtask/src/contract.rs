@@ -6,7 +6,7 @@
 use crate::{Outcome, test::root};
 use std::{
     io::{BufRead, BufReader},
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 /// The crates whose tests hold something to a contract; the tests have `contract` in their names.
@@ -25,12 +25,14 @@ const PACKAGES: &[&str] = &[
 ];
 const LIAR: &str = "liar";
 const WIDTH: usize = 80;
+/// For the names of clauses, even if the table is wider then.
+const LEAST_ROOM: usize = 40;
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     if !matches!(args, [] | [_]) || args.iter().any(|a| a != "--table") {
         return Err("usage: cargo xtask contract [--table]".to_owned());
     }
-    let mut command = Command::new(env!("CARGO"));
+    let mut command = crate::cargo();
     command.args(["test", "--tests", "--no-fail-fast"]);
     for package in PACKAGES {
         command.args(["--package", package]);
@@ -149,7 +151,9 @@ impl Contract {
             .iter()
             .map(|i| i.len().max(6))
             .collect();
-        let room = WIDTH - columns.iter().map(|c| c + 2).sum::<usize>();
+        let room = WIDTH
+            .saturating_sub(columns.iter().map(|c| c + 2).sum())
+            .max(LEAST_ROOM);
         let row = |first: &str, cells: &mut dyn Iterator<Item = &str>| {
             let cells = cells.zip(&columns).map(|(cell, w)| format!("  {cell:w$}"));
             let row = format!("{first:room$}{}", cells.collect::<String>());
@@ -188,6 +192,19 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_table_with_many_implementations_grows_wider() {
+        let mut contracts = vec![];
+        for n in 0..20 {
+            note(
+                &mut contracts,
+                &format!("Store | store {n} | yes | keys_end"),
+            )
+            .unwrap();
+        }
+        assert_eq!(contracts[0].table().matches("yes").count(), 20);
+    }
 
     #[test]
     fn a_table_fits_a_terminal_and_has_the_liar_last() {

@@ -121,7 +121,7 @@ fn records(of: &str) -> PathBuf {
 
 /// `cargo xtask golden scheduler`: a program of the scheduler's own crate, so that this one stays light.
 fn scheduler(args: &[String]) -> Result<(), String> {
-    let mut command = std::process::Command::new(env!("CARGO"));
+    let mut command = crate::cargo();
     command.args(["run", "--quiet", "--package", "luthier-sched-kube"]);
     command.args(["--features", "golden", "--example", "golden", "--"]);
     if !args.iter().any(|a| a == "--dir") {

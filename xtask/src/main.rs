@@ -61,3 +61,16 @@ fn main() -> ExitCode {
         }
     }
 }
+
+/// Cargo, without the variables that it set for this program. Build scripts watch them, so with them a build here and one from the shell
+/// would each undo the other.
+fn cargo() -> std::process::Command {
+    let mut command = std::process::Command::new(env!("CARGO"));
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
+}

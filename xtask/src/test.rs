@@ -51,7 +51,7 @@ pub(crate) fn run(_: &[String]) -> Outcome {
         failed.extend(result.err().map(|why| format!("{name}: {why}")));
     };
     let cargo = |args: &[&str]| {
-        let mut c = Command::new(env!("CARGO"));
+        let mut c = crate::cargo();
         c.args(args).current_dir(&root);
         c.env("LUTHIER_TOOLS", &tools.dir)
             .env("LUTHIER_GOLDEN", &golden)
@@ -184,7 +184,7 @@ fn light(root: &Path) -> Outcome {
             "--package",
             name,
         ];
-        let out = Command::new(env!("CARGO"))
+        let out = crate::cargo()
             .args(args)
             .current_dir(root)
             .output()

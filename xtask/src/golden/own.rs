@@ -19,7 +19,7 @@ pub(crate) struct Own {
 impl Own {
     /// Starts it, and builds it if no program is given: an example of its own crate, so that this one stays light.
     pub(crate) fn start(program: Option<&Path>) -> Result<Self, String> {
-        let mut command = Command::new(program.unwrap_or(env!("CARGO").as_ref()));
+        let mut command = program.map_or_else(crate::cargo, Command::new);
         if program.is_none() {
             command
                 .args(["run", "--quiet", "--package", "luthier-apiserver"])
