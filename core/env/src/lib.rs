@@ -24,6 +24,7 @@
 //! Simulated time is tokio's paused time: [`Env::simulated`] wants a runtime of one thread that starts paused, as above and as
 //! `luthier-sim` makes it. On any other its hours are real ones.
 
+mod background;
 mod cancel;
 mod clock;
 mod disk;

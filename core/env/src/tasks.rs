@@ -1,4 +1,4 @@
-use crate::{Clock, Mono, Rng, SystemClock, VirtualClock, Wall};
+use crate::{Clock, Mono, Rng, SystemClock, VirtualClock, Wall, background::IdleThread};
 use std::{
     collections::BTreeMap,
     future::poll_fn,
@@ -16,6 +16,7 @@ pub struct Env {
     chance: Rng,
     simulated: bool,
     tasks: Arc<Mutex<Tasks>>,
+    pub(crate) idle: Arc<IdleThread>,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +80,7 @@ impl Env {
             chance: Rng::new(seed),
             simulated,
             tasks: Arc::default(),
+            idle: Arc::default(),
         }
     }
 
@@ -89,6 +91,7 @@ impl Env {
             chance: self.chance.fork(name),
             simulated: self.simulated,
             tasks: Arc::default(),
+            idle: Arc::default(),
         }
     }
 
