@@ -119,6 +119,20 @@ impl Keys {
         }
     }
 
+    /// Whether `key` and all after it come too late to be meant.
+    pub(crate) fn end_before(&self, key: &[u8]) -> bool {
+        match self {
+            Self::One(k) => k < key,
+            Self::Between(_, to) => to <= key,
+            Self::From(_) => false,
+        }
+    }
+
+    /// Whether a key from the first to the last of these may be meant.
+    pub(crate) fn overlap(&self, (first, last): (&[u8], &[u8])) -> bool {
+        self.start() <= last && !self.end_before(first)
+    }
+
     /// Whether `key` is meant.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {

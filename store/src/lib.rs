@@ -48,6 +48,7 @@ mod error;
 mod expiry;
 mod ext;
 mod history;
+mod index;
 #[cfg(feature = "journal")]
 pub mod journal;
 mod keys;
@@ -60,12 +61,13 @@ mod membership;
 mod mutation;
 mod quota;
 mod range;
+mod record;
 mod state;
 mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod txn;
-mod view;
+mod versions;
 mod watch;
 mod watchers;
 #[cfg(feature = "journal")]
@@ -84,3 +86,5 @@ pub use state::{Answer, Command, State};
 pub use store::{Backup, BackupStream, Store, StoreStatus};
 pub use txn::{Compare, Delete, Figure, Is, Op, OpResponse, Put, Txn, TxnResponse};
 pub use watch::{Changes, Event, EventKind, WatchRequest, WatchStream};
+#[cfg(feature = "journal")]
+pub use wire::Loader;

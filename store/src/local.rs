@@ -163,7 +163,7 @@ impl<S: Sequencer> Inner<S> {
             if exceeds() {
                 // room may have been made through another member
                 self.sequencer.barrier().await?;
-                self.prune().await;
+                self.machine.reclaim(&self.env).await;
             }
             if exceeds() {
                 if !self.machine.status().no_space {
@@ -178,13 +178,6 @@ impl<S: Sequencer> Inner<S> {
             }
         }
         self.sequencer.submit(command).await
-    }
-
-    /// Gives back the memory of all history that is compacted.
-    async fn prune(&self) {
-        while self.machine.prune(256) {
-            tokio::task::yield_now().await; // others write meanwhile
-        }
     }
 
     /// Ends the leases whose time is over; when to look again.
@@ -240,6 +233,7 @@ impl<S: Sequencer> Inner<S> {
         let compact = async move {
             // if it fails, a later transaction tries again
             let _ = inner.sequencer.submit(Command::Compact(half)).await;
+            inner.machine.reclaim(&inner.env).await;
             inner.compacting.store(false, Ordering::Release);
         };
         self.env.spawn("store compaction", compact).detach();
@@ -290,7 +284,7 @@ impl<S: Sequencer> Store for LocalStore<S> {
 
     async fn compact(&self, revision: Revision) -> Result<()> {
         self.0.sequencer.submit(Command::Compact(revision)).await?;
-        self.0.prune().await;
+        self.0.machine.reclaim(&self.0.env).await;
         Ok(())
     }
 
@@ -340,19 +334,7 @@ impl<S: Sequencer> Quota for LocalStore<S> {
 impl<S: Sequencer> crate::Backup for LocalStore<S> {
     async fn save(&self) -> Result<crate::BackupStream> {
         self.0.sequencer.barrier().await?;
-        let state = self.0.machine.state();
-        let (pieces, mut saved) = tokio::sync::mpsc::channel(4);
-        let save = async move {
-            for piece in state.save() {
-                if pieces.send(Ok(piece)).await.is_err() {
-                    return; // nobody wants the rest
-                }
-            }
-        };
-        self.0.env.spawn("store backup", save).detach();
-        Ok(Box::pin(futures::stream::poll_fn(move |cx| {
-            saved.poll_recv(cx)
-        })))
+        Ok(self.0.machine.state().stream(&self.0.env))
     }
 }
 

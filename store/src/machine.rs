@@ -1,9 +1,9 @@
 use crate::{
-    Answer, Changes, Command, Error, ErrorKind, Event, KeyValue, Keys, RangeRequest, RangeResponse,
-    Result, Revision, State, StoreStatus, WatchRequest, WatchStream, history::Change,
-    watchers::Watchers,
+    Answer, Changes, Command, Error, ErrorKind, Keys, RangeRequest, RangeResponse, Result,
+    Revision, State, StoreStatus, WatchRequest, WatchStream, history::Change, watchers::Watchers,
 };
 use futures::Stream;
+use luthier_env::Env;
 use std::{
     collections::VecDeque,
     fmt,
@@ -36,12 +36,14 @@ struct Core {
     ended: Option<Error>,
 }
 
-/// Up to so many keys are read while writers wait; for more, a clone of the state is read while they go on.
+/// Up to so many keys of the present are read while writers wait; for more, a clone of the state is read while they go on.
 const READ_IN_PLACE: usize = 100;
-/// So much history is given back after each command: twice what a usual one adds.
-const PRUNE: usize = 16;
+/// So many compacted changes are given back for each that a command adds, so that writers cannot outrun [`Machine::reclaim`].
+const PRUNE: u64 = 2;
+/// Chunks of history that are freed in one slice.
+const RECLAIM: usize = 8;
 /// What a watch copies at a time: so many changes looked at, or so many bytes of values taken.
-const COPY: (usize, usize) = (1024, 256 << 10);
+const COPY: (usize, u64) = (1024, 256 << 10);
 
 impl Machine {
     /// Begins with `state`.
@@ -60,10 +62,11 @@ impl Machine {
     /// Applies one command, and wakes whoever watches what it changed.
     pub fn apply(&self, command: &Command) -> Result<Answer> {
         let mut core = self.lock();
-        let before = core.state.view.revision;
+        let (before, end) = (core.state.revision, core.state.versions.history().end());
         let answer = core.state.apply(command);
         let wake = core.publish(before);
-        core.state.prune(PRUNE);
+        let added = core.state.versions.history().end() - end;
+        core.state.prune((PRUNE * added) as usize);
         drop(core);
         wake.into_iter().for_each(Waker::wake);
         answer
@@ -76,12 +79,12 @@ impl Machine {
                 && !request.total
                 && !request.count_only;
         let core = self.lock();
-        if small {
+        if small && request.at.is_none() {
             return core.state.range(request);
         }
-        let view = core.state.view.clone();
+        let state = core.state.clone();
         drop(core);
-        view.range(request)
+        state.range(request)
     }
 
     /// Watches keys, from here on or from a revision in the history.
@@ -90,7 +93,7 @@ impl Machine {
         if let Some(e) = &core.ended {
             return Err(e.clone());
         }
-        let (now, oldest) = (core.state.view.revision, core.state.view.compacted);
+        let (now, oldest) = (core.state.revision, core.state.compacted);
         let after = request.after.unwrap_or(now);
         if after < oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
@@ -106,6 +109,7 @@ impl Machine {
             id,
             request,
             ready: VecDeque::new(),
+            progress: None,
             ended: false,
         }))
     }
@@ -138,6 +142,25 @@ impl Machine {
         self.lock().state.prune(limit)
     }
 
+    /// Gives back the memory of all history that is compacted. Writers wait only while it is unlinked, a little at a time; it is freed
+    /// in the [background](Env::background).
+    pub async fn reclaim(&self, env: &Env) {
+        loop {
+            let unlink = || {
+                let state = &mut self.lock().state;
+                state.versions.forget_chunk(state.compacted)
+            };
+            let chunks: Vec<_> = std::iter::from_fn(unlink).take(RECLAIM).collect();
+            if chunks.is_empty() {
+                break;
+            }
+            let _ = env.background(move || drop(chunks)).await; // without that thread they are freed here
+        }
+        while self.prune(256) {
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Where to compact to if the history takes more than `limit` bytes.
     pub fn overfull(&self, limit: u64) -> Option<Revision> {
         let core = self.lock();
@@ -146,14 +169,17 @@ impl Machine {
 
     /// Puts another state in place of this one. Watches go on if its history reaches back to where they stand; the others are told
     /// [`Compacted`](ErrorKind::Compacted).
-    pub fn replace(&self, state: State) {
+    ///
+    /// Returns the former state: freeing a large one takes time.
+    pub fn replace(&self, state: State) -> State {
         let mut core = self.lock();
-        let (before, oldest) = (core.state.view.revision, state.view.compacted);
-        core.state = state;
+        let (before, oldest) = (core.state.revision, state.compacted);
+        let former = std::mem::replace(&mut core.state, state);
         let mut wake = core.watchers.left_behind(before, oldest);
         wake.extend(core.publish(before.max(oldest)));
         drop(core);
         wake.into_iter().for_each(Waker::wake);
+        former
     }
 
     /// Tells every watch, now and later, that there will be no more changes.
@@ -169,10 +195,10 @@ impl Machine {
 impl Core {
     fn publish(&mut self, before: Revision) -> Vec<Waker> {
         let mut wake = Vec::new();
-        if before < self.state.view.revision && !self.watchers.is_empty() {
-            for change in self.state.history.since(before.next()) {
+        if before < self.state.revision && !self.watchers.is_empty() {
+            for change in self.state.versions.history().since(before.next()) {
                 self.watchers
-                    .changed(&change.kv.key, change.kv.modified, &mut wake);
+                    .changed(change.keys(), change.revision(), &mut wake);
             }
         }
         wake
@@ -185,94 +211,93 @@ struct Watch {
     id: u64,
     request: WatchRequest,
     /// Copied from the history and not yet asked for.
-    ready: VecDeque<Changes>,
+    ready: VecDeque<Change>,
+    /// To be reported after those.
+    progress: Option<Revision>,
     ended: bool,
 }
 
 impl Watch {
     /// Copies what comes next; whether it came to the end of the history.
     fn copy(&mut self, core: &mut Core, from: Revision) -> Result<bool> {
-        let oldest = core.state.view.compacted;
+        let oldest = core.state.compacted;
         if from <= oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
             return Err(e.with_key(self.request.keys.start()));
         }
         let (mut seen, mut bytes, mut last) = (0, 0, Revision(0));
-        for change in core.state.history.since(from) {
-            let at = change.kv.modified;
+        for change in core.state.versions.history().since(from) {
+            let at = change.revision();
             if at != last && (seen >= COPY.0 || bytes >= COPY.1) {
                 core.watchers.place(self.id, Some(at));
                 return Ok(false);
             }
             (seen, last) = (seen + 1, at);
-            if !self.request.keys.contains(&change.kv.key) {
-                continue;
-            }
-            bytes += change.kv.value.len();
-            let event = event(change, self.request.prev);
-            match self.ready.back_mut() {
-                Some(changes) if changes.revision == at => changes.events.push(event),
-                _ => self.ready.push_back(Changes::new(at, vec![event])),
+            if self.request.keys.overlap(change.keys()) {
+                bytes += match change {
+                    Change::Put(new, _) => new.size(),
+                    deletion => deletion.size(),
+                };
+                self.ready.push_back(change.clone());
             }
         }
         core.watchers.place(self.id, None);
         Ok(true)
     }
-}
 
-fn event(change: &Change, prev: bool) -> Event {
-    let before = change.prev.as_deref().filter(|_| prev).cloned();
-    if change.kv.version == 0 {
-        Event::delete(change.kv.key.clone(), change.kv.modified, before)
-    } else {
-        Event::put(KeyValue::clone(&change.kv), before)
+    /// Takes more from the machine, or has `waker` woken when there is more.
+    fn refill(&mut self, waker: &Waker) -> Result<()> {
+        let machine = self.machine.clone();
+        let mut core = machine.lock();
+        let all = match (core.watchers.place_of(self.id), &core.ended) {
+            (Some(from), _) => self.copy(&mut core, from)?,
+            (None, Some(why)) => return Err(why.clone()),
+            (None, None) => true,
+        };
+        if !all || core.ended.is_some() {
+            waker.wake_by_ref(); // it may be a stretch without any of its keys: others go first
+            return Ok(());
+        }
+        // resumed at a member that is behind: progress would lead its reader back
+        let begun = self.request.after <= Some(core.state.revision);
+        if begun && core.watchers.take_progress(self.id) {
+            self.progress = Some(core.state.revision);
+        }
+        core.watchers.wait(self.id, waker);
+        Ok(())
+    }
+
+    /// The next revision of what was copied. Events are made here, while nobody waits for the machine.
+    fn take(&mut self) -> Option<Changes> {
+        while let Some(at) = self.ready.front().map(Change::revision) {
+            let mut events = Vec::with_capacity(1);
+            while let Some(change) = self.ready.pop_front_if(|c| c.revision() == at) {
+                events.extend(change.events(&self.request.keys, self.request.prev));
+            }
+            if !events.is_empty() {
+                return Some(Changes::new(at, events));
+            }
+        }
+        self.progress.take().map(|at| Changes::new(at, vec![]))
     }
 }
 
 impl Stream for Watch {
     type Item = Result<Changes>;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        if let Some(changes) = this.ready.pop_front() {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(changes) = self.take() {
             return Poll::Ready(Some(Ok(changes)));
         }
-        if this.ended {
+        if self.ended {
             return Poll::Ready(None);
         }
-        let machine = this.machine.clone();
-        let mut core = machine.lock();
-        let place = core.watchers.place_of(this.id);
-        let step = match place {
-            Some(from) => this.copy(&mut core, from),
-            None => match &core.ended {
-                Some(e) => Err(e.clone()),
-                None => Ok(true),
-            },
-        };
-        match step {
-            Err(e) => {
-                this.ended = true;
-                return Poll::Ready(Some(Err(e)));
-            }
-            Ok(all) => {
-                // resumed at a member that is behind: progress would lead its reader back
-                let begun = this.request.after <= Some(core.state.view.revision);
-                if all && begun && core.watchers.take_progress(this.id) {
-                    this.ready
-                        .push_back(Changes::new(core.state.view.revision, vec![]));
-                }
-                if let Some(changes) = this.ready.pop_front() {
-                    return Poll::Ready(Some(Ok(changes)));
-                }
-                if all {
-                    core.watchers.wait(this.id, cx.waker());
-                } else {
-                    cx.waker().wake_by_ref(); // a stretch without any of its keys: let others go first
-                }
-            }
+        if let Err(e) = self.refill(cx.waker()) {
+            self.ended = true;
+            return Poll::Ready(Some(Err(e)));
         }
-        Poll::Pending
+        self.take()
+            .map_or(Poll::Pending, |changes| Poll::Ready(Some(Ok(changes))))
     }
 }
 

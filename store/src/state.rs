@@ -1,29 +1,30 @@
+mod read;
+
 use crate::{
-    Compare, Delete, Error, ErrorKind, KeyValue, LeaseId, Op, OpResponse, Put, RangeRequest,
-    RangeResponse, Result, Revision, StoreStatus, Txn, TxnResponse,
-    history::{Change, History},
-    view::{Past, View},
+    Compare, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Op, OpResponse, Put, Result,
+    Revision, StoreStatus, Txn, TxnResponse,
+    record::{Meta, OVERHEAD, Record},
+    versions::Versions,
 };
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
-use std::sync::Arc;
 
 /// The store as a pure state machine: the same commands in the same order give the same answers and the same state.
 ///
 /// It knows no disk, clock or network. A clone is cheap, shares what it can, and stays as it is; that is how a checkpoint is
 /// written while the store goes on. Costs: a write, a few steps down a tree; a read of the present, what it returns; a read of
-/// the past, that and what changed among its keys since; a compaction, nothing at first: memory comes back with
+/// the past, that and what changed among its keys since; deleting a range, a step for each hundred keys and for each key with a
+/// lease; a compaction, nothing at first: memory comes back with
 /// [`prune`](Self::prune), in slices.
 #[derive(Clone, Debug)]
 pub struct State {
-    pub(crate) view: View,
-    pub(crate) history: History,
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Revision,
+    pub(crate) versions: Versions,
     /// Seconds each lease was granted for, and how often it was renewed by a command.
     pub(crate) leases: OrdMap<LeaseId, (u64, u64)>,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
     pub(crate) no_space: bool,
-    live_bytes: u64,
-    past_bytes: u64,
 }
 
 /// Everything that changes a [`State`].
@@ -78,13 +79,6 @@ pub enum Answer {
     Done(Revision),
 }
 
-/// What a key costs beside its bytes, about, for the accounts of memory.
-const OVERHEAD: u64 = 200;
-
-fn size(kv: &KeyValue) -> u64 {
-    (kv.key.len() + kv.value.len()) as u64 + OVERHEAD
-}
-
 impl Default for State {
     fn default() -> Self {
         Self::new()
@@ -95,16 +89,12 @@ impl State {
     /// An empty store. It stands at revision 1, as etcd does: clients take 0 for "no revision".
     pub fn new() -> Self {
         Self {
-            view: View {
-                revision: Revision(1),
-                ..View::default()
-            },
-            history: History::default(),
+            revision: Revision(1),
+            compacted: Revision(0),
+            versions: Versions::default(),
             leases: OrdMap::new(),
             leased: OrdSet::new(),
             no_space: false,
-            live_bytes: 0,
-            past_bytes: 0,
         }
     }
 
@@ -117,7 +107,7 @@ impl State {
         match command {
             Command::Alarm(raised) => {
                 self.no_space = *raised;
-                Ok(Answer::Done(self.view.revision))
+                Ok(Answer::Done(self.revision))
             }
             Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
             Command::Compact(revision) => self.compact(*revision),
@@ -127,7 +117,7 @@ impl State {
             Command::Renew(id) => {
                 let lease = self.leases.get_mut(id);
                 lease.ok_or_else(|| no_lease(*id, "keep_alive"))?.1 += 1;
-                Ok(Answer::Done(self.view.revision))
+                Ok(Answer::Done(self.revision))
             }
             Command::Expire(due) => {
                 let over = |(id, renewed): &&(LeaseId, u64)| {
@@ -139,50 +129,35 @@ impl State {
         }
     }
 
-    /// Reads keys.
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        self.view.range(request)
-    }
-
     /// How it stands.
     pub fn status(&self) -> StoreStatus {
-        StoreStatus::new(self.view.revision, self.view.compacted)
+        let live = self.versions.live();
+        StoreStatus::new(self.revision, self.compacted)
             .with_no_space(self.no_space)
-            .with_size(
-                self.view.live.len() as u64,
-                self.live_bytes + self.past_bytes,
-            )
+            .with_size(live.keys(), live.bytes() + self.history_bytes())
     }
 
     /// Bytes that history takes: what a compaction can give back.
     pub fn history_bytes(&self) -> u64 {
-        self.past_bytes
+        self.versions.history().bytes()
     }
 
     /// Where to compact to so that about half of the history goes. `None` while [`prune`](Self::prune) still has something to
     /// give back: it may be enough.
     pub fn half(&self) -> Option<Revision> {
-        let pruned = self.history.oldest()? > self.view.compacted;
-        self.history.middle().filter(|_| pruned)
+        let pruned = self.versions.history().oldest()? > self.compacted;
+        self.versions.history().middle().filter(|_| pruned)
     }
 
-    /// Gives back memory of compacted history, at most `limit` changes of it; whether there is more. Nothing that can be
+    /// Gives back memory of compacted history, about `limit` changes of it; whether there is more. Nothing that can be
     /// seen changes, so it may be called at any time and differently on each member.
     pub fn prune(&mut self, limit: usize) -> bool {
-        let compacted = self.view.compacted;
-        for _ in 0..limit {
-            let Some(change) = self.history.forget(compacted) else {
+        let mut pruned = 0;
+        while pruned < limit {
+            let Some(change) = self.versions.forget(self.compacted) else {
                 return false;
             };
-            self.past_bytes -= OVERHEAD;
-            let Some(prev) = change.prev else { continue };
-            self.past_bytes -= size(&prev);
-            let key = &prev.key;
-            if let Some(past) = self.view.past.get_mut(key)
-                && Arc::make_mut(past).prune(compacted)
-            {
-                self.view.past.remove(key);
-            }
+            pruned += change.ended().len().max(1);
         }
         true
     }
@@ -190,8 +165,8 @@ impl State {
     /// Leaves out so many revisions, and compacts all before: for a state that goes on in place of a later one which is lost, so that
     /// whoever saw that one is told [`Compacted`](ErrorKind::Compacted) and lists again.
     pub fn skip(&mut self, revisions: u64) {
-        self.view.revision.0 += revisions;
-        self.view.compacted = self.view.revision;
+        self.revision.0 += revisions;
+        self.compacted = self.revision;
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
@@ -199,9 +174,9 @@ impl State {
         let mut plan = Vec::new();
         self.decide(txn, &mut plan);
         self.possible(txn, &mut plan.iter().copied())?;
-        let before = self.view.revision;
+        let before = self.revision;
         let mut answer = self.run(txn, before.next(), &mut plan.into_iter());
-        stamp(&mut answer, self.view.revision);
+        stamp(&mut answer, self.revision);
         Ok(answer)
     }
 
@@ -217,23 +192,27 @@ impl State {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let mut found = self.view.now(&compare.keys).peekable();
+        let mut found = self
+            .versions
+            .live()
+            .slices(&compare.keys)
+            .flatten()
+            .peekable();
         if found.peek().is_none() {
             return compare.holds(None);
         }
-        found.all(|kv| compare.holds(Some(kv)))
+        found.all(|record| compare.holds(Some(&record.to_kv())))
     }
 
     /// Refuses what would fail half-way.
     fn possible(&self, txn: &Txn, plan: &mut impl Iterator<Item = bool>) -> Result<()> {
         for op in side(txn, plan.next() == Some(true)) {
             match op {
-                Op::Range(r) => self
-                    .view
-                    .check(r.at, "txn")
-                    .map_err(|e| e.with_key(r.keys.start()))?,
+                Op::Range(r) => self.readable(r, "txn")?,
                 Op::Put(p) => {
-                    if (p.ignore_value || p.ignore_lease) && !self.view.live.contains_key(&p.key) {
+                    if (p.ignore_value || p.ignore_lease)
+                        && self.versions.live().get(&p.key).is_none()
+                    {
                         return Err(Error::new(ErrorKind::KeyNotFound, "put").with_key(&p.key));
                     }
                     if !p.ignore_lease
@@ -260,10 +239,8 @@ impl State {
         let mut responses = Vec::with_capacity(side(txn, succeeded).len());
         for op in side(txn, succeeded) {
             responses.push(match op {
-                Op::Range(r) => {
-                    OpResponse::Range(self.view.range(r).expect("its revision was checked"))
-                }
-                Op::Put(p) => OpResponse::Put(self.put(p, next).filter(|_| p.prev).map(unshare)),
+                Op::Range(r) => OpResponse::Range(self.range(r).expect("its revision was checked")),
+                Op::Put(p) => OpResponse::Put(self.put(p, next)),
                 Op::Delete(d) => self.delete(d, next),
                 Op::Txn(inner) => OpResponse::Txn(self.run(inner, next, plan)),
             });
@@ -271,89 +248,78 @@ impl State {
         TxnResponse::new(succeeded, next, responses)
     }
 
-    fn put(&mut self, put: &Put, at: Revision) -> Option<Arc<KeyValue>> {
-        let old = self.view.live.get(&put.key).cloned();
-        let old_ref = old.as_deref();
-        // Copied: a slice of the request would keep all of it, the network's buffer too, for as long as the value lives.
-        let key = old_ref.map_or_else(|| Bytes::copy_from_slice(&put.key), |o| o.key.clone());
-        let value = match old_ref {
-            Some(o) if put.ignore_value => o.value.clone(),
-            _ => Bytes::copy_from_slice(&put.value),
-        };
-        let lease = match old_ref {
-            Some(o) if put.ignore_lease => o.lease,
-            _ => put.lease,
-        };
-        let kv = KeyValue::new(key, value, at)
-            .with_history(
-                old_ref.map_or(at, |o| o.created),
-                old_ref.map_or(1, |o| o.version + 1),
-            )
-            .with_lease(lease);
-        self.change(Arc::new(kv), old.clone());
-        old
-    }
-
-    fn delete(&mut self, delete: &Delete, at: Revision) -> OpResponse {
-        let found: Vec<_> = self.view.now(&delete.keys).cloned().collect();
-        for kv in &found {
-            self.remove(kv, at);
-        }
-        let prev = if delete.prev { &found[..] } else { &[] };
-        OpResponse::Delete(
-            found.len() as u64,
-            prev.iter().map(|kv| KeyValue::clone(kv)).collect(),
-        )
-    }
-
-    fn remove(&mut self, kv: &Arc<KeyValue>, at: Revision) {
-        let gone = KeyValue {
-            key: kv.key.clone(),
+    /// Returns what was there, if that is asked for.
+    fn put(&mut self, put: &Put, at: Revision) -> Option<KeyValue> {
+        let old = self.versions.live().get(&put.key).cloned();
+        let before = old.as_ref().map(Record::meta);
+        let meta = Meta {
             modified: at,
-            ..KeyValue::default()
+            created: before.map_or(at, |m| m.created),
+            version: before.map_or(1, |m| m.version + 1),
+            lease: before
+                .filter(|_| put.ignore_lease)
+                .map_or(put.lease, |m| m.lease),
+            position: 0,
         };
-        self.change(Arc::new(gone), Some(kv.clone()));
+        let kept = old.as_ref().filter(|_| put.ignore_value);
+        self.write(
+            &put.key,
+            kept.map_or(&put.value[..], Record::value),
+            meta,
+            old.clone(),
+        );
+        old.filter(|_| put.prev).map(|old| old.to_kv())
     }
 
-    /// The one place where keys change.
-    fn change(&mut self, kv: Arc<KeyValue>, prev: Option<Arc<KeyValue>>) {
-        let at = kv.modified;
-        if let Some(old) = &prev {
-            self.live_bytes -= size(old);
-            self.past_bytes += size(old);
-            match self.view.past.get_mut(&old.key) {
-                Some(past) => Arc::make_mut(past).push(old.clone(), at),
-                None => {
-                    let mut past = Past::default();
-                    past.push(old.clone(), at);
-                    self.view.past.insert(old.key.clone(), Arc::new(past));
+    /// Writes a version in place of `old`. One that is no newer than the compaction is from a saved state, and no change.
+    pub(crate) fn write(&mut self, key: &[u8], value: &[u8], meta: Meta, old: Option<Record>) {
+        self.move_lease(
+            key,
+            old.as_ref().map_or(LeaseId::NONE, |o| o.meta().lease),
+            meta.lease,
+        );
+        if meta.modified <= self.compacted {
+            return self.versions.put_compacted(key, value, meta);
+        }
+        self.versions.put(key, value, meta, old);
+        self.revision = meta.modified;
+    }
+
+    pub(crate) fn delete(&mut self, delete: &Delete, at: Revision) -> OpResponse {
+        let (mut count, mut prev) = (0, vec![]);
+        for page in self.versions.delete(&delete.keys, at) {
+            self.revision = at;
+            count += page.records().len() as u64;
+            if page.may_have_leases() {
+                for old in page.records() {
+                    self.move_lease(old.key(), old.meta().lease, LeaseId::NONE);
                 }
             }
-            if old.lease != LeaseId::NONE && old.lease != kv.lease {
-                self.leased.remove(&(old.lease, old.key.clone()));
+            if delete.prev {
+                prev.extend(page.records().iter().map(Record::to_kv));
             }
         }
-        if kv.version == 0 {
-            self.view.live.remove(&kv.key);
-        } else {
-            self.live_bytes += size(&kv);
-            if kv.lease != LeaseId::NONE {
-                self.leased.insert((kv.lease, kv.key.clone()));
-            }
-            self.view.live.insert(kv.key.clone(), kv.clone());
+        OpResponse::Delete(count, prev)
+    }
+
+    fn move_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
+        if from == to {
+            return;
         }
-        self.past_bytes += OVERHEAD;
-        self.history.push(Change { kv, prev });
-        self.view.revision = at;
+        let key = Bytes::copy_from_slice(key);
+        self.leased.remove(&(from, key.clone()));
+        if to != LeaseId::NONE {
+            self.leased.insert((to, key));
+        }
     }
 
     fn compact(&mut self, revision: Revision) -> Result<Answer> {
-        if revision > self.view.revision {
-            let current = self.view.revision;
+        if revision > self.revision {
+            let current = self.revision;
             return Err(Error::new(ErrorKind::Future { current }, "compact"));
         }
-        self.view.compacted = self.view.compacted.max(revision);
-        Ok(Answer::Done(self.view.revision))
+        self.compacted = self.compacted.max(revision);
+        Ok(Answer::Done(self.revision))
     }
 
     fn grant(&mut self, id: LeaseId, seconds: u64) -> Result<Answer> {
@@ -361,19 +327,18 @@ impl State {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
         }
         self.leases.insert(id, (seconds, 0));
-        Ok(Answer::Done(self.view.revision))
+        Ok(Answer::Done(self.revision))
     }
 
     fn end(&mut self, leases: &[LeaseId]) -> Answer {
-        let at = self.view.revision.next();
+        let at = self.revision.next();
         for id in leases {
             self.leases.remove(id);
             for key in self.leased_keys(*id) {
-                let kv = self.view.live.get(&key).cloned();
-                self.remove(&kv.expect("a leased key is there"), at);
+                self.delete(&Delete::new(Keys::One(key)), at);
             }
         }
-        Answer::Done(self.view.revision)
+        Answer::Done(self.revision)
     }
 
     pub(crate) fn leased_keys(&self, id: LeaseId) -> Vec<Bytes> {
@@ -383,40 +348,10 @@ impl State {
             .map(|(_, key)| key.clone())
             .collect()
     }
-
-    /// Everything there is, oldest history first, as [`restore`](Self::restore) takes it: what could be read at the compacted
-    /// revision, then each change since.
-    #[cfg(feature = "journal")]
-    pub(crate) fn dump(&self) -> impl Iterator<Item = &Arc<KeyValue>> {
-        let compacted = self.view.compacted;
-        let old = move |kv: &&Arc<KeyValue>| kv.modified <= compacted;
-        let changes = || self.history.since(compacted.next());
-        let base = self.view.live.values().filter(old);
-        let replaced = changes().filter_map(|c| c.prev.as_ref()).filter(old);
-        base.chain(replaced).chain(changes().map(|c| &c.kv))
-    }
-
-    /// Takes one entry of [`dump`](Self::dump).
-    #[cfg(feature = "journal")]
-    pub(crate) fn restore(&mut self, kv: KeyValue) {
-        let prev = self.view.live.get(&kv.key).cloned();
-        if kv.modified > self.view.compacted {
-            return self.change(Arc::new(kv), prev);
-        }
-        self.live_bytes += size(&kv);
-        if kv.lease != LeaseId::NONE {
-            self.leased.insert((kv.lease, kv.key.clone()));
-        }
-        self.view.live.insert(kv.key.clone(), Arc::new(kv));
-    }
 }
 
 fn side(txn: &Txn, holds: bool) -> &[Op] {
     if holds { &txn.then } else { &txn.otherwise }
-}
-
-fn unshare(kv: Arc<KeyValue>) -> KeyValue {
-    KeyValue::clone(&kv)
 }
 
 fn no_lease(id: LeaseId, op: &'static str) -> Error {

@@ -149,6 +149,10 @@ impl Txn {
     /// # Errors
     /// [`ErrorKind::Invalid`], with the key.
     pub fn check(&self) -> Result<()> {
+        let single = |side: &[Op]| matches!(side, [] | [Op::Range(_) | Op::Put(_) | Op::Delete(_)]);
+        if single(&self.then) && single(&self.otherwise) {
+            return Ok(()); // as nearly all are
+        }
         written(self, 0).map(drop)
     }
 

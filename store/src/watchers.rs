@@ -1,6 +1,6 @@
 use crate::{Keys, Revision};
 use bytes::Bytes;
-use std::{collections::BTreeMap, task::Waker};
+use std::{collections::BTreeMap, ops::Bound::Included, task::Waker};
 
 /// Who watches what, and where in the history each stands.
 ///
@@ -68,10 +68,14 @@ impl Watchers {
         self.all.is_empty()
     }
 
-    /// `key` changed at `at`: those who watch it get a place there, unless they are further behind, and are to be woken.
-    pub(crate) fn changed(&mut self, key: &[u8], at: Revision, wake: &mut Vec<Waker>) {
-        let one = self.by_key.get(key).into_iter().flatten();
-        let many = self.ranges.iter().filter(|(_, keys)| keys.contains(key));
+    /// Keys from the first to the last of these changed at `at`: those who watch them get a place there, unless they are further
+    /// behind, and are to be woken.
+    pub(crate) fn changed(&mut self, changed: (&[u8], &[u8]), at: Revision, wake: &mut Vec<Waker>) {
+        let one = self
+            .by_key
+            .range::<[u8], _>((Included(changed.0), Included(changed.1)));
+        let one = one.flat_map(|(_, ids)| ids);
+        let many = self.ranges.iter().filter(|(_, keys)| keys.overlap(changed));
         for id in one.chain(many.map(|(id, _)| id)) {
             if let Some(w) = self.all.get_mut(id)
                 && w.place.is_none()

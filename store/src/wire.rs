@@ -3,6 +3,8 @@
 
 mod state;
 
+pub use state::Loader;
+
 use crate::{
     Command, Compare, Delete, Error, ErrorKind, Figure, Is, Keys, LeaseId, Op, Put, RangeRequest,
     Result, Revision, Txn,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Figure, Is, Keys};
+use crate::{Figure, Is, RangeRequest, RangeResponse};
 use std::collections::BTreeMap;
 
 fn txn(s: &mut State, t: Txn) -> TxnResponse {
@@ -30,7 +30,7 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
     for i in 0..3000u64 {
         let mut now = model.last_key_value().expect("never empty").1.clone();
         let key = format!("k{:02}", rng.below(40));
-        let at = match rng.below(4) {
+        let at = match rng.below(12) {
             0 => {
                 let to = format!("k{:02}", rng.below(40));
                 let keys = Keys::Between(key.clone().into(), to.clone().into());
@@ -44,27 +44,35 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
         };
         model.insert(at.0, now);
         if rng.below(100) == 0 {
-            let to = s.view.compacted.0 + rng.below(at.0 - s.view.compacted.0 + 1);
+            let to = s.compacted.0 + rng.below(at.0 - s.compacted.0 + 1);
             s.apply(&Command::Compact(Revision(to))).expect("in range");
             model.retain(|at, _| *at >= to);
         }
         s.prune(rng.below(8) as usize);
-        let all = Keys::all();
+        if i % 500 == 499 {
+            let loaded = State::load(s.save().map(Ok)).expect("its own");
+            assert!(loaded.save().eq(s.save()));
+            s = loaded;
+        }
         if i % 10 == 0 {
-            for (at, then) in &model {
-                let r = s.range(&RangeRequest::new(all.clone()).with_revision(Revision(*at)));
-                let then: Vec<_> = then.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-                assert_eq!(names(&r.expect("not compacted")), then, "at {at}");
+            let mut key = || Bytes::from(format!("k{:02}", rng.below(40)));
+            for keys in [Keys::all(), Keys::One(key()), Keys::Between(key(), key())] {
+                for (at, then) in &model {
+                    let r = s.range(&RangeRequest::new(keys.clone()).with_revision(Revision(*at)));
+                    let then = then.iter().filter(|(k, _)| keys.contains(k.as_bytes()));
+                    let then: Vec<_> = then.map(|(k, v)| (k.as_str(), v.as_str())).collect();
+                    assert_eq!(names(&r.expect("not compacted")), then, "{keys:?} at {at}");
+                }
             }
         }
     }
-    let now = s.view.revision;
+    let now = s.revision;
     s.apply(&Command::Compact(now)).expect("now");
     while s.prune(100) {}
     assert_eq!(s.history_bytes(), 0, "all that was taken is given back");
-    assert!(s.view.past.is_empty());
+    assert!(!s.versions.has_deleted());
     txn(&mut s, Txn::new().then(Delete::new(Keys::all())));
-    assert_eq!(s.live_bytes, 0);
+    assert_eq!(s.versions.live().bytes(), 0);
 }
 
 #[test]
@@ -154,10 +162,10 @@ fn the_end_of_a_lease_takes_its_keys_at_one_revision() {
         Txn::new().then(Put::new("b", "kept").with_ignore_lease()),
     );
     txn(&mut s, Txn::new().then(Delete::new("c")));
-    let before = s.view.revision;
+    let before = s.revision;
     s.apply(&Command::Expire(vec![(lease, 0), (LeaseId(8), 0)]))
         .expect("ends");
-    assert_eq!(s.view.revision, before.next());
+    assert_eq!(s.revision, before.next());
     assert_eq!(
         names(&s.range(&RangeRequest::new(Keys::all())).expect("now")),
         [("a", "no lease any more")]

@@ -1,50 +1,54 @@
 //! A whole state in pieces: for checkpoints, backups, and members that fell behind.
 
 use super::{Grant, damaged, unknown};
-use crate::{KeyValue, LeaseId, Result, Revision, State};
+use crate::{
+    BackupStream, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Result, Revision, State,
+    history::Change,
+    record::{Meta, Record},
+};
 use bytes::Bytes;
+use luthier_env::Env;
 use prost::Message;
 
 /// Keys and values in one piece of a saved state, about, in bytes.
 const PIECE: usize = 256 << 10;
 
 impl State {
-    /// The whole state, history included, in pieces of some 256 KiB (one key with a larger value is one piece).
-    pub fn save(&self) -> impl Iterator<Item = Bytes> + Send + '_ {
-        let head = Head {
-            revision: self.view.revision.0,
-            compacted: self.view.compacted.0,
-            leases: self
-                .leases
-                .iter()
-                .map(|(id, (seconds, renewed))| Grant {
-                    id: id.0,
-                    seconds: *seconds,
-                    renewed: *renewed,
-                })
-                .collect(),
-            no_space: self.no_space,
-            entries: self.dump().count() as u64,
-        };
-        let head = Piece {
-            head: Some(head),
+    /// The whole state as it is now, history included, in pieces of some 256 KiB, or larger where a value is. Each is made when it
+    /// is asked for.
+    pub fn save(&self) -> impl Iterator<Item = Bytes> + Send + use<> {
+        let state = self.clone();
+        let head = std::iter::once_with(move || Piece {
+            head: Some(state.head()),
             kvs: vec![],
-        };
-        let mut all = self.dump().peekable();
+        });
+        let mut entries = self.entries().peekable();
         let pieces = std::iter::from_fn(move || {
-            all.peek()?;
+            entries.peek()?;
             let (mut size, mut kvs) = (0, vec![]);
             while size < PIECE
-                && let Some(kv) = all.next()
+                && let Some(kv) = entries.next()
             {
                 size += kv.key.len() + kv.value.len() + 32;
-                kvs.push(Kv::from(&**kv));
+                kvs.push(Kv::from(kv));
             }
             Some(Piece { head: None, kvs })
         });
-        std::iter::once(head)
-            .chain(pieces)
-            .map(|p| p.encode_to_vec().into())
+        head.chain(pieces).map(|p| p.encode_to_vec().into())
+    }
+
+    /// The pieces of [`save`](Self::save), made in the [background](Env::background) as they are read.
+    pub fn stream(&self, env: &Env) -> BackupStream {
+        let next = |(env, mut pieces): (Env, Box<dyn Iterator<Item = Bytes> + Send>)| async move {
+            let made = env.background(move || (pieces.next(), pieces)).await;
+            let (piece, pieces) =
+                made.map_err(|e| Error::new(ErrorKind::Unavailable, "save").with_source(e))?;
+            Ok(piece.map(|piece| (piece, (env, pieces))))
+        };
+        Box::pin(futures::stream::try_unfold(
+            (env.clone(), Box::new(self.save()) as Box<_>),
+            next,
+        ))
     }
 
     /// The state whose [`save`](Self::save) gave these pieces.
@@ -52,49 +56,138 @@ impl State {
     /// # Errors
     /// [`Corrupt`](crate::ErrorKind::Corrupt), or the first error among the pieces.
     pub fn load(pieces: impl IntoIterator<Item = Result<Bytes>>) -> Result<Self> {
-        let mut pieces = pieces.into_iter();
-        let first = pieces.next().ok_or_else(|| unknown("empty state"))??;
-        let head = Piece::decode(first)
-            .map_err(damaged)?
-            .head
-            .ok_or_else(|| unknown("state"))?;
+        let mut loader = Loader::default();
+        pieces
+            .into_iter()
+            .try_for_each(|piece| loader.add(piece?))?;
+        loader.finish()
+    }
+
+    fn head(&self) -> Head {
+        // The keys as of the compaction are those of now, less the creations and with the deletions since. Each change is one more.
+        let changes = self.versions.history().since(self.compacted.next());
+        let more = changes.map(|change| match change {
+            Change::Put(..) => change.ended().len(),
+            deletion => 2 * deletion.ended().len(),
+        });
+        let grant = |(id, &(seconds, renewed)): (&LeaseId, _)| Grant {
+            id: id.0,
+            seconds,
+            renewed,
+        };
+        Head {
+            revision: self.revision.0,
+            compacted: self.compacted.0,
+            leases: self.leases.iter().map(grant).collect(),
+            no_space: self.no_space,
+            entries: self.versions.live().keys() + more.sum::<usize>() as u64,
+        }
+    }
+
+    /// What could be read at the compacted revision, then each change since.
+    fn entries(&self) -> impl Iterator<Item = KeyValue> + Send + use<> {
+        let compacted = self.compacted;
+        let old = move |records: &[Record]| -> Vec<_> {
+            let old = records.iter().filter(|r| r.modified() <= compacted);
+            old.map(Record::to_kv).collect()
+        };
+        let changes = || {
+            let all = self.versions.history().clone().into_changes();
+            all.skip_while(move |change| change.revision() <= compacted)
+        };
+        let told = |change: Change| -> Vec<_> {
+            change.events(&Keys::all(), false).map(|e| e.kv).collect()
+        };
+        let pages = self.versions.live().clone().into_pages();
+        pages
+            .flat_map(move |page| old(page.records()))
+            .chain(changes().flat_map(move |change| old(change.ended())))
+            .chain(changes().flat_map(told))
+    }
+}
+
+/// [`State::load`], for pieces that come one at a time.
+#[derive(Debug, Default)]
+pub struct Loader {
+    state: State,
+    /// The revision and the number of entries that the first piece announced.
+    expected: Option<(Revision, u64)>,
+    entries: u64,
+}
+
+impl Loader {
+    /// Takes the next piece.
+    ///
+    /// # Errors
+    /// [`Corrupt`](crate::ErrorKind::Corrupt)
+    pub fn add(&mut self, piece: Bytes) -> Result<()> {
+        let piece = Piece::decode(piece).map_err(damaged)?;
+        if self.expected.is_none() {
+            return self.begin(piece.head.ok_or_else(|| unknown("state"))?);
+        }
+        piece.kvs.into_iter().try_for_each(|kv| self.restore(kv))
+    }
+
+    /// The state.
+    ///
+    /// # Errors
+    /// [`Corrupt`](crate::ErrorKind::Corrupt) if pieces are missing.
+    pub fn finish(mut self) -> Result<State> {
+        let (revision, entries) = self.expected.ok_or_else(|| unknown("empty state"))?;
+        let unchanged = self.state.revision == self.state.compacted;
+        if entries != self.entries || !unchanged && self.state.revision != revision {
+            return Err(unknown("state, which is not whole"));
+        }
+        self.state.revision = revision;
+        Ok(self.state)
+    }
+
+    fn begin(&mut self, head: Head) -> Result<()> {
         if head.revision > i64::MAX as u64 || head.compacted > head.revision {
             return Err(unknown("revision"));
         }
         if head.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
             return Err(unknown("lease"));
         }
-        let mut state = Self::new();
-        state.view.revision = Revision(head.revision);
-        state.view.compacted = Revision(head.compacted);
-        state.no_space = head.no_space;
-        state.leases = head
-            .leases
-            .iter()
+        let leases = head.leases.iter();
+        self.state.leases = leases
             .map(|g| (LeaseId(g.id), (g.seconds, g.renewed)))
             .collect();
-        let (mut entries, mut newest) = (0, head.compacted);
-        for piece in pieces {
-            for kv in Piece::decode(piece?).map_err(damaged)?.kvs {
-                let there = state.view.live.contains_key(&kv.key);
-                // first each key as of the compaction, once; then the changes since, in order
-                let fits = if kv.modified <= head.compacted {
-                    newest == head.compacted && !there && kv.version > 0
-                } else {
-                    kv.modified >= newest && (kv.version > 0 || there && kv.lease == 0)
-                };
-                if !fits || kv.version > kv.modified {
-                    return Err(unknown("state, whose history contradicts itself"));
-                }
-                newest = newest.max(kv.modified);
-                state.restore(kv.read());
-                entries += 1;
-            }
+        self.state.compacted = Revision(head.compacted);
+        self.state.revision = self.state.compacted;
+        self.state.no_space = head.no_space;
+        self.expected = Some((Revision(head.revision), head.entries));
+        Ok(())
+    }
+
+    fn restore(&mut self, kv: Kv) -> Result<()> {
+        let (state, at) = (&mut self.state, Revision(kv.modified));
+        let old = state.versions.live().get(&kv.key).cloned();
+        // first each key as of the compaction, once; then the changes since, in order
+        let fits = if at <= state.compacted {
+            state.revision == state.compacted && old.is_none() && kv.version > 0
+        } else if kv.version == 0 {
+            at >= state.revision && old.is_some() && kv.lease == 0
+        } else {
+            at >= state.revision && kv.created == old.as_ref().map_or(at, |o| o.meta().created).0
+        };
+        if !fits || kv.version > kv.modified {
+            return Err(unknown("state, whose history contradicts itself"));
         }
-        if (state.view.revision.0, entries) != (head.revision, head.entries) {
-            return Err(unknown("state, which is not whole"));
+        self.entries += 1;
+        if kv.version == 0 {
+            state.delete(&Delete::new(kv.key), at);
+            return Ok(());
         }
-        Ok(state)
+        let meta = Meta {
+            modified: at,
+            created: Revision(kv.created),
+            version: kv.version,
+            lease: LeaseId(kv.lease),
+            position: 0,
+        };
+        state.write(&kv.key, &kv.value, meta, old);
+        Ok(())
     }
 }
 
@@ -137,29 +230,15 @@ struct Kv {
     lease: i64,
 }
 
-impl From<&KeyValue> for Kv {
-    fn from(kv: &KeyValue) -> Self {
+impl From<KeyValue> for Kv {
+    fn from(kv: KeyValue) -> Self {
         Self {
-            key: kv.key.clone(),
-            value: kv.value.clone(),
+            key: kv.key,
+            value: kv.value,
             created: kv.created.0,
             modified: kv.modified.0,
             version: kv.version,
             lease: kv.lease.0,
-        }
-    }
-}
-
-impl Kv {
-    fn read(self) -> KeyValue {
-        KeyValue {
-            // copied, as when first written: a slice would keep the whole piece
-            key: Bytes::copy_from_slice(&self.key),
-            value: Bytes::copy_from_slice(&self.value),
-            created: Revision(self.created),
-            modified: Revision(self.modified),
-            version: self.version,
-            lease: LeaseId(self.lease),
         }
     }
 }

@@ -1,0 +1,191 @@
+use crate::{Keys, LeaseId, record::Record};
+use bytes::Bytes;
+use imbl::OrdMap;
+use std::{
+    ops::{Bound, Range},
+    sync::Arc,
+};
+
+/// The keys that are there now, in order. A clone shares all pages, and a page is copied when it is next written to.
+///
+/// Pages make a key cost one pointer, and let a range be counted or cut out without a look at each of its keys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Index {
+    /// Invariant: no page is empty, and its keys lie between its bound and that of the next page.
+    pages: OrdMap<Bytes, Arc<Page>>,
+    keys: u64,
+    bytes: u64,
+}
+
+/// Records in the order of their keys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Page {
+    records: Vec<Record>,
+    bytes: u64,
+    /// A record with a lease is here, or was.
+    leased: bool,
+}
+
+/// Records of a page, at most. Few in unit tests, so that small states have many pages.
+pub(crate) const PAGE: usize = if cfg!(test) { 4 } else { 128 };
+
+impl Index {
+    pub(crate) fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// The sum of [`Record::size`].
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
+        let (_, page) = self.pages.get_prev(key)?;
+        page.records.get(page.find(key).ok()?)
+    }
+
+    /// The records among `keys` in their order, those of a page at a time.
+    pub(crate) fn slices<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = &'a [Record]> {
+        // most requests name one key, and need no walk
+        let (one, many) = match keys {
+            Keys::One(key) => (self.get(key).map(std::slice::from_ref), None),
+            keys => (None, Some(self.pages_of(keys))),
+        };
+        let many = many.into_iter().flatten();
+        one.into_iter()
+            .chain(many.map(|(_, page)| page.among(keys)))
+    }
+
+    #[cfg(feature = "journal")]
+    pub(crate) fn into_pages(self) -> impl Iterator<Item = Arc<Page>> {
+        self.pages.into_iter().map(|(_, page)| page)
+    }
+
+    /// Adds a record, in place of the one that has its key.
+    pub(crate) fn insert(&mut self, record: Record) {
+        self.bytes += record.size();
+        let Some((_, page)) = self.pages.get_prev_mut(record.key()) else {
+            self.keys += 1;
+            self.pages.insert(Bytes::new(), Page::of(vec![record]));
+            return;
+        };
+        let page = Arc::make_mut(page);
+        match page.find(record.key()) {
+            Ok(at) => self.bytes -= page.replace(at, record).size(),
+            Err(at) => {
+                self.keys += 1;
+                if let Some(upper) = page.insert(at, record) {
+                    self.pages
+                        .insert(Bytes::copy_from_slice(upper.first_key()), upper);
+                }
+            }
+        }
+    }
+
+    /// Takes out the records among `keys`, as pages in order of which none is empty.
+    pub(crate) fn cut(&mut self, keys: &Keys) -> Vec<Arc<Page>> {
+        let spans = self
+            .pages_of(keys)
+            .map(|(bound, page)| (bound.clone(), page.span(keys), page.records.len()));
+        let spans: Vec<_> = spans.filter(|(_, span, _)| !span.is_empty()).collect();
+        let mut cut = Vec::with_capacity(spans.len());
+        for (bound, span, length) in spans {
+            let page = if span.len() == length {
+                self.pages.remove(&bound)
+            } else {
+                self.pages
+                    .get_mut(&bound)
+                    .map(|page| Arc::make_mut(page).cut(span))
+            };
+            let page = page.expect("it was just found");
+            self.keys -= page.records.len() as u64;
+            self.bytes -= page.bytes;
+            cut.push(page);
+        }
+        cut
+    }
+
+    /// The pages that may have some of `keys`.
+    fn pages_of<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Page>)> {
+        let start = keys.start();
+        let first = self.pages.get_prev(start).map_or(start, |(bound, _)| bound);
+        let pages = self
+            .pages
+            .range::<_, Bytes>((Bound::Included(first), Bound::Unbounded));
+        pages.take_while(|(bound, _)| !keys.end_before(bound))
+    }
+}
+
+impl Page {
+    fn of(records: Vec<Record>) -> Arc<Self> {
+        let mut page = Self::default();
+        records.iter().for_each(|record| page.account(record));
+        page.records = records;
+        Arc::new(page)
+    }
+
+    pub(crate) fn records(&self) -> &[Record] {
+        &self.records
+    }
+
+    /// The sum of [`Record::size`].
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn may_have_leases(&self) -> bool {
+        self.leased
+    }
+
+    pub(crate) fn first_key(&self) -> &[u8] {
+        self.records[0].key()
+    }
+
+    pub(crate) fn last_key(&self) -> &[u8] {
+        self.records[self.records.len() - 1].key()
+    }
+
+    pub(crate) fn among(&self, keys: &Keys) -> &[Record] {
+        &self.records[self.span(keys)]
+    }
+
+    fn span(&self, keys: &Keys) -> Range<usize> {
+        if keys.contains(self.first_key()) && keys.contains(self.last_key()) {
+            return 0..self.records.len();
+        }
+        let start = self.records.partition_point(|r| r.key() < keys.start());
+        start..start + self.records[start..].partition_point(|r| !keys.end_before(r.key()))
+    }
+
+    fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        self.records.binary_search_by(|r| r.key().cmp(key))
+    }
+
+    fn account(&mut self, record: &Record) {
+        self.bytes += record.size();
+        self.leased |= record.meta().lease != LeaseId::NONE;
+    }
+
+    fn replace(&mut self, at: usize, record: Record) -> Record {
+        self.account(&record);
+        let old = std::mem::replace(&mut self.records[at], record);
+        self.bytes -= old.size();
+        old
+    }
+
+    /// Returns the upper half if that fills the page.
+    fn insert(&mut self, at: usize, record: Record) -> Option<Arc<Self>> {
+        self.account(&record);
+        self.records.insert(at, record);
+        (self.records.len() == PAGE).then(|| self.cut(PAGE / 2..PAGE))
+    }
+
+    fn cut(&mut self, span: Range<usize>) -> Arc<Self> {
+        let cut = Self::of(self.records.drain(span).collect());
+        self.bytes -= cut.bytes;
+        if self.records.len() * 2 <= self.records.capacity() {
+            self.records = self.records.drain(..).collect(); // `shrink_to_fit` may leave it where it is
+        }
+        cut
+    }
+}
