@@ -1,17 +1,18 @@
 use crate::{
-    header::{HALF, Header, SECTOR, io_error, u32_at},
+    header::{BURST, HALF, Header, SECTOR, io_error, u32_at},
+    member::Files,
     place::Place,
 };
 use bytes::Bytes;
-use luthier_env::{Disk, DiskFile};
-use luthier_store::{Error, ErrorKind, Result, State};
+use futures::TryStreamExt;
+use luthier_env::{Disk, DiskFile, Env};
+use luthier_store::{Error, ErrorKind, Loader, Result, State};
 use prost::Message;
 use std::{io, sync::Arc};
 
 const KIND: [u8; 8] = *b"LUTHSTAT";
 /// Length and checksum before each piece. The last piece is empty, and has the number of pieces in place of the checksum.
 const HEAD: usize = 8;
-const BUFFER: usize = 1 << 20;
 
 /// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
 /// superseded: so a state that came from another member replaces state and log in one step.
@@ -32,7 +33,7 @@ pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Writes `state` beside whatever else goes on; it is there under its name when it is whole.
+/// Writes `state`; it is there under its name when it is whole.
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     cluster: u64,
@@ -40,10 +41,25 @@ pub(crate) fn write(
     segment: u64,
     state: &State,
 ) -> io::Result<()> {
-    let half = format!("{}{HALF}", name(place.index, segment));
-    let mut writer = Writer::new(disk.clone(), half, cluster, place)?;
-    for piece in state.save() {
-        writer.add(&piece)?;
+    let mut writer = Writer::of_own_state(disk.clone(), cluster, place, segment)?;
+    state.save().try_for_each(|piece| writer.add(&piece))?;
+    writer.finish()?.publish(segment)
+}
+
+/// [`write()`] beside running commits, a piece at a time.
+pub(crate) async fn write_in_background(
+    env: Env,
+    files: Files,
+    place: Place,
+    segment: u64,
+    state: State,
+) -> io::Result<()> {
+    let mut writer = Writer::of_own_state(files.disk.clone(), files.cluster, &place, segment)?;
+    let mut pieces = state.stream(&env);
+    drop(state);
+    while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
+        let add = move || writer.add(&piece).map(|()| writer);
+        writer = env.background(add).await.map_err(io::Error::other)??;
     }
     writer.finish()?.publish(segment)
 }
@@ -101,21 +117,36 @@ impl Writer {
         Ok(writer)
     }
 
+    fn of_own_state(
+        disk: Arc<dyn Disk>,
+        cluster: u64,
+        place: &Place,
+        segment: u64,
+    ) -> io::Result<Self> {
+        Self::new(
+            disk,
+            format!("{}{HALF}", name(place.index, segment)),
+            cluster,
+            place,
+        )
+    }
+
     pub(crate) fn add(&mut self, piece: &[u8]) -> io::Result<()> {
         self.buffer.extend((piece.len() as u32).to_le_bytes());
         self.buffer.extend(crc32fast::hash(piece).to_le_bytes());
         self.buffer.extend(piece);
         self.count += 1;
-        if self.buffer.len() >= BUFFER {
-            self.flush()?;
-        }
-        Ok(())
+        self.flush(self.buffer.len() / BURST * BURST)
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.write(self.at, &self.buffer)?;
-        self.at += self.buffer.len() as u64;
-        self.buffer.clear();
+    /// Makes the first so many bytes of the buffer last.
+    fn flush(&mut self, length: usize) -> io::Result<()> {
+        for burst in self.buffer[..length].chunks(BURST) {
+            self.file.write(self.at, burst)?;
+            self.file.sync()?;
+            self.at += burst.len() as u64;
+        }
+        self.buffer.drain(..length);
         Ok(())
     }
 
@@ -123,16 +154,25 @@ impl Writer {
     pub(crate) fn finish(mut self) -> io::Result<Half> {
         self.buffer.extend(0u32.to_le_bytes());
         self.buffer.extend(self.count.to_le_bytes());
-        self.flush()?;
-        self.file.sync()?;
+        self.flush(self.buffer.len())?;
         Ok(self.half)
     }
 }
 
 impl Half {
-    /// Reads the state back, which checks all of it.
-    pub(crate) fn read(&self) -> Result<State> {
-        Ok(read(&*self.disk, self.cluster, &self.name)?.1)
+    /// Reads the state back in the background, which checks all of it.
+    pub(crate) async fn read(&self, env: &Env) -> Result<State> {
+        let (_, mut pieces) = Pieces::open(&*self.disk, self.cluster, &self.name)?;
+        let (mut loader, mut more) = (Loader::default(), true);
+        while more {
+            let load = move || -> Result<_> {
+                let added = pieces.piece()?.map(|piece| loader.add(piece)).transpose()?;
+                Ok((pieces, loader, added.is_some()))
+            };
+            let loaded = env.background(load).await;
+            (pieces, loader, more) = loaded.map_err(|e| damaged(&self.name).with_source(e))??;
+        }
+        loader.finish()
     }
 
     /// Gives it its name; with it, the log begins with `segment`.
@@ -154,30 +194,36 @@ impl Drop for Half {
 
 /// Reads the checkpoint called `name`.
 pub(crate) fn read(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(Place, State)> {
-    let file = disk.open(name).map_err(|e| io_error("open", name, e))?;
-    Header::read(&*file, name, KIND, Some(cluster))?;
-    let mut pieces = Pieces {
-        name,
-        file: &*file,
-        at: SECTOR as u64,
-        count: 0,
-    };
-    let place = pieces.next().unwrap_or_else(|| Err(damaged(name)))?;
-    let place = Place::decode(place).map_err(|e| damaged(name).with_source(e))?;
-    place.check()?;
+    let (place, pieces) = Pieces::open(disk, cluster, name)?;
     Ok((place, State::load(pieces)?))
 }
 
-struct Pieces<'a> {
-    name: &'a str,
-    file: &'a dyn DiskFile,
+struct Pieces {
+    name: String,
+    file: Box<dyn DiskFile>,
     at: u64,
     count: u32,
 }
 
-impl Pieces<'_> {
+impl Pieces {
+    /// Where the state of a checkpoint stands, and its pieces.
+    fn open(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(Place, Self)> {
+        let file = disk.open(name).map_err(|e| io_error("open", name, e))?;
+        Header::read(&*file, name, KIND, Some(cluster))?;
+        let mut pieces = Self {
+            name: name.to_owned(),
+            file,
+            at: SECTOR as u64,
+            count: 0,
+        };
+        let place = pieces.next().unwrap_or_else(|| Err(damaged(name)))?;
+        let place = Place::decode(place).map_err(|e| damaged(name).with_source(e))?;
+        place.check()?;
+        Ok((place, pieces))
+    }
+
     fn piece(&mut self) -> Result<Option<Bytes>> {
-        let failed = |e| io_error("open", self.name, e);
+        let failed = |e| io_error("open", &self.name, e);
         let mut head = [0; HEAD];
         self.file.read(self.at, &mut head).map_err(failed)?;
         let (length, sum) = (u32_at(&head, 0), u32_at(&head, 4));
@@ -186,12 +232,12 @@ impl Pieces<'_> {
         }
         let start = self.at + HEAD as u64;
         if length == 0 || start + u64::from(length) > self.file.len().map_err(failed)? {
-            return Err(damaged(self.name));
+            return Err(damaged(&self.name));
         }
         let mut piece = vec![0; length as usize];
         self.file.read(start, &mut piece).map_err(failed)?;
         if crc32fast::hash(&piece) != sum {
-            return Err(damaged(self.name));
+            return Err(damaged(&self.name));
         }
         self.at = start + u64::from(length);
         self.count += 1;
@@ -199,7 +245,7 @@ impl Pieces<'_> {
     }
 }
 
-impl Iterator for Pieces<'_> {
+impl Iterator for Pieces {
     type Item = Result<Bytes>;
     fn next(&mut self) -> Option<Self::Item> {
         self.piece().transpose()

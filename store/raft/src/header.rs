@@ -4,6 +4,8 @@ use std::io;
 
 /// Disks write so much at once, whole or not at all.
 pub(crate) const SECTOR: usize = 512;
+/// Large files are synced after each so many bytes: the sync of a commit waits for all that the disk has been given before.
+pub(crate) const BURST: usize = 64 << 10;
 /// A sector that was never written begins with zero; none of ours does.
 const TAG: u8 = 0x48;
 /// The version that is written. Every older one since the second last release is read.

@@ -1,4 +1,4 @@
-use crate::header::{HALF, Header, SECTOR, io_error, publish, u32_at, u64_at};
+use crate::header::{BURST, HALF, Header, SECTOR, io_error, publish, u32_at, u64_at};
 use luthier_env::{Disk, DiskFile};
 use luthier_store::{Error, ErrorKind, Result, Revision};
 use std::{collections::VecDeque, io, sync::Arc};
@@ -42,6 +42,7 @@ pub(crate) struct Record {
 }
 
 const KIND: [u8; 8] = *b"LUTHRLOG";
+const PAGE: usize = 4096;
 const FIRST: u8 = 0x5A;
 const NEXT: u8 = 0xA5;
 /// Bytes of a record in each of its sectors; the tag takes one.
@@ -64,11 +65,14 @@ pub(crate) fn prepare(
     number: u64,
     size: u64,
 ) -> io::Result<Box<dyn DiskFile>> {
+    let burst = if number == 1 { usize::MAX } else { BURST }; // no commit runs beside the first
     publish(disk, &name(number), |file| {
-        let zeros = vec![0; size.min(1 << 20) as usize];
-        for at in (0..size).step_by(zeros.len()) {
-            let rest = (size - at).min(zeros.len() as u64) as usize;
-            file.write(at, &zeros[..rest])?;
+        // A page at a time: of larger writes the kernel makes larger folios, and each commit would sync a whole one.
+        for at in (0..size).step_by(PAGE) {
+            file.write(at, &[0; PAGE][..PAGE.min((size - at) as usize)])?;
+            if (at as usize + PAGE).is_multiple_of(burst) {
+                file.sync()?;
+            }
         }
         let header = Header {
             kind: KIND,

@@ -1,4 +1,5 @@
 mod catch_up;
+mod driver;
 mod joining;
 mod storage;
 
@@ -13,6 +14,8 @@ use crate::{
     transport::Network,
 };
 use bytes::Bytes;
+pub(crate) use driver::{Driver, Parked, STREAK};
+use driver::{Pace, TICK};
 use luthier_env::{Disk, DiskFile, DiskLock, Env, Mono, Task};
 use luthier_store::{Answer, ClusterStatus, Command, Error, ErrorKind, Machine, Result, State};
 use prost::Message;
@@ -38,6 +41,8 @@ pub(crate) enum Ask {
     Change(Change, oneshot::Sender<Result<()>>),
     /// Say who the members are, and who leads.
     Status(oneshot::Sender<ClusterStatus>),
+    /// Write a checkpoint.
+    Checkpoint(oneshot::Sender<Result<()>>),
     /// Finish what has begun, and stop. Answered when the directory is free again.
     Close(oneshot::Sender<()>),
 }
@@ -58,7 +63,7 @@ pub(crate) struct Proposal {
     pub(crate) encoded: Bytes,
     pub(crate) answer: oneshot::Sender<Result<Answer>>,
     /// Its part of what may wait, given back with the answer.
-    pub(crate) _room: OwnedSemaphorePermit,
+    pub(crate) room: OwnedSemaphorePermit,
 }
 
 /// Drives a [`Node`]: writes what it has to write, applies what it commits.
@@ -88,8 +93,10 @@ pub(crate) struct Member {
     changes: BTreeMap<u64, oneshot::Sender<Result<()>>>,
     /// The next segment.
     ahead: Option<Beside<Box<dyn DiskFile>>>,
-    /// The checkpoint that is being written, and the index at which it stands.
-    checkpoint: Option<(u64, Beside<()>)>,
+    /// The checkpoint that is being written.
+    checkpoint: Option<Task<()>>,
+    /// Those who wait for the next one.
+    want_checkpoint: Vec<oneshot::Sender<Result<()>>>,
     /// Where the last one stood, or would have stood: another makes sense only after it.
     checkpointed: u64,
     /// The removal of what a checkpoint made superfluous.
@@ -103,7 +110,12 @@ pub(crate) struct Member {
     /// Members that the state does not know yet.
     strangers: BTreeMap<u64, Peer>,
     /// What ended beside.
-    done: (mpsc::UnboundedSender<Done>, mpsc::UnboundedReceiver<Done>),
+    done: mpsc::UnboundedSender<Done>,
+    pace: Pace,
+    /// Of a commit in place, until the thread learns of it.
+    failure: Option<Error>,
+    /// Those who wait for the directory to be free.
+    closing: Vec<oneshot::Sender<()>>,
     next_tick: Mono,
     /// When to introduce itself again.
     next_word: Mono,
@@ -112,7 +124,11 @@ pub(crate) struct Member {
 }
 
 /// What a task of the member came to.
-enum Done {
+pub(crate) enum Done {
+    /// With the index at which it stands.
+    Checkpoint(Result<u64>),
+    /// See [`Member::failure`].
+    Failed,
     Sent(u64, bool),
     Arrived(Result<Box<(Half, State)>>),
 }
@@ -129,12 +145,8 @@ type Beside<T> = Task<io::Result<T>>;
 
 /// Why a member stops that is none any more.
 pub(crate) const REMOVED: &str = "the others have removed this member";
-/// So many asks are taken at a time.
-const BATCH: usize = 1024;
 /// What a record has beside its commands, for each of them and in all.
 const SLACK: usize = 64;
-/// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
-const TICK: Duration = Duration::from_millis(50);
 /// How long a leader that is closed waits for another to lead.
 const FAREWELL: Duration = Duration::from_secs(2);
 
@@ -148,6 +160,7 @@ pub(crate) struct Parts {
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) leads: Option<Arc<AtomicBool>>,
     pub(crate) term: Arc<AtomicU64>,
+    pub(crate) done: mpsc::UnboundedSender<Done>,
 }
 
 impl Member {
@@ -177,113 +190,29 @@ impl Member {
             incoming: None,
             arrived: None,
             strangers: BTreeMap::new(),
-            done: mpsc::unbounded_channel(),
+            done: parts.done,
+            pace: Pace::default(),
+            failure: None,
+            closing: vec![],
+            want_checkpoint: vec![],
             next_tick: env.now() + TICK,
             next_word: env.now(),
             leaving: None,
         }
     }
 
-    /// Runs until closed, abandoned or failed.
-    pub(crate) async fn run(
-        mut self,
-        mut asks: mpsc::Receiver<Ask>,
-        letters: mpsc::Receiver<Letter>,
-    ) {
-        #[cfg(feature = "testing")]
-        let _witness = crate::testing::Witness;
-        let mut closed = None;
-        let ended = self.serve(&mut asks, letters, &mut closed).await;
-        self.stop(asks, ended.err()).await;
-        if let Some(closed) = closed {
-            let _ = closed.send(());
-        }
+    fn ticket(&mut self) -> u64 {
+        self.next_ticket += 1;
+        self.next_ticket
     }
 
-    async fn serve(
-        &mut self,
-        asks: &mut mpsc::Receiver<Ask>,
-        mut letters: mpsc::Receiver<Letter>,
-        closed: &mut Option<oneshot::Sender<()>>,
-    ) -> Result<()> {
-        let (mut batch, mut post) = (Vec::new(), Vec::new());
-        if self.node.alone() {
-            self.turn(vec![Input::Campaign]).await?;
-        }
-        let first = self.introduce().into_iter().collect();
-        self.turn(first).await?;
-        while closed.is_none() || self.stays() {
-            if self.network.is_none() && !self.node.alone() {
-                let what = "it has other members, and needs a network to reach them";
-                return Err(Error::new(ErrorKind::Invalid, "open").with_subject(what));
-            }
-            // one that is alone has nobody to hear from, and nobody waits for its heartbeat
-            let ticks = !self.node.alone() || self.node.busy() || self.leaving.is_some();
-            let (env, at) = (self.env.clone(), self.next_tick);
-            let tick = async move {
-                match ticks {
-                    true => env.sleep_until(at).await,
-                    false => std::future::pending().await,
-                }
-            };
-            let mut inputs = luthier_env::select! {
-                count = asks.recv_many(&mut batch, BATCH) => {
-                    if count == 0 {
-                        return Ok(()); // nobody has the store any more
-                    }
-                    vec![]
-                }
-                count = letters.recv_many(&mut post, BATCH), if self.network.is_some() => {
-                    if count == 0 {
-                        return Ok(());
-                    }
-                    vec![]
-                }
-                (index, written) = storage::finished(&mut self.checkpoint) => {
-                    self.checkpointed(index, written);
-                    vec![]
-                }
-                Some(done) = self.done.1.recv() => self.done(done),
-                () = tick => vec![],
-            };
-            if self.network.is_some() {
-                while post.len() < BATCH
-                    && let Ok(letter) = letters.try_recv()
-                {
-                    post.push(letter);
-                }
-                for letter in post.drain(..) {
-                    self.read(letter, &mut inputs).await;
-                }
-            }
-            inputs.extend(self.take(&mut batch, closed).await);
-            if ticks && self.env.now() >= self.next_tick {
-                // after what came in: whoever was held up must not take that for silence
-                self.next_tick = self.env.now() + TICK;
-                inputs.push(Input::Tick);
-                if self.env.now() >= self.next_word {
-                    inputs.extend(self.introduce());
-                    self.remind();
-                }
-            }
-            self.turn(inputs).await?;
-            self.begin_checkpoint();
-        }
-        Ok(())
+    fn propose(&mut self, proposal: Proposal) -> Input {
+        let (ticket, encoded) = (self.ticket(), proposal.encoded.clone());
+        self.waiting.insert(ticket, proposal);
+        Input::Propose(ticket, encoded)
     }
 
-    /// Whether this member still waits for another to take over.
-    fn stays(&self) -> bool {
-        let leads = self.node.leads() && self.node.place().voters.len() > 1;
-        self.leaving
-            .is_some_and(|until| (leads || !self.waiting.is_empty()) && self.env.now() < until)
-    }
-
-    async fn take(
-        &mut self,
-        batch: &mut Vec<Ask>,
-        closed: &mut Option<oneshot::Sender<()>>,
-    ) -> Vec<Input> {
+    async fn take(&mut self, batch: &mut Vec<Ask>) -> Vec<Input> {
         if batch.is_empty() {
             return vec![];
         }
@@ -295,23 +224,20 @@ impl Member {
         let room = self.make_room(length).await;
         let mut inputs = Vec::with_capacity(batch.len());
         for ask in batch.drain(..) {
-            let ticket = self.next_ticket;
-            self.next_ticket += 1;
             match ask {
                 Ask::Submit(p) => match &room {
                     Err(e) if p.command.growth() > 0 || !self.log.fits(length) => {
                         drop(p.answer.send(Err(e.clone())));
                     }
-                    _ => {
-                        inputs.push(Input::Propose(ticket, p.encoded.clone()));
-                        self.waiting.insert(ticket, p);
-                    }
+                    _ => inputs.push(self.propose(p)),
                 },
                 Ask::Barrier(answer) => {
+                    let ticket = self.ticket();
                     inputs.push(Input::Read(ticket));
                     self.reads.insert(ticket, answer);
                 }
                 Ask::Change(change, answer) => {
+                    let ticket = self.ticket();
                     inputs.push(match change {
                         Change::Add(peer) => Input::Add(ticket, peer),
                         Change::Update(id, address) => Input::Add(ticket, self.moved(id, address)),
@@ -321,11 +247,12 @@ impl Member {
                     });
                     self.changes.insert(ticket, answer);
                 }
+                Ask::Checkpoint(answer) => self.want_checkpoint.push(answer),
                 Ask::Status(answer) => {
                     let _ = answer.send(self.status());
                 }
                 Ask::Close(answer) => {
-                    *closed = Some(answer);
+                    self.closing.push(answer);
                     if !self.node.alone() {
                         self.leaving = Some(self.env.now() + FAREWELL);
                         inputs.push(Input::Resign);
@@ -452,7 +379,9 @@ impl Member {
             let revision = self.machine.status().revision;
             let began = self.env.now();
             self.log.append(revision, &body, last).map_err(failed)?;
-            self.counted.log_syncs.record(self.env.now() - began);
+            let now = self.env.now();
+            self.counted.log_syncs.record(now - began);
+            self.pace.record(now);
             inputs.push(Input::Written(number));
         }
         if let Some(place) = out.install {
@@ -460,12 +389,7 @@ impl Member {
         }
         self.post(out.replies);
         for (ticket, command) in out.committed {
-            match ticket.and_then(|t| self.waiting.remove(&t)) {
-                // nobody may wait for it any more
-                Some(p) => drop(p.answer.send(self.machine.apply(&p.command))),
-                // what failed when it was first applied fails again
-                None => drop(self.machine.apply(&Command::decode(command)?)),
-            }
+            self.apply(ticket, command)?;
         }
         for (ticket, done) in out.changed {
             if let Some(answer) = self.changes.remove(&ticket) {
@@ -490,6 +414,21 @@ impl Member {
         Ok(())
     }
 
+    /// Applies a committed command, and answers whoever waits for it here.
+    fn apply(&mut self, ticket: Option<u64>, command: Bytes) -> Result<()> {
+        if let Some(p) = ticket.and_then(|t| self.waiting.remove(&t)) {
+            drop(p.room); // before the writer can come again
+            let _ = p.answer.send(self.machine.apply(&p.command));
+            return Ok(());
+        }
+        let command = Command::decode(command)?;
+        // what failed when it was first applied fails again
+        if self.machine.apply(&command).is_ok() && matches!(command, Command::Compact(_)) {
+            self.reclaim();
+        }
+        Ok(())
+    }
+
     /// Tells whoever waits that nothing came in time.
     fn fail(&mut self, ticket: u64, kind: ErrorKind) {
         let why =
@@ -505,7 +444,12 @@ impl Member {
     }
 
     /// Tells everybody who waits, and frees the directory.
-    async fn stop(mut self, mut asks: mpsc::Receiver<Ask>, why: Option<Error>) {
+    async fn stop(
+        mut self: Box<Self>,
+        mut unserved: Vec<Ask>,
+        mut asks: mpsc::Receiver<Ask>,
+        why: Option<Error>,
+    ) {
         let ended = Error::new(ErrorKind::Unavailable, "write");
         let ended = match why {
             None => ended.with_subject("the store was closed"),
@@ -524,28 +468,31 @@ impl Member {
         }
         self.machine.end(ended.clone());
         asks.close();
-        let mut others = Vec::new();
+        let mut closing = std::mem::take(&mut self.closing);
         while let Some(ask) = asks.recv().await {
+            unserved.push(ask);
+        }
+        for ask in unserved {
             match ask {
                 Ask::Submit(p) => drop(p.answer.send(Err(ended.clone()))),
-                Ask::Barrier(answer) | Ask::Change(_, answer) => {
+                Ask::Barrier(answer) | Ask::Change(_, answer) | Ask::Checkpoint(answer) => {
                     let _ = answer.send(Err(ended.clone()));
                 }
                 Ask::Status(answer) => drop(answer),
-                Ask::Close(answer) => others.push(answer),
+                Ask::Close(answer) => closing.push(answer),
             }
         }
         if let Some(made) = self.ahead.take() {
             let _ = made.await;
         }
-        if let Some((_, written)) = self.checkpoint.take() {
+        if let Some(written) = self.checkpoint.take() {
             let _ = written.await;
         }
         if let Some(swept) = self.sweep.take() {
             let _ = swept.await;
         }
         drop(self);
-        for closed in others {
+        for closed in closing {
             let _ = closed.send(());
         }
     }

@@ -4,7 +4,7 @@ use crate::{
     directory::{self, New, Remains},
     header::io_error,
     letter::Letter,
-    member::{Ask, Member, Parts, Proposal},
+    member::{Ask, Driver, Member, Parked, Parts, Proposal, STREAK},
     place::Place,
     transport::{Inbox, Network},
 };
@@ -19,7 +19,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -59,6 +59,10 @@ pub struct Options {
     pub segment: u64,
     /// A checkpoint is written when the log has so many bytes, and more than half as many as the state. 32 MiB unless changed.
     pub log: u64,
+    /// Whether the only writer of the only member may commit on its own thread, which about doubles its rate. That blocks the thread
+    /// for one fdatasync, and happens only after 16 commits within 2 ms of each other. Turn it off for a runtime that must not
+    /// stand still when a fast disk suddenly hangs. On unless changed.
+    pub commit_in_place: bool,
 }
 
 impl Default for Options {
@@ -68,6 +72,7 @@ impl Default for Options {
             cluster: None,
             segment: 8 << 20,
             log: 32 << 20,
+            commit_in_place: true,
         }
     }
 }
@@ -76,6 +81,11 @@ impl Options {
     /// Sets what the store takes at most.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
+        self
+    }
+    /// Sets [`commit_in_place`](Self::commit_in_place).
+    pub fn with_commit_in_place(mut self, allowed: bool) -> Self {
+        self.commit_in_place = allowed;
         self
     }
     /// Requires a cluster.
@@ -167,7 +177,9 @@ impl RaftStore {
         let leads = network.as_ref().map(|_| Arc::new(AtomicBool::new(false)));
         let (asks, taken) = mpsc::channel(1024);
         let term = Arc::new(AtomicU64::new(node.term()));
+        let (done, ended) = mpsc::unbounded_channel();
         let parts = Parts {
+            done,
             term: term.clone(),
             files,
             node,
@@ -177,10 +189,14 @@ impl RaftStore {
             alone: alone.clone(),
             leads: leads.clone(),
         };
-        let run = Member::new(env, options, parts).run(taken, post);
+        let driver = Driver::new(taken, post, ended);
+        let parked = driver.parked();
+        let run = driver.run(Box::new(Member::new(env, options, parts)));
         let running = env.thread("store", run);
         let ordered = Ordered {
             asks,
+            parked,
+            lone: AtomicU32::new(0),
             room: Arc::new(Semaphore::new(ROOM)),
             machine: machine.clone(),
             alone,
@@ -289,6 +305,16 @@ impl RaftStore {
         Ok(self.cluster_status().await?.members)
     }
 
+    /// Writes a checkpoint now, while writes go on, so that the next start has less of the log to read.
+    ///
+    /// # Errors
+    /// Those of the file system; the log then still has everything.
+    pub async fn checkpoint(&self) -> Result<()> {
+        let (answer, told) = oneshot::channel();
+        self.ask(Ask::Checkpoint(answer), "checkpoint").await?;
+        told.await.map_err(|_| closed("checkpoint"))?
+    }
+
     async fn ask(&self, ask: Ask, op: &'static str) -> Result<()> {
         let asks = &self.store.sequencer().asks;
         asks.send(ask).await.map_err(|_| closed(op))
@@ -327,6 +353,9 @@ const POST: usize = 4096;
 #[derive(Debug)]
 struct Ordered {
     asks: mpsc::Sender<Ask>,
+    parked: Parked,
+    /// So many commands in a row came while no other was under way.
+    lone: AtomicU32,
     room: Arc<Semaphore>,
     machine: Machine,
     /// There is no other member: what this one has not applied, nobody was told.
@@ -338,6 +367,20 @@ struct Ordered {
 }
 
 impl Ordered {
+    /// Whether commands come one after the other, the caller's with its `size` included.
+    async fn is_serial(&self, size: u32) -> bool {
+        if self.room.available_permits() + size as usize != ROOM
+            || !self.alone.load(Ordering::Relaxed)
+        {
+            self.lone.store(0, Ordering::Relaxed);
+            return false;
+        }
+        if self.lone.fetch_add(1, Ordering::Relaxed) % STREAK == STREAK - 1 {
+            tokio::task::yield_now().await; // commits in place would hide the other writers of this thread
+        }
+        self.lone.load(Ordering::Relaxed) >= STREAK
+    }
+
     async fn read_index(&self) -> Result<()> {
         let (answer, told) = oneshot::channel();
         self.asks
@@ -372,12 +415,16 @@ impl Sequencer for Ordered {
             command,
             encoded,
             answer,
-            _room: room.map_err(|_| closed("write"))?,
+            room: room.map_err(|_| closed("write"))?,
         };
-        self.asks
-            .send(Ask::Submit(proposal))
-            .await
-            .map_err(|_| closed("write"))?;
+        let proposal = match self.is_serial(size).await {
+            true => self.parked.commit(proposal),
+            false => Some(proposal),
+        };
+        if let Some(proposal) = proposal {
+            let sent = self.asks.send(Ask::Submit(proposal)).await;
+            sent.map_err(|_| closed("write"))?;
+        }
         told.await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Indeterminate, "write")))
     }

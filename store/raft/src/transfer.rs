@@ -10,8 +10,9 @@ use crate::{
     transport::Network,
 };
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use luthier_env::Env;
-use luthier_store::{Result, State};
+use luthier_store::{BackupStream, Result, State};
 use std::{io, time::Duration};
 use tokio::sync::mpsc;
 
@@ -32,7 +33,6 @@ pub(crate) struct Parcel {
     pub(crate) to: Peer,
     pub(crate) term: u64,
     pub(crate) place: Place,
-    pub(crate) state: State,
 }
 
 /// An answer that takes longer is asked for again,
@@ -42,9 +42,15 @@ const TRIES: u32 = 120;
 
 impl Parcel {
     /// Sends all of it; whether the other has it in use.
-    pub(crate) async fn send(self, env: Env, mut answers: mpsc::Receiver<Received>) -> bool {
-        let pieces = self.state.save().chain([Bytes::new()]);
-        for (number, data) in (0..).zip(pieces) {
+    pub(crate) async fn send(
+        self,
+        env: Env,
+        state: BackupStream,
+        mut answers: mpsc::Receiver<Received>,
+    ) -> bool {
+        let pieces = state.chain(stream::iter([Ok(Bytes::new())]));
+        let mut pieces = stream::iter(0..).zip(pieces);
+        while let Some((number, Ok(data))) = pieces.next().await {
             let piece = Piece {
                 term: self.term,
                 place: Some(self.place.clone()),
@@ -165,10 +171,10 @@ impl Incoming {
 }
 
 /// Has a whole state last, and reads it back.
-pub(crate) fn finish(writer: Writer) -> Result<(Half, State)> {
+pub(crate) async fn finish(env: &Env, writer: Writer) -> Result<(Half, State)> {
     let half = writer
         .finish()
         .map_err(|e| crate::header::io_error("write", "a state", e))?;
-    let state = half.read()?;
+    let state = half.read(env).await?;
     Ok((half, state))
 }

@@ -39,19 +39,22 @@ impl Member {
     }
 
     fn finish(&self, writer: checkpoint::Writer) {
-        let (env, files, done) = (self.env.clone(), self.files.clone(), self.done.0.clone());
+        let (env, files, done) = (self.env.clone(), self.files.clone(), self.done.clone());
         let work = async move {
-            let whole = env.blocking(move || transfer::finish(writer)).await;
-            let gone = |e| Error::new(ErrorKind::Corrupt, "receive").with_source(e);
-            let whole = whole.map_err(gone).flatten().map(Box::new);
+            let whole = transfer::finish(&env, writer).await.map(Box::new);
             let _ = done.send(Done::Arrived(whole));
             drop(files);
         };
-        self.env.spawn("store arrival", work).detach();
+        self.env.thread("store arrival", work).detach();
     }
 
     pub(super) fn done(&mut self, done: Done) -> Vec<Input> {
         match done {
+            Done::Failed => vec![],
+            Done::Checkpoint(written) => {
+                self.checkpointed(written);
+                vec![]
+            }
             Done::Sent(to, whole) => {
                 self.sending.remove(&to);
                 self.node.pin(!self.sending.is_empty());
@@ -78,7 +81,7 @@ impl Member {
     pub(super) fn send_state(&mut self, to: u64, place: Place) {
         let known = place.peer(to).or_else(|| self.strangers.get(&to)).cloned();
         let (Some(network), Some(peer)) = (&self.network, known) else {
-            return drop(self.done.0.send(Done::Sent(to, false)));
+            return drop(self.done.send(Done::Sent(to, false)));
         };
         let (term, index) = (self.node.term(), place.index);
         tracing::info!(to, index, "a member is sent the state");
@@ -89,7 +92,6 @@ impl Member {
             to: peer,
             term,
             place,
-            state: self.machine.state(),
         };
         let (answers, told) = mpsc::channel(16);
         let sending = Sending {
@@ -101,12 +103,13 @@ impl Member {
             return; // the end of the one before is still to come, and begins another
         }
         self.node.pin(true);
-        let (env, done) = (self.env.clone(), self.done.0.clone());
+        let (env, done) = (self.env.clone(), self.done.clone());
+        let state = self.machine.state().stream(&env);
         let work = async move {
-            let whole = parcel.send(env, told).await;
+            let whole = parcel.send(env, state, told).await;
             let _ = done.send(Done::Sent(to, whole));
         };
-        self.env.spawn("store transfer", work).detach();
+        self.env.thread("store transfer", work).detach();
     }
 
     /// Puts the state that arrived in place of the one there is, with a log that begins there.
@@ -118,7 +121,10 @@ impl Member {
         let next = self.make_segment(0).await.map_err(failed)?;
         half.publish(self.log.newest() + 1).map_err(failed)?;
         self.log.renew(next).map_err(failed)?;
-        self.machine.replace(state);
+        let former = self.machine.replace(state);
+        self.env
+            .thread("store discard", async { drop(former) })
+            .detach();
         self.next_word = self.env.now();
         tracing::info!(index = place.index, "took over the state of another member");
         Ok(())

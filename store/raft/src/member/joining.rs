@@ -30,9 +30,7 @@ impl Member {
         if peer == known || !place.has(id) {
             return None;
         }
-        let input = Input::Add(self.next_ticket, peer);
-        self.next_ticket += 1;
-        Some(input)
+        Some(Input::Add(self.ticket(), peer))
     }
 
     /// Answers one who wants to know the cluster, or to be a member of it.
@@ -57,12 +55,10 @@ impl Member {
         if cluster != 0 && !place.has(peer.id) {
             // whoever was found at its address before has lost all it had
             let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
-            let input = match place.peers.iter().find(same) {
-                Some(old) => Input::Remove(self.next_ticket, old.id),
-                None => Input::Add(self.next_ticket, peer.clone()),
-            };
-            inputs.push(input);
-            self.next_ticket += 1;
+            inputs.push(match place.peers.iter().find(same).map(|old| old.id) {
+                Some(old) => Input::Remove(self.ticket(), old),
+                None => Input::Add(self.ticket(), peer.clone()),
+            });
         }
         if let Some(network) = &self.network {
             network.transport.send(&peer, self.addresses(peer.id));

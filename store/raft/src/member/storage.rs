@@ -1,6 +1,6 @@
 //! Work on the disk that runs beside the commits: new segments, checkpoints, and removing what they cover.
 
-use super::{Beside, Member};
+use super::{Beside, Done, Member};
 use crate::{checkpoint, header::io_error, log::Log};
 use luthier_env::DiskFile;
 use luthier_store::Result;
@@ -12,12 +12,19 @@ const RESERVE: u64 = 16;
 impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
-        let length = length + (self.options.segment / RESERVE) as usize;
-        if self.log.fits(length) {
+        if self.has_room(length) {
             return Ok(());
         }
-        let made = self.next_segment(length).await;
+        let made = self.next_segment(self.with_reserve(length)).await;
         made.map_err(|e| io_error("write", "the next segment of the log", e))
+    }
+
+    pub(super) fn has_room(&self, length: usize) -> bool {
+        self.log.fits(self.with_reserve(length))
+    }
+
+    fn with_reserve(&self, length: usize) -> usize {
+        length + (self.options.segment / RESERVE) as usize
     }
 
     pub(super) async fn next_segment(&mut self, length: usize) -> io::Result<()> {
@@ -48,36 +55,50 @@ impl Member {
         name: &str,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Beside<T> {
-        let (env, files) = (self.env.clone(), self.files.clone());
-        let work = async move {
-            let inside = move || {
-                let done = work();
-                drop(files);
-                done
-            };
-            env.blocking(inside).await.map_err(io::Error::other)?
-        };
-        self.env.spawn(format!("store {name}"), work)
+        let files = self.files.clone();
+        self.env.thread(format!("store {name}"), async move {
+            let _locked = files;
+            work()
+        })
     }
 
-    /// Begins a checkpoint when the log has grown beyond what the state is worth.
+    /// Frees compacted history.
+    pub(super) fn reclaim(&self) {
+        let (env, machine) = (self.env.clone(), self.machine.clone());
+        self.env
+            .thread("store reclaim", async move { machine.reclaim(&env).await })
+            .detach();
+    }
+
+    /// Begins a checkpoint when the log has grown beyond what the state is worth, or somebody wants one.
     pub(super) fn begin_checkpoint(&mut self) {
         let worth = self.options.log.max(self.machine.status().bytes / 2);
-        let stands = self.node.place().index <= self.checkpointed;
-        if stands || self.checkpoint.is_some() || self.log.length() < worth {
+        let due = self.node.place().index > self.checkpointed && self.log.length() >= worth;
+        if self.checkpoint.is_some() || !due && self.want_checkpoint.is_empty() {
             return;
         }
         let (place, segment) = (self.node.place().clone(), self.log.oldest());
         let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
         self.checkpointed = index;
-        let write = move || checkpoint::write(&files.disk, files.cluster, &place, segment, &state);
-        self.checkpoint = Some((index, self.beside("checkpoint", write)));
+        let write = checkpoint::write_in_background(self.env.clone(), files, place, segment, state);
+        let (done, waiting) = (self.done.clone(), std::mem::take(&mut self.want_checkpoint));
+        let work = async move {
+            let written = write
+                .await
+                .map_err(|e| io_error("write", "a checkpoint", e));
+            let _ = done.send(Done::Checkpoint(written.clone().map(|()| index)));
+            for answer in waiting {
+                let _ = answer.send(written.clone());
+            }
+        };
+        self.checkpoint = Some(self.env.thread("store checkpoint", work));
     }
 
     /// With a checkpoint in place, what it covers can go.
-    pub(super) fn checkpointed(&mut self, index: u64, written: io::Result<()>) {
+    pub(super) fn checkpointed(&mut self, written: Result<u64>) {
+        self.checkpoint = None;
         match written {
-            Ok(()) => self.sweep(index),
+            Ok(index) => self.sweep(index),
             // the log has everything, and the next one is tried after the next write
             Err(e) => tracing::warn!(error = %e, "no checkpoint could be written"),
         }
@@ -96,17 +117,4 @@ impl Member {
         };
         self.sweep = Some(self.beside("sweep", remove));
     }
-}
-
-/// The checkpoint's end, if one is being written.
-pub(super) async fn finished(checkpoint: &mut Option<(u64, Beside<()>)>) -> (u64, io::Result<()>) {
-    let Some((index, written)) = checkpoint else {
-        return std::future::pending().await;
-    };
-    let (index, written) = (*index, written.await);
-    *checkpoint = None;
-    (
-        index,
-        written.unwrap_or_else(|gone| Err(io::Error::other(gone))),
-    )
 }
