@@ -44,7 +44,7 @@ async fn save(dir: &Path, file: &Path) -> Outcome {
         stopped = RaftStore::read(&env, store)
             .await
             .map_err(|e| e.to_string())?;
-        snapshot::write(stream::iter(stopped.state.save().map(Ok))).boxed()
+        snapshot::write(&env, stream::iter(stopped.state.save().map(Ok))).boxed()
     };
     let failed = |e: io::Error| format!("{}: {e}", file.display());
     let whole = std::path::absolute(file).map_err(failed)?;

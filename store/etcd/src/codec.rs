@@ -1,5 +1,6 @@
 //! Messages as bytes, with buffers of their size: those of tonic are made for larger ones.
 
+use bytes::BufMut;
 use prost::Message;
 use std::marker::PhantomData;
 use tonic::{
@@ -41,7 +42,7 @@ where
     }
 }
 
-/// Makes room for a message before it is written.
+/// Writes a message in one piece: tonic's buffer is slow to take single bytes.
 #[derive(Debug)]
 pub(crate) struct Encoder<T>(PhantomData<T>);
 
@@ -50,9 +51,8 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        into.reserve(message.encoded_len());
-        let written = message.encode(into);
-        written.map_err(|e| Status::internal(e.to_string()))
+        into.put_slice(&message.encode_to_vec());
+        Ok(())
     }
     fn buffer_settings(&self) -> BufferSettings {
         small()

@@ -48,6 +48,7 @@
 
 mod client;
 mod codec;
+mod cork;
 #[cfg(test)]
 #[path = "../../fuzz/mutation.rs"]
 mod mutation;

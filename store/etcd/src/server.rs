@@ -13,6 +13,7 @@ mod probes;
 mod range;
 mod totals;
 mod txn;
+mod unary;
 mod watch;
 
 use crate::proto::ResponseHeader;

@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, Stream, StreamExt};
+use luthier_env::Env;
 use luthier_store::{Error, ErrorKind, Result};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::{self, Read};
@@ -14,33 +15,23 @@ const MAGIC: &[u8; 8] = b"LUTHSNAP";
 const SECTOR: usize = 512;
 
 /// The file for the pieces of a backup, part by part. It ends with the first error among them.
-pub fn write(
-    pieces: impl Stream<Item = Result<Bytes>> + Send + Unpin,
-) -> impl Stream<Item = Result<Bytes>> + Send {
-    let begin = (Some(pieces), Context::new(&SHA256), 0);
-    stream::try_unfold(begin, |(pieces, mut sum, mut length)| async move {
-        let Some(mut pieces) = pieces else {
+pub fn write<S: Stream<Item = Result<Bytes>> + Send + Unpin>(
+    env: &Env,
+    pieces: S,
+) -> impl Stream<Item = Result<Bytes>> + Send + use<S> {
+    let begin = Some((env.clone(), pieces, Summed::new(())));
+    stream::try_unfold(begin, |rest| async move {
+        let Some((env, mut pieces, mut written)) = rest else {
             return Ok(None);
         };
-        let mut part = BytesMut::new();
-        if length == 0 {
-            part.put_slice(MAGIC);
-        }
         let piece = pieces.next().await.transpose()?;
-        let last = piece.is_none();
-        let piece = piece.unwrap_or_default();
-        part.put_u32(piece.len() as u32);
-        part.put_slice(&piece);
-        length += part.len();
-        if last {
-            part.put_bytes(0, length.next_multiple_of(SECTOR) - length);
-        }
-        sum.update(&part);
-        if last {
-            part.put_slice(sum.clone().finish().as_ref());
-        }
-        let next = (!last).then_some(pieces);
-        Ok(Some((part.freeze(), (next, sum, length))))
+        let more = piece.is_some();
+        let framed = env
+            .background(move || (written.frame(piece), written))
+            .await;
+        let (part, written) =
+            framed.map_err(|e| Error::new(ErrorKind::Unavailable, "save").with_source(e))?;
+        Ok(Some((part, more.then_some((env, pieces, written)))))
     })
 }
 
@@ -48,11 +39,7 @@ pub fn write(
 ///
 /// With feature `journal` of `luthier-store`, `State::load` takes them.
 pub fn read(file: impl Read) -> impl Iterator<Item = Result<Bytes>> {
-    let mut file = Some(Summed {
-        file,
-        sum: Context::new(&SHA256),
-        length: 0,
-    });
+    let mut file = Some(Summed::new(file));
     std::iter::from_fn(move || {
         let next = file.as_mut()?.piece().transpose();
         if !matches!(next, Some(Ok(_))) {
@@ -70,6 +57,36 @@ struct Summed<R> {
     file: R,
     sum: Context,
     length: usize,
+}
+
+impl<R> Summed<R> {
+    fn new(file: R) -> Self {
+        Self {
+            file,
+            sum: Context::new(&SHA256),
+            length: 0,
+        }
+    }
+
+    /// The part of the file for the next piece, or its end.
+    fn frame(&mut self, piece: Option<Bytes>) -> Bytes {
+        let mut part = BytesMut::new();
+        if self.length == 0 {
+            part.put_slice(MAGIC);
+        }
+        let data = piece.as_deref().unwrap_or_default();
+        part.put_u32(data.len() as u32);
+        part.put_slice(data);
+        self.length += part.len();
+        if piece.is_none() {
+            part.put_bytes(0, self.length.next_multiple_of(SECTOR) - self.length);
+        }
+        self.sum.update(&part);
+        if piece.is_none() {
+            part.put_slice(self.sum.clone().finish().as_ref());
+        }
+        part.freeze()
+    }
 }
 
 impl<R: Read> Summed<R> {
@@ -111,7 +128,9 @@ mod tests {
 
     async fn file(pieces: &[&'static [u8]]) -> Vec<u8> {
         let pieces: Vec<_> = pieces.iter().map(|p| Ok(Bytes::from_static(p))).collect();
-        let parts: Vec<_> = write(Box::pin(stream::iter(pieces))).collect().await;
+        let parts: Vec<_> = write(&Env::simulated(1), Box::pin(stream::iter(pieces)))
+            .collect()
+            .await;
         let parts: Result<Vec<_>> = parts.into_iter().collect();
         parts.expect("no piece failed").concat()
     }

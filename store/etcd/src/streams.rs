@@ -3,6 +3,7 @@
 //! hyper wants a task for each request. A request here is a few microseconds of work between two waits, less than it takes to hand a
 //! task to another thread and its answer back. So they take turns with the connection, and what they have to say leaves in one piece.
 
+use crate::cork::Corked;
 use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
@@ -34,8 +35,9 @@ impl Streams {
     }
 
     /// The connection together with its streams.
-    pub(crate) fn of<C: Future>(self, connection: C) -> Together<C> {
+    pub(crate) fn of<C: Future>(self, connection: C, socket: Corked) -> Together<C> {
         Together {
+            socket,
             connection: Box::pin(connection),
             done: None,
             new: self,
@@ -47,6 +49,7 @@ impl Streams {
 /// Ends when the connection and all of its streams have.
 pub(crate) struct Together<C: Future> {
     connection: Pin<Box<C>>,
+    socket: Corked,
     done: Option<C::Output>,
     new: Streams,
     streams: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -78,6 +81,8 @@ impl<C: Future> Future for Together<C> {
                 this.streams.extend(new);
                 continue;
             }
+            // a socket that cannot be written ends the connection at its next read
+            let _ = this.socket.poll_uncork(cx);
             if this.streams.is_empty()
                 && let Some(done) = this.done.take()
             {

@@ -1,4 +1,8 @@
-use crate::{proto::AuthenticateRequest, streams::Streams};
+use crate::{
+    cork::{Corked, Socket},
+    proto::AuthenticateRequest,
+    streams::Streams,
+};
 use futures::{FutureExt, future::BoxFuture, future::Shared};
 use http::{HeaderValue, Uri, uri::Authority};
 use hyper::{body::Incoming, client::conn::http2};
@@ -12,10 +16,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UnixStream},
-};
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tonic::{Status, body::Body};
 
@@ -253,9 +254,9 @@ impl Inner {
 
     async fn begin(
         &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        stream: impl Socket,
     ) -> Result<http2::SendRequest<Body>, Box<dyn StdError + Send + Sync>> {
-        let streams = Streams::default();
+        let (streams, socket) = (Streams::default(), Corked::new(stream));
         let (requests, connection) = http2::Builder::new(streams.clone())
             .timer(TokioTimer::new())
             .initial_stream_window_size(WINDOWS.0)
@@ -263,10 +264,10 @@ impl Inner {
             .keep_alive_interval(ALIVE)
             .keep_alive_timeout(ALIVE)
             .keep_alive_while_idle(true)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(socket.clone()))
             .await?;
         let work = async move {
-            if let Err(error) = streams.of(connection).await {
+            if let Err(error) = streams.of(connection, socket).await {
                 tracing::debug!(%error, "a connection to etcd ended");
             }
         };

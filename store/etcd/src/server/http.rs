@@ -2,10 +2,12 @@
 
 use super::{
     Core, auth::AuthService, cluster::ClusterService, flight::Held, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, watch::WatchService,
+    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary,
+    watch::WatchService,
 };
 use crate::{
-    proto::{self, DESCRIPTORS},
+    cork::{Corked, Socket},
+    proto::{self, DESCRIPTORS, kv_server::Kv},
     streams::Streams,
 };
 use http::{HeaderValue, header::CONTENT_TYPE};
@@ -23,10 +25,9 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Status, body::Body, server::NamedService};
-use tower::{Service, ServiceExt, util::BoxCloneSyncService};
+use tower::{Service, ServiceExt};
 
 /// How long a client may take for the handshake, and for its first bytes.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
 /// Beyond a request's own limit, so that it is refused in the right words and not by the transport.
 const SLACK: usize = 512 << 10;
 
-pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+pub(super) async fn serve<S: Socket>(
     core: Arc<Core>,
     accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<S>>,
     tls: Option<Arc<rustls::ServerConfig>>,
@@ -82,12 +83,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let _ = env.timeout(DRAIN, ended.recv()).await;
 }
 
-async fn converse(
-    env: &Env,
-    services: Arc<Services>,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    closing: Cancel,
-) {
+async fn converse(env: &Env, services: Arc<Services>, stream: impl Socket, closing: Cancel) {
     let mut stream = Begun::new(stream);
     let begun = luthier_env::select! {
         begun = env.timeout(HANDSHAKE, stream.begin()) => begun.unwrap_or(false),
@@ -96,7 +92,7 @@ async fn converse(
     if !begun {
         return;
     }
-    let streams = Streams::default();
+    let (streams, socket) = (Streams::default(), Corked::new(stream));
     let mut builder = auto::Builder::new(streams.clone());
     builder
         .http1()
@@ -112,10 +108,10 @@ async fn converse(
         .keep_alive_timeout(Duration::from_secs(20));
     let service = service_fn(move |request| {
         let services = services.clone();
-        async move { Ok::<_, Infallible>(services.answer(request).await) }
+        Box::pin(async move { Ok::<_, Infallible>(services.answer(request).await) })
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    let mut together = streams.of(connection);
+    let connection = builder.serve_connection(TokioIo::new(socket.clone()), service);
+    let mut together = streams.of(connection, socket);
     let done = luthier_env::select! {
         done = &mut together => done,
         () = closing.cancelled() => {
@@ -129,7 +125,6 @@ async fn converse(
 }
 
 type Answer = http::Response<Body>;
-type Reflection = BoxCloneSyncService<http::Request<Incoming>, Answer, Infallible>;
 
 /// Everything that can be called, by the name of its service.
 struct Services {
@@ -141,7 +136,6 @@ struct Services {
     cluster: proto::cluster_server::ClusterServer<ClusterService>,
     auth: proto::auth_server::AuthServer<AuthService>,
     health: tonic_health::pb::health_server::HealthServer<tonic_health::server::HealthService>,
-    reflection: [Reflection; 2],
 }
 
 /// Calls one of several services by its name.
@@ -159,13 +153,6 @@ fn named<S: NamedService>(_: &S) -> &'static str {
 impl Services {
     fn new(core: Arc<Core>) -> Self {
         let most = core.options.request + SLACK;
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(DESCRIPTORS)
-        };
-        const WHOLE: &str = "the build has written it";
-        let v1 = reflection().build_v1().expect(WHOLE);
-        let v1alpha = reflection().build_v1alpha().expect(WHOLE);
         Self {
             kv: proto::kv_server::KvServer::new(KvService(core.clone()))
                 .max_decoding_message_size(most)
@@ -183,10 +170,6 @@ impl Services {
                     tonic_health::server::HealthReporter::new(),
                 ),
             ),
-            reflection: [
-                BoxCloneSyncService::new(v1),
-                BoxCloneSyncService::new(v1alpha),
-            ],
             core,
         }
     }
@@ -194,16 +177,44 @@ impl Services {
     async fn answer(&self, request: http::Request<Incoming>) -> Answer {
         let grpc = request.headers().get(CONTENT_TYPE);
         if !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc")) {
-            return self.core.probe(request.uri().path()).await;
+            return Box::pin(self.core.probe(request.uri().path())).await;
         }
+        let (kv, most) = (
+            KvService(self.core.clone()),
+            self.core.options.request + SLACK,
+        );
+        let answered = match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
+            Some("Range") => unary(request.into_body(), most, |r| kv.range(r)).await,
+            Some("Put") => unary(request.into_body(), most, |r| kv.put(r)).await,
+            Some("Txn") => unary(request.into_body(), most, |r| kv.txn(r)).await,
+            _ => Ok(Box::pin(self.dispatch(request)).await),
+        };
+        let mut answer = answered.unwrap_or_else(Status::into_http);
+        match answer.extensions_mut().remove::<Held>() {
+            Some(held) => answer.map(|body| held.until_sent(body)),
+            None => answer,
+        }
+    }
+
+    async fn dispatch(&self, request: http::Request<Incoming>) -> Answer {
+        const WHOLE: &str = "the build has written it";
+        // made when it is asked for, which is seldom: it takes memory
+        let reflection = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(DESCRIPTORS)
+        };
         let uri = request.uri().clone();
         let name = uri.path().split('/').nth(1).unwrap_or_default();
         let answered: Result<Answer, Infallible> = match name {
             "grpc.reflection.v1.ServerReflection" => {
-                self.reflection[0].clone().oneshot(request).await
+                reflection().build_v1().expect(WHOLE).oneshot(request).await
             }
             "grpc.reflection.v1alpha.ServerReflection" => {
-                self.reflection[1].clone().oneshot(request).await
+                reflection()
+                    .build_v1alpha()
+                    .expect(WHOLE)
+                    .oneshot(request)
+                    .await
             }
             name => dispatch!(
                 name,
@@ -219,10 +230,7 @@ impl Services {
         };
         let mut answer = answered.unwrap_or_else(|never| match never {});
         in_their_words(&mut answer);
-        match answer.extensions_mut().remove::<Held>() {
-            Some(held) => answer.map(|body| held.until_sent(body)),
-            None => answer,
-        }
+        answer
     }
 }
 

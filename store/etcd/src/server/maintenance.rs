@@ -113,7 +113,7 @@ impl Maintenance for MaintenanceService {
         let backup = self.0.store.backup().ok_or_else(none)?;
         let pieces = backup.save().await.map_err(|e| refuse(&e))?;
         let header = self.0.header(self.0.status().await?.revision);
-        let parts = snapshot::write(pieces).map(move |blob| {
+        let parts = snapshot::write(&self.0.env, pieces).map(move |blob| {
             Ok(SnapshotResponse {
                 header,
                 remaining_bytes: 0, // nobody knows before the end

@@ -53,7 +53,7 @@ impl Watch for WatchService {
             tick: self.0.env.sleep(self.0.options.progress),
             core: self.0.clone(),
         };
-        let responses = stream::try_unfold(talk, Talk::next);
+        let responses = stream::try_unfold(Box::new(talk), Talk::next);
         Ok(Response::new(responses.boxed()))
     }
 }
@@ -132,7 +132,7 @@ impl Core {
 }
 
 impl Talk {
-    async fn next(mut self) -> Result<Option<(WatchResponse, Self)>, Status> {
+    async fn next(mut self: Box<Self>) -> Result<Option<(WatchResponse, Box<Self>)>, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(Some((response, self)));
@@ -145,7 +145,7 @@ impl Talk {
             };
             luthier_env::select! {
                 request = self.requests.message(), if self.more => match request? {
-                    Some(request) => self.take(request).await,
+                    Some(request) => Box::pin(self.take(request)).await,
                     None => self.more = false,
                 },
                 Some(seen) = self.watches.next() => self.tell(seen),
