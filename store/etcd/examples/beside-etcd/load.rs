@@ -26,42 +26,38 @@ use tokio::sync::mpsc;
 /// A row of the table.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    pub(crate) unit: &'static str,
-    /// So many times as good as etcd it has to be; below 1 for what should be small.
+    /// So many times as good as etcd it has to be.
     pub(crate) bar: f64,
-    /// The server of constants can answer it.
-    pub(crate) constants: bool,
     pub(crate) run: for<'a> fn(&'a Env, &'a Server) -> BoxFuture<'a, Outcome<f64>>,
 }
 
-macro_rules! rows { ($($name:literal $unit:literal $bar:literal $constants:literal $run:expr;)*) => {
+macro_rules! rows { ($($name:literal $bar:literal $run:expr;)*) => {
     pub(crate) const ROWS: &[Row] = &[$(Row {
-        name: $name, unit: $unit, bar: $bar, constants: $constants,
+        name: $name, bar: $bar,
         run: |env, server| Box::pin($run(env, server)),
     }),*];
 } }
 
 rows! {
-    "put, 1 client" "/s" 2.0 true async |e, s| load(e, s, 1, put).await;
-    "put, 64 clients" "/s" 2.0 true async |e, s| load(e, s, 64, put).await;
-    "put, 256 clients" "/s" 2.0 true async |e, s| load(e, s, 256, put).await;
-    "get, 64 clients" "/s" 2.0 true async |e, s| load(e, s, 64, get).await;
-    "get serializable, 64 clients" "/s" 2.0 true async |e, s| load(e, s, 64, get_stale).await;
-    "update txn, 64 clients" "/s" 3.0 true async |e, s| load(e, s, 64, update).await;
-    "create txn, 64 clients" "/s" 3.0 true async |e, s| load(e, s, 64, create).await;
-    "page of 500, 4 clients" "/s" 3.0 true async |e, s| load(e, s, 4, page).await;
-    "100 watchers, 16 writers" "events/s" 3.0 false async |e, s| watch(e, s, 100).await;
-    "1000 watchers, 16 writers" "events/s" 3.0 false async |e, s| watch(e, s, 1000).await;
-    "memory" "MB" 0.34 false async |_, s: &Server| s.memory();
+    "put, 1 client" 2.0 async |e, s| load(e, s, 1, put).await;
+    "put, 64 clients" 2.0 async |e, s| load(e, s, 64, put).await;
+    "put, 256 clients" 2.0 async |e, s| load(e, s, 256, put).await;
+    "get, 64 clients" 2.0 async |e, s| load(e, s, 64, get).await;
+    "get serializable, 64 clients" 2.0 async |e, s| load(e, s, 64, get_stale).await;
+    "update txn, 64 clients" 3.0 async |e, s| load(e, s, 64, update).await;
+    "create txn, 64 clients" 3.0 async |e, s| load(e, s, 64, create).await;
+    "page of 500, 4 clients" 3.0 async |e, s| load(e, s, 4, page).await;
+    "100 watchers, 16 writers" 3.0 async |e, s| watch(e, s, 100).await;
+    "1000 watchers, 16 writers" 3.0 async |e, s| watch(e, s, 1000).await;
 }
 
 /// Keys that are there from the beginning.
-const KEYS: u64 = 100_000;
-const VALUE: &[u8] = &[b'0'; 256];
+pub(crate) const KEYS: u64 = 100_000;
+pub(crate) const VALUE: &[u8] = &[b'0'; 256];
 /// A figure takes so long.
-const TIME: Duration = Duration::from_secs(2);
+pub(crate) const TIME: Duration = Duration::from_secs(2);
 
-fn name(n: u64) -> bytes::Bytes {
+pub(crate) fn name(n: u64) -> bytes::Bytes {
     format!("bench/{n:08}").into()
 }
 
@@ -79,9 +75,9 @@ fn put_of(key: bytes::Bytes) -> PutRequest {
     }
 }
 
-pub(crate) async fn fill(server: &Server) -> Outcome {
+pub(crate) async fn fill(server: &Server, keys: u64) -> Outcome {
     let mut kv = KvClient::new(server.channels[0].clone());
-    for from in (0..KEYS).step_by(100) {
+    for from in (0..keys).step_by(100) {
         let txn = TxnRequest {
             success: (from..from + 100).map(|n| op(name(n))).collect(),
             ..TxnRequest::default()
@@ -92,7 +88,7 @@ pub(crate) async fn fill(server: &Server) -> Outcome {
 }
 
 /// One client with what it remembers.
-struct Client {
+pub(crate) struct Client {
     kv: KvClient<Channel>,
     rng: Rng,
     /// Its own number among so many.
@@ -107,7 +103,7 @@ struct Client {
 type Answered<'a> = BoxFuture<'a, Result<(), tonic::Status>>;
 
 /// Has `clients` ask the same again and again; how often a second they were answered.
-async fn load(
+pub(crate) async fn load(
     env: &Env,
     server: &Server,
     clients: u64,
@@ -141,7 +137,7 @@ async fn load(
     Ok(done as f64 / (env.now() - begun).as_secs_f64())
 }
 
-fn put(c: &mut Client) -> Answered<'_> {
+pub(crate) fn put(c: &mut Client) -> Answered<'_> {
     let put = put_of(name(c.rng.below(KEYS)));
     Box::pin(async { c.kv.put(put).await.map(drop) })
 }
@@ -257,6 +253,7 @@ async fn watch(env: &Env, server: &Server, watchers: u64) -> Outcome<f64> {
         tasks.push(env.spawn("watchers", count));
         streams.push(asks);
     }
+    seen.store(0, Ordering::Relaxed);
     let begun = env.now();
     load(env, server, 16, put).await?;
     let rate = seen.load(Ordering::Relaxed) as f64 / (env.now() - begun).as_secs_f64();

@@ -1,33 +1,41 @@
-//! How fast a store is as an etcd, beside etcd: `cargo xtask bench store [ROW..] [--rounds N] [--json FILE]`.
+//! How fast the store is, beside etcd and beside the disk: `cargo xtask bench store [ROW..] [--rounds N] [--json FILE]`.
 //!
-//! Both run as processes of their own on this machine's disk, with the same client, in turn; a figure is the median of its
-//! rounds. A third server answers every request with the same bytes and keeps nothing: no store behind this protocol can be
-//! faster. etcd is what `ETCD` names, or `etcd-3.5` in `LUTHIER_TOOLS`, or `etcd` on the path.
+//! Servers run as processes of their own on this machine's disk, with the same client, in turn; a figure is the median of its
+//! rounds. A third server, plain hyper and tonic, answers with constants and keeps nothing. etcd is what `ETCD` names, or `etcd-3.5`
+//! in `LUTHIER_TOOLS`, or `etcd` on the path. `ROW` is a part of a row's name.
 
+mod commits;
+mod constants;
 mod load;
+mod members;
+mod report;
 mod servers;
+mod tails;
 
-use load::{ROWS, Row};
+use load::{KEYS, ROWS};
 use luthier_env::Env;
-use serde_json::json;
+use report::{Report, median};
 use servers::{Kind, Server};
 use std::process::ExitCode;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How ours has to stand to etcd, or else to the server that answers constants.
+/// That of the `luthier` command.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Of the server that answers constants: where the client is the limit, that is enough.
 const SHARE: f64 = 0.8;
 
-fn main() -> ExitCode {
+#[tokio::main(worker_threads = 2)]
+async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let threads = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
-    let runtime = threads.expect("there are threads");
-    let done = match args.split_first() {
-        Some((serve, kind)) if serve == "serve" => runtime.block_on(servers::serve(kind)),
-        _ => runtime.block_on(measure(&args)),
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let env = Env::real();
+    let done = match &args[..] {
+        ["--serve", what @ ..] => servers::serve(&env, what).await,
+        ["--download", url] => tails::download(&env, url).await,
+        args => measure(&env, args).await,
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -38,86 +46,71 @@ fn main() -> ExitCode {
     }
 }
 
-async fn measure(args: &[String]) -> Outcome {
-    let (mut names, mut rounds, mut file) = (vec![], 3_u32, None);
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        match &arg[..] {
-            "--rounds" => rounds = args.next().ok_or("--rounds wants a number")?.parse()?,
-            "--json" => file = Some(args.next().ok_or("--json wants a file")?),
-            name => names.push(name),
-        }
-    }
-    let wanted = |row: &&Row| names.is_empty() || names.iter().any(|n| row.name.contains(n));
-    let rows: Vec<&Row> = ROWS.iter().filter(wanted).collect();
+async fn measure(env: &Env, args: &[&str]) -> Outcome {
+    let mut report = Report::new(args)?;
+    rates(env, &mut report).await?;
+    memory(env, &mut report).await?;
+    commits::serial(env, &mut report).await?;
+    commits::replicated(env, &mut report).await?;
+    tails::measure(env, &mut report).await?;
+    report.finish()
+}
+
+async fn rates(env: &Env, report: &mut Report) -> Outcome {
+    let rows: Vec<_> = ROWS.iter().filter(|row| report.wants(row.name)).collect();
     if rows.is_empty() {
-        let all: Vec<_> = ROWS.iter().map(|r| r.name).collect();
-        return Err(format!("the rows are: {}", all.join(", ")).into());
+        return Ok(());
     }
-    let env = Env::real();
-    let mut servers = vec![];
-    for kind in [Kind::Ours, Kind::Etcd, Kind::Constants] {
-        let server = Server::start(&env, kind).await?;
-        if kind != Kind::Constants {
-            load::fill(&server).await?;
-        }
-        servers.push(server);
-    }
-    println!(
-        "{:34} {:>9} {:>9} {:>6} {:>10} {:>6}   µs of processor for each",
-        "", "ours", "etcd", "times", "constants", "share"
-    );
-    let mut figures = vec![];
+    let servers = [
+        Server::filled(env, Kind::Ours, KEYS).await?,
+        Server::filled(env, Kind::Etcd, KEYS).await?,
+        Server::start(env, Kind::Constants).await?,
+    ];
     for row in rows {
-        let (mut all, mut cost) = ([vec![], vec![], vec![]], [0.0; 3]);
-        for _ in 0..rounds {
-            for ((server, figures), cost) in servers.iter().zip(&mut all).zip(&mut cost) {
-                if server.kind != Kind::Constants || row.constants {
-                    let (cpu, begun) = (server.cpu()?, env.now());
-                    let figure = (row.run)(&env, server).await?;
-                    let done = figure * (env.now() - begun).as_secs_f64();
-                    *cost += (server.cpu()? - cpu) / done * 1e6 / f64::from(rounds);
-                    figures.push(figure);
-                }
+        let (mut rates, mut costs) = <([Vec<f64>; 3], [Vec<f64>; 3])>::default();
+        for _ in 0..report.rounds {
+            for (n, server) in servers.iter().enumerate() {
+                let (cpu, begun) = (server.cpu()?, env.now());
+                let rate = (row.run)(env, server).await?;
+                costs[n]
+                    .push((server.cpu()? - cpu) / (rate * (env.now() - begun).as_secs_f64()) * 1e6);
+                rates[n].push(rate);
+                server.settled(env).await?;
             }
         }
-        let [ours, etcd, constants] = all.map(median);
-        let (ours, etcd) = (ours.unwrap_or(0.0), etcd.unwrap_or(0.0));
-        // less is better for what is a size
-        let times = if row.bar < 1.0 {
-            etcd / ours
-        } else {
-            ours / etcd
-        };
-        let share = constants.map(|c| ours / c);
-        let bar = if row.bar < 1.0 {
-            1.0 / row.bar
-        } else {
-            row.bar
-        };
-        let fine = times >= bar || share.is_some_and(|s| s >= SHARE);
-        let text = |n: Option<f64>, digits| n.map_or("-".to_owned(), |n| format!("{n:.digits$}"));
-        println!(
-            "{:34} {ours:9.0} {etcd:9.0} {times:6.2} {:>10} {:>6}  {:3} {:.1} {:.1} {:.1}",
-            format!("{}, {}", row.name, row.unit),
-            text(constants, 0),
-            text(share, 2),
-            if fine { "yes" } else { "NO" },
-            cost[0],
-            cost[1],
-            cost[2],
+        let ([ours, etcd, constants], costs) = (rates.map(median), costs.map(median));
+        let figures = [
+            ("ours /s", ours),
+            ("etcd /s", etcd),
+            ("ratio", ours / etcd),
+            ("constants /s", constants),
+            ("share", ours / constants),
+            ("our CPU µs", costs[0]),
+            ("etcd CPU µs", costs[1]),
+        ];
+        report.row(
+            row.name,
+            &figures,
+            ours >= (row.bar * etcd).min(SHARE * constants),
         );
-        figures.push(json!({
-            "what": row.name, "unit": row.unit, "ours": ours, "etcd": etcd, "times": times, "constants": constants,
-        }));
-    }
-    if let Some(file) = file {
-        std::fs::write(file, format!("{:#}\n", serde_json::Value::from(figures)))?;
     }
     Ok(())
 }
 
-fn median(mut figures: Vec<f64>) -> Option<f64> {
-    figures.sort_unstable_by(f64::total_cmp);
-    figures.get(figures.len() / 2).copied()
+/// Of new servers, right after the keys were written.
+async fn memory(env: &Env, report: &mut Report) -> Outcome {
+    for (name, keys) in [("memory, 100k keys", KEYS), ("memory, 1M keys", 10 * KEYS)] {
+        if report.wants(name) {
+            let ours = Server::filled(env, Kind::Ours, keys).await?.memory()?;
+            let etcd = Server::filled(env, Kind::Etcd, keys).await?.memory()?;
+            let figures = [
+                ("ours MB", ours),
+                ("etcd MB", etcd),
+                ("ratio", ours / etcd),
+                ("bytes a key", ours * 1e6 / keys as f64),
+            ];
+            report.row(name, &figures, 3.0 * ours <= etcd);
+        }
+    }
+    Ok(())
 }

@@ -1,0 +1,35 @@
+//! Members that talk over loopback, with mutual TLS.
+
+use crate::Outcome;
+use luthier_env::{Env, RealDisk};
+use luthier_pki::{Directory, ServerIdentity, Template};
+use luthier_store_raft::{Network, Options, RaftStore, TcpTransport, Tls};
+use std::{fs, path::Path, sync::Arc};
+
+/// Opens a member in `dir`. `first` is the directory of the first member, which leaves its authority and address there.
+pub(crate) async fn open(
+    env: &Env,
+    dir: &Path,
+    first: &Path,
+    learns: bool,
+    options: Options,
+) -> Outcome<Arc<RaftStore>> {
+    let pki = Directory::open(env.clone(), first.join("pki"))?;
+    let authority = pki.authority();
+    let serves = authority.issue(env, &Template::server("member", ["127.0.0.1"]))?;
+    let calls = authority.issue(env, &Template::client("member"))?;
+    let trusted = authority.certificate_pem();
+    let server = luthier_pki::server_config(env, &ServerIdentity::new(&serves)?, trusted)?;
+    let client = luthier_pki::client_config(env, trusted, Some(&calls))?;
+    let tls = Tls::new(server, Arc::new(client), None, |_| true);
+    let transport = TcpTransport::bind(env, "127.0.0.1:0".parse()?, tls).await?;
+    let address = transport.address().to_string();
+    let join = fs::read_to_string(first.join("address")).ok();
+    fs::write(dir.join("address"), &address)?;
+    let mut network = Network::new(transport, address).with_join(join);
+    network.learns = learns;
+    let disk = Arc::new(RealDisk::new(dir.join("store"))?);
+    Ok(Arc::new(
+        RaftStore::open_member(env, disk, options, network).await?,
+    ))
+}

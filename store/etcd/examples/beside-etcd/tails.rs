@@ -1,0 +1,215 @@
+//! How long the slowest writes take while the store does something large.
+//!
+//! Four writers in the store's own process each put one key after the other. The control is the same with a spinner of the idle class
+//! in place of the large work, before and after it. Whoever receives a snapshot stands for another machine, and is of that class too.
+
+use crate::{
+    Outcome,
+    load::{self, TIME, VALUE},
+    members,
+    report::{Report, quantile},
+    servers::{Process, folder},
+};
+use futures::{TryStreamExt, future::try_join_all};
+use luthier_env::{Cancel, Env};
+use luthier_store::{Backup, Limits, Membership, Put, Store, StoreExt, Txn};
+use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, ServerOptions};
+use luthier_store_raft::{Options, RaftStore};
+use std::{ffi::OsStr, process::Command, sync::Arc, time::Duration};
+use tokio::net::TcpListener;
+
+const WRITERS: u64 = 4;
+const MILLION: u64 = 1_000_000;
+
+/// What goes on beside the writes.
+#[derive(Copy, Clone, PartialEq)]
+enum Work {
+    Compaction,
+    Checkpoint,
+    Snapshot,
+    CatchUp,
+}
+
+const ROWS: [(&str, Work); 4] = [
+    ("tail, 1M revisions compacted", Work::Compaction),
+    ("tail, checkpoint of 1 GB", Work::Checkpoint),
+    ("tail, 1 GB sent to a client", Work::Snapshot),
+    ("tail, 1 GB sent to a member", Work::CatchUp),
+];
+
+struct Bench {
+    env: Env,
+    store: Arc<RaftStore>,
+    url: String,
+    dir: tempfile::TempDir,
+}
+
+pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
+    let rows: Vec<_> = ROWS
+        .into_iter()
+        .filter(|(name, _)| report.wants(name))
+        .collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let bench = Bench::start(env).await?;
+    for (name, work) in rows {
+        let (mut during, mut control, mut took) = (vec![], vec![], Duration::ZERO);
+        // the others last long enough for a p99.9
+        let rounds = if work == Work::Compaction {
+            report.rounds
+        } else {
+            1
+        };
+        for _ in 0..rounds {
+            bench.prepare(work).await?;
+            control.extend(bench.write_during(bench.spin()).await?);
+            let (begun, other) = (env.now(), folder()?);
+            during.extend(bench.write_during(bench.run(work, &other)).await?);
+            took += (env.now() - begun) / rounds;
+            bench.remove_others().await?;
+            control.extend(bench.write_during(bench.spin()).await?);
+        }
+        let tail = |all: &mut [f64]| [0.99, 0.999].map(|part| quantile(all, part));
+        let (ours, control) = (tail(&mut during), tail(&mut control));
+        let figures = [
+            ("p99 µs", ours[0]),
+            ("p99 ratio", ours[0] / control[0]),
+            ("p99.9 µs", ours[1]),
+            ("p99.9 ratio", ours[1] / control[1]),
+            ("writes", during.len() as f64),
+            ("took s", took.as_secs_f64()),
+        ];
+        report.row(
+            name,
+            &figures,
+            ours[0] < 2.0 * control[0] && ours[1] < 2.0 * control[1],
+        );
+    }
+    bench.store.close().await;
+    Ok(())
+}
+
+/// Reads a snapshot to its end, and says so.
+pub(crate) async fn download(env: &Env, url: &str) -> Outcome {
+    let store = EtcdStore::connect(env, ClientOptions::new([url])).await?;
+    let bytes = store
+        .save()
+        .await?
+        .try_fold(0, async |bytes, part| Ok(bytes + part.len()));
+    println!("{}", bytes.await?);
+    Ok(())
+}
+
+impl Bench {
+    async fn start(env: &Env) -> Outcome<Self> {
+        // nothing large happens unless it is asked for
+        let options = Options::default().with_limits(Limits::default().with_history(u64::MAX));
+        let dir = folder()?;
+        let store = members::open(
+            env,
+            dir.path(),
+            dir.path(),
+            false,
+            options.with_log(options.segment, 1 << 40),
+        )
+        .await?;
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let server = EtcdServer::new(env, store.clone(), ServerOptions::default());
+        env.spawn("server", async move {
+            server.serve(listener, None, Cancel::new()).await
+        })
+        .detach();
+        Ok(Self {
+            env: env.clone(),
+            store,
+            url,
+            dir,
+        })
+    }
+
+    async fn prepare(&self, work: Work) -> Outcome {
+        let store = &self.store;
+        let status = store.status().await?;
+        store.compact(status.revision).await?;
+        if work == Work::Compaction {
+            for from in (0..MILLION).step_by(500) {
+                try_join_all(
+                    (from..from + 500).map(|n| store.put(load::name(n % load::KEYS), VALUE)),
+                )
+                .await?;
+            }
+        } else if status.keys < MILLION {
+            for from in (0..MILLION).step_by(100) {
+                let puts = (from..from + 100).map(|n| Put::new(load::name(n), &[b'0'; 1000][..]));
+                store.txn(puts.fold(Txn::new(), Txn::then)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn run(&self, work: Work, other: &tempfile::TempDir) -> Outcome {
+        let mut receiver = idle(std::env::current_exe()?);
+        match work {
+            Work::Compaction => {
+                return Ok(self
+                    .store
+                    .compact(self.store.status().await?.revision)
+                    .await?);
+            }
+            Work::Checkpoint => return Ok(self.store.checkpoint().await?),
+            Work::Snapshot => receiver.args(["--download", &self.url]),
+            Work::CatchUp => receiver
+                .args(["--serve", "learner"])
+                .args([other.path(), self.dir.path()]),
+        };
+        Process::spawn(&mut receiver)?
+            .line(&self.env)
+            .await
+            .map(drop)
+    }
+
+    async fn remove_others(&self) -> Outcome {
+        for learner in self.store.members().await?.iter().filter(|m| !m.votes) {
+            self.store.remove_member(learner.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn spin(&self) -> Outcome {
+        let _spinner = Process::spawn(idle("sh").args(["-c", "while :; do :; done"]))?;
+        self.env.sleep(TIME).await;
+        Ok(())
+    }
+
+    /// How long each write took, in microseconds.
+    async fn write_during(&self, work: impl Future<Output = Outcome>) -> Outcome<Vec<f64>> {
+        let stop = Cancel::new();
+        let writer = |n| {
+            let (env, store, stop) = (self.env.clone(), self.store.clone(), stop.clone());
+            self.env.spawn("writer", async move {
+                let (mut took, mut rng) = (vec![], luthier_env::Rng::new(n));
+                while !stop.is_cancelled() {
+                    let begun = env.now();
+                    store
+                        .put(format!("tail/{}", rng.below(load::KEYS)), VALUE)
+                        .await?;
+                    took.push((env.now() - begun).as_secs_f64() * 1e6);
+                }
+                Ok(took)
+            })
+        };
+        let writers: Vec<_> = (0..WRITERS).map(writer).collect();
+        let done = work.await;
+        stop.cancel();
+        let took: Outcome<Vec<_>> = try_join_all(writers).await?.into_iter().collect();
+        Ok(done.and(took)?.concat())
+    }
+}
+
+fn idle(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("chrt");
+    command.args(["--idle", "0"]).arg(program);
+    command
+}
