@@ -1,11 +1,16 @@
-//! `cargo xtask bench`: a release build, and what it can do. The measuring is in `bench/`, so that tests never wait for that build. `cargo xtask bench sched`
-//! and `cargo xtask bench store` build their crates alone, which takes less.
+//! `cargo xtask bench`: a release build, and what it can do. The measuring is in `bench/`, so that tests never wait for that build.
+//! Those named in `ALONE` build only their own crates, which takes less.
 
 use crate::{Outcome, test::root};
 use std::process::Command;
 
 /// What is measured without the rest, and the crate and its example that do it.
 const ALONE: &[(&str, &str, &str)] = &[
+    (
+        "cold-values",
+        "luthier-example-cold-values",
+        "beside-memory",
+    ),
     ("sched", "luthier-sched", "speed"),
     ("store", "luthier-store-etcd", "beside-etcd"),
 ];
