@@ -221,13 +221,13 @@ impl Log {
                 "dropped a record that a crash left unfinished"
             );
             let zeros = vec![0; (now.torn - now.at) as usize];
-            let clean = now
-                .file
-                .write(now.at, &zeros)
-                .and_then(|()| now.file.sync());
+            let clean = now.file.write(now.at, &zeros);
             clean.map_err(|e| io_error("open", &name(now.number), e))?;
             now.torn = 0;
         }
+        // A process that was killed may have left its last record, or the name of a file, in the page cache only.
+        let synced = now.file.sync().and_then(|()| disk.sync());
+        synced.map_err(|e| io_error("open", &name(now.number), e))?;
         Ok(Self {
             disk,
             cluster,

@@ -24,6 +24,8 @@ struct Directory {
 #[derive(Default)]
 struct Faults {
     fails: Option<io::ErrorKind>,
+    /// So many steps succeed before it fails.
+    grace: u64,
     full: bool,
     observer: Option<Observer>,
 }
@@ -74,7 +76,18 @@ impl MemoryDisk {
 
     /// From now on everything that changes the disk fails so; `None`: no more.
     pub fn fail(&self, kind: Option<io::ErrorKind>) {
-        lock(&lock(&self.0).faults).fails = kind;
+        self.plan_failure(0, kind);
+    }
+
+    /// [`fail`](Self::fail) after so many more steps that change the disk: it stays as a crash at that step would find it.
+    pub fn fail_after(&self, steps: u64, kind: io::ErrorKind) {
+        self.plan_failure(steps, Some(kind));
+    }
+
+    fn plan_failure(&self, grace: u64, kind: Option<io::ErrorKind>) {
+        let faults = self.faults();
+        let mut faults = lock(&faults);
+        (faults.grace, faults.fails) = (grace, kind);
     }
 
     /// Whether no file can become longer, with [`StorageFull`](io::ErrorKind::StorageFull).
@@ -112,7 +125,12 @@ impl MemoryDisk {
             observer();
             lock(faults).observer.get_or_insert(observer);
         }
-        lock(faults).fails.map_or(Ok(()), |kind| Err(kind.into()))
+        let mut faults = lock(faults);
+        if faults.grace > 0 {
+            faults.grace -= 1;
+            return Ok(());
+        }
+        faults.fails.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     fn faults(&self) -> Arc<Mutex<Faults>> {
@@ -278,6 +296,15 @@ mod tests {
             torn > 10 && (5..45).contains(&without_b),
             "{torn} {without_b}"
         );
+    }
+
+    #[test]
+    fn it_fails_from_the_step_that_was_named() {
+        let disk = MemoryDisk::new();
+        disk.fail_after(2, io::ErrorKind::Other);
+        let mut file = disk.create("a").unwrap();
+        file.write(0, b"x").unwrap();
+        assert!(file.sync().is_err() && disk.sync().is_err());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Each kind of damage to a data directory has an error of its own, which says where it is.
 
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
-use luthier_store::{ErrorKind, StoreExt};
+use luthier_store::{ErrorKind, Revision, StoreExt};
 use luthier_store_raft::{Options, RaftStore};
 use std::{io, sync::Arc};
 
@@ -123,4 +123,65 @@ async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<(
     assert!(store.get("k").await?.is_some());
     store.close().await;
     Ok(())
+}
+
+/// A file system may keep any of the removals that were not synced. Two of them could leave a gap, which reads as damage.
+#[tokio::test(start_paused = true)]
+async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
+    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let (observed, (tell, undone)) = (disk.clone(), std::sync::mpsc::channel());
+    disk.observe(move || {
+        let oldest = files(&observed, "log-")
+            .into_iter()
+            .min()
+            .unwrap_or_default();
+        for seed in 0..16 {
+            let left = files(&observed.after_crash(&mut Rng::new(seed)), "log-");
+            let _ = tell.send(left.iter().filter(|name| **name < oldest).count());
+        }
+    });
+    let options = Options::default().with_log(4 << 10, 16 << 10);
+    let store = RaftStore::open_on(&env, Arc::new(disk), options)
+        .await
+        .unwrap();
+    for _ in 0..100 {
+        store.put("k", "v").await.unwrap();
+    }
+    store.close().await;
+    assert_eq!(undone.try_iter().max(), Some(1));
+}
+
+/// A process that is killed leaves what it wrote in the page cache. The next one reads it there, and must not build on it unsynced.
+#[tokio::test(start_paused = true)]
+async fn a_power_cut_after_a_kill_and_a_restart_loses_nothing() {
+    let (env, options) = (
+        Env::simulated(1),
+        Options::default().with_log(4 << 10, 1 << 20),
+    );
+    let open = |disk: &MemoryDisk| RaftStore::open_on(&env, Arc::new(disk.clone()), options);
+    for (kill, cut) in (0..60).flat_map(|kill| [1, 2, 3, 4, 30].map(|cut| (kill, cut))) {
+        let (disk, mut acknowledged) = (MemoryDisk::new(), Revision(1));
+        for steps in [kill, cut] {
+            disk.fail_after(steps, io::ErrorKind::Other);
+            let Ok(store) = open(&disk).await else {
+                continue;
+            };
+            while let Ok(revision) = store.put("k", "v").await {
+                acknowledged = revision;
+            }
+            store.close().await;
+        }
+        for seed in 0..4 {
+            let found = async {
+                open(&disk.after_crash(&mut Rng::new(seed)))
+                    .await?
+                    .list("k")
+                    .await
+            };
+            let (revision, _) = found
+                .await
+                .unwrap_or_else(|e| panic!("steps {kill} and {cut}: {e}"));
+            assert!(revision >= acknowledged, "steps {kill} and {cut}");
+        }
+    }
 }
