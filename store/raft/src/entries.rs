@@ -167,6 +167,10 @@ impl Entries {
             if entry.index > self.before.0 {
                 entry.check()?;
                 self.append(&[entry.into_entry()]);
+            } else {
+                // the state has it, but it still overwrites all that earlier records had after it
+                self.entries.clear();
+                self.bytes = 0;
             }
         }
         if !superseded {
@@ -275,5 +279,35 @@ impl Storage for Entries {
             metadata: Some(metadata).into(),
             ..Snapshot::default()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// They would make the log end in an older term than it does, and the member would vote for one that lacks committed entries.
+    #[test]
+    fn entries_that_were_overwritten_before_a_checkpoint_do_not_come_back() {
+        let mut entries = Entries::after(&Place {
+            index: 3,
+            term: 3,
+            ..Place::first(1)
+        });
+        for (term, indexes) in [(2, 2..=5), (3, 2..=3)] {
+            let entry = |index| LogEntry {
+                index,
+                term,
+                kind: COMMAND,
+                ..LogEntry::default()
+            };
+            let batch = Batch {
+                entries: indexes.map(entry).collect(),
+                term,
+                ..Batch::default()
+            };
+            entries.restore(batch, false).unwrap();
+        }
+        assert_eq!(entries.last(), 3);
     }
 }
