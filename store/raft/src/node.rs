@@ -340,11 +340,16 @@ impl Node {
         if self.place.has(from) {
             self.heard.insert(from, self.ticks);
         }
-        let Some(m) = raft.into_message(from, to) else {
+        let Some(mut m) = raft.into_message(from, to) else {
             return;
         };
-        if m.msg_type == MessageType::MsgReadIndex && !self.leads() {
-            return; // late, and the library would pass it on; whoever reads asks again
+        if m.msg_type == MessageType::MsgReadIndex {
+            if !self.leads() {
+                return; // late, and the library would pass it on; whoever reads asks again
+            }
+            for question in m.entries.iter_mut() {
+                question.data = self.reads.stamp(&question.data).into();
+            }
         }
         if let Err(why) = self.sensible(&m) {
             return tracing::warn!(from, why, "refused a message of another member");

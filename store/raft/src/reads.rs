@@ -14,12 +14,17 @@ pub(crate) struct Reads {
     /// The leader that was asked last, with its term, and the tick.
     asked: ((u64, u64), u64),
     rounds: u64,
+    /// Questions that were [stamped](Self::stamp).
+    stamps: u64,
     /// Allowed once the state has come to that index.
     allowed: VecDeque<(u64, Vec<(u64, u64)>)>,
 }
 
 /// Ticks after which the leader is asked again: it may have lost the question, or not have been able to answer.
 const AGAIN: u64 = 3;
+
+/// Bytes of the name of a round.
+const NAME: usize = 24;
 
 impl Reads {
     pub(crate) fn new(member: u64, life: u64) -> Self {
@@ -50,7 +55,18 @@ impl Reads {
         }
         let (round, _) = self.round.as_ref()?;
         self.asked = ((term, leader), now);
-        Some(self.name(*round))
+        Some(self.stamp(&self.name(*round)))
+    }
+
+    /// Makes a question unlike all before, even if it is a repetition. The raft library takes the confirmation of one for that of
+    /// all that came earlier: a late confirmation of the first copy would vouch for reads that began after it was given.
+    pub(crate) fn stamp(&mut self, question: &[u8]) -> Vec<u8> {
+        self.stamps += 1;
+        [
+            &question[..NAME.min(question.len())],
+            &self.stamps.to_le_bytes(),
+        ]
+        .concat()
     }
 
     fn name(&self, round: u64) -> Vec<u8> {
@@ -62,7 +78,7 @@ impl Reads {
     /// The leader answers a round: what is committed up to `index` has to be seen.
     pub(crate) fn answered(&mut self, name: &[u8], index: u64) {
         let current = self.round.as_ref().map(|(round, _)| self.name(*round));
-        if current.as_deref() == Some(name)
+        if current.is_some_and(|current| name.starts_with(&current))
             && let Some((_, tickets)) = self.round.take()
         {
             self.allowed.push_back((index, tickets));

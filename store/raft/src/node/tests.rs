@@ -217,3 +217,56 @@ fn fuzz_letters() {
         Ok(format!("{kind:?}"))
     });
 }
+
+#[test]
+fn a_leader_that_has_just_been_deposed_sends_no_snapshot() {
+    // member 3 answers for the first time when the entries that it needs are gone
+    let reaction = |deposed: bool| {
+        let mut m = Members::new(1);
+        m.nodes.remove(&3);
+        m.nodes.get_mut(&1).unwrap().kept = 0;
+        m.step(1, Input::Campaign);
+        m.step(1, Input::Propose(1, "x".into()));
+        m.tick();
+        let leader = m.nodes.get_mut(&1).unwrap();
+        let letter = |msg_type, from, term| {
+            Input::Letter(Box::new(Letter::of_raft(Message {
+                msg_type,
+                from,
+                to: 1,
+                term,
+                ..Message::default()
+            })))
+        };
+        let mut inputs = vec![letter(MessageType::MsgHeartbeatResponse, 3, leader.term())];
+        inputs.extend(deposed.then(|| letter(MessageType::MsgHeartbeat, 2, leader.term() + 1)));
+        leader.step(inputs)
+    };
+    assert_eq!(reaction(false).behind.len(), 1);
+    let out = reaction(true);
+    assert!(out.behind.is_empty());
+    assert!(
+        out.letters.iter().chain(&out.replies).all(|l| l.to == 2),
+        "{out:?}"
+    );
+}
+
+/// The raft library takes the confirmation of one read for that of all which were asked before.
+#[test]
+fn a_late_confirmation_of_a_repeated_read_confirms_no_newer_one() {
+    let mut m = Members::new(1);
+    m.step(1, Input::Campaign);
+    m.tick();
+    m.step(2, Input::Read(1));
+    let mut to_leader = vec![];
+    while let Some(letter) = m.network.pop() {
+        to_leader.extend((letter.to == 1).then(|| letter.clone()));
+        m.step(letter.to, Input::Letter(Box::new(letter)));
+    }
+    // from here on the leader reaches nobody, and may be deposed; it hears the old letters again
+    m.step(1, Input::Read(2));
+    for letter in to_leader {
+        m.step(1, Input::Letter(Box::new(letter)));
+    }
+    assert_eq!(m.readable, [1].into());
+}
