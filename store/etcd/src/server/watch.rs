@@ -50,6 +50,7 @@ impl Watch for WatchService {
             again: false,
             waiting: 0,
             seen_by_all: None,
+            furthest: Revision(0),
             tick: self.0.env.sleep(self.0.options.progress),
             core: self.0.clone(),
         };
@@ -77,6 +78,8 @@ struct Talk {
     waiting: usize,
     /// What those that have reported have all seen.
     seen_by_all: Option<Revision>,
+    /// How far any watch has come. Progress before that would lead it back when the client resumes.
+    furthest: Revision,
     tick: BoxFuture<'static, ()>,
 }
 
@@ -176,11 +179,7 @@ impl Talk {
                 if !self.all_have_begun().await {
                     return; // as with etcd: the answer would lead that watch back
                 }
-                for known in self.known.values_mut() {
-                    known.report = Report::Stream;
-                }
-                (self.waiting, self.seen_by_all) = (self.known.len(), None);
-                self.ask();
+                self.ask_all();
             }
             None => {}
         }
@@ -230,6 +229,7 @@ impl Talk {
             puts: wants(FilterType::Noput),
             deletes: wants(FilterType::Nodelete),
         });
+        self.furthest = self.furthest.max(now);
         let ahead = Some(begins_after(&r, now)).filter(|after| *after > now);
         if ahead.is_some() {
             self.give_up_progress();
@@ -270,6 +270,7 @@ impl Talk {
         };
         if !seen.events.is_empty() {
             known.told = true;
+            self.furthest = self.furthest.max(seen.revision);
             let fragment = known.fragment;
             let response = WatchResponse {
                 events: seen.events,
@@ -322,6 +323,14 @@ impl Talk {
         self.asking = Some(Box::pin(async move { core.store.progress().await }));
     }
 
+    fn ask_all(&mut self) {
+        for known in self.known.values_mut() {
+            known.report = Report::Stream;
+        }
+        (self.waiting, self.seen_by_all) = (self.known.len(), None);
+        self.ask();
+    }
+
     async fn all_have_begun(&mut self) -> bool {
         if let Some(last) = self.known.values().filter_map(|k| k.ahead).max() {
             if !self.core.status().await.is_ok_and(|s| s.revision >= last) {
@@ -369,7 +378,10 @@ impl Talk {
         if self.waiting == 0
             && let Some(at) = self.seen_by_all.take()
         {
-            self.ready.push_back(self.response(ALL, at));
+            match at < self.furthest {
+                true => self.ask_all(),
+                false => self.ready.push_back(self.response(ALL, at)),
+            }
         }
     }
 
