@@ -4,6 +4,7 @@ mod bench;
 mod contract;
 mod golden;
 mod kinds;
+mod sweep;
 mod test;
 mod tools;
 
@@ -28,6 +29,11 @@ const COMMANDS: &[Command] = &[
         "bench",
         "figures of this machine, in a release build: bench [NAME..] [--json FILE]",
         bench::run,
+    ),
+    Command(
+        "sweep",
+        "the store's simulator over many seeds: sweep FIRST..END [--threads N] [--log FILE], sweep SEED",
+        sweep::run,
     ),
     Command(
         "contract",

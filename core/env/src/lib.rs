@@ -28,6 +28,7 @@ mod cancel;
 mod clock;
 mod disk;
 mod hash;
+mod panics;
 mod rng;
 mod tasks;
 
@@ -35,6 +36,7 @@ pub use cancel::Cancel;
 pub use clock::{Clock, Mono, Skewed, SystemClock, VirtualClock, Wall};
 pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk};
 pub use hash::{HashMap, HashSet};
+pub use panics::first_panic;
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Gone, Task};
 

@@ -1,50 +1,228 @@
-//! Runs simulated clusters over a range of seeds: `cargo run --release -p luthier-store-raft --features testing --example sweep -- 0 100000`.
+//! Runs simulated clusters over a range of seeds, and lists all that break a promise: `cargo xtask sweep 0..100000 --log FILE`.
 //!
-//! A third argument is the number of members. It stops at the first seed that breaks a promise, and prints the history; begin there
-//! again to go on, or to see it once more.
+//! The log gets a line for each seed. Seeds that it has already are counted and not run again, so the same command resumes a sweep.
+//! A single seed in place of the range prints its history.
 
-use luthier_env::Env;
 use luthier_store_raft::testing::{Simulation, check};
+use nix::sys::{
+    resource::{UsageWho, getrusage},
+    time::TimeValLike,
+};
 use std::{
-    collections::BTreeSet,
-    hash::{DefaultHasher, Hash, Hasher},
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    fmt,
+    fs::File,
+    io::{self, Write},
+    num::NonZero,
+    ops::Range,
     process::ExitCode,
+    sync::{Mutex, mpsc},
+    thread,
 };
 
+/// With the system's allocator, a fifth of the time goes there.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const USAGE: &str = "usage: sweep FIRST..END [--threads N] [--log FILE]\n       sweep SEED";
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
 fn main() -> ExitCode {
-    let numbers = std::env::args().skip(1).map(|a| a.parse::<u64>());
-    let Ok(numbers) = numbers.collect::<Result<Vec<_>, _>>() else {
-        eprintln!("usage: sweep [FIRST-SEED] [END] [MEMBERS]");
-        return ExitCode::FAILURE;
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    let done = match &args[..] {
+        [seed] if let Ok(seed) = seed.parse() => replay(seed),
+        _ => Sweep::parse(&args).map_or(Err(USAGE.into()), Sweep::run),
     };
-    let number = |i: usize, otherwise| numbers.get(i).copied().unwrap_or(otherwise);
-    let (first, members) = (number(0, 0), number(2, 3) as usize);
-    let end = number(1, first + 1000);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .expect("a runtime");
-    let env = runtime.block_on(async { Env::real() });
-    let (start, mut distinct, mut faults) = (env.now(), BTreeSet::new(), 0);
-    for seed in first..end {
-        let history = Simulation::new(seed).with_members(members).run();
-        let text = history.to_string();
-        if let Err(e) = check(&history) {
-            println!("{text}\nseed {seed}: {e}");
-            return ExitCode::FAILURE;
+    done.inspect_err(|e| eprintln!("{e}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+fn replay(seed: u64) -> Result<()> {
+    let history = Simulation::mixed(seed).run();
+    write!(io::stdout(), "{history}")?;
+    check(&history)?;
+    Ok(())
+}
+
+struct Sweep {
+    seeds: Range<u64>,
+    threads: NonZero<usize>,
+    log: Option<String>,
+}
+
+impl Sweep {
+    fn parse(args: &[String]) -> Option<Self> {
+        let (first, end) = args.first()?.split_once("..")?;
+        let mut sweep = Self {
+            seeds: first.parse().ok()?..end.parse().ok()?,
+            threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
+            log: None,
+        };
+        for option in args[1..].chunks(2) {
+            match option {
+                [name, count] if name == "--threads" => sweep.threads = count.parse().ok()?,
+                [name, file] if name == "--log" => sweep.log = Some(file.clone()),
+                _ => return None,
+            }
         }
-        let mut hash = DefaultHasher::new();
-        text.hash(&mut hash);
-        distinct.insert(hash.finish());
-        faults += history.notes.len();
-        let done = seed + 1 - first;
-        if done % 1000 == 0 || seed + 1 == end {
-            let each = (env.now() - start) / done as u32;
-            println!(
-                "seeds {first} to {seed}: {} distinct histories, {faults} faults, {each:?} each",
-                distinct.len()
+        (!sweep.seeds.is_empty()).then_some(sweep)
+    }
+
+    fn run(self) -> Result<()> {
+        let (mut log, mut rows) = self.resume()?;
+        let left: Vec<_> = self
+            .seeds
+            .clone()
+            .filter(|s| !rows.contains_key(s))
+            .collect();
+        let left = Mutex::new(left.into_iter());
+        let next = || left.lock().ok()?.next();
+        thread::scope(|scope| -> Result<()> {
+            let (done, finished) = mpsc::channel();
+            for done in vec![done; self.threads.get()] {
+                scope.spawn(move || {
+                    std::iter::from_fn(next).try_for_each(|seed| done.send(Row::of(seed)))
+                });
+            }
+            for row in finished {
+                log.write_all(format!("{row}\n").as_bytes())?;
+                rows.insert(row.seed, row);
+                if rows.len().is_multiple_of(1000) {
+                    let failed = rows.values().filter(|r| r.failed()).count();
+                    eprintln!("{} seeds, {failed} failed", rows.len());
+                }
+            }
+            Ok(())
+        })?;
+        self.report(&rows.into_values().collect::<Vec<_>>())
+    }
+
+    /// The log, and what it has of these seeds.
+    fn resume(&self) -> Result<(Box<dyn Write>, BTreeMap<u64, Row>)> {
+        let Some(path) = &self.log else {
+            return Ok((Box::new(io::sink()), BTreeMap::new()));
+        };
+        let file = File::options()
+            .read(true)
+            .append(true)
+            .create(true)
+            .open(path)?;
+        let mut rows = BTreeMap::new();
+        for line in io::read_to_string(&file)?.lines() {
+            let row = Row::parse(line).ok_or_else(|| format!("{path}: cannot read `{line}`"))?;
+            rows.extend(self.seeds.contains(&row.seed).then_some((row.seed, row)));
+        }
+        Ok((Box::new(file), rows))
+    }
+
+    fn report(&self, rows: &[Row]) -> Result<()> {
+        let distinct: BTreeSet<_> = rows.iter().map(|r| r.fingerprint).collect();
+        println!(
+            "seeds {:?}: {} histories, {} distinct",
+            self.seeds,
+            rows.len(),
+            distinct.len()
+        );
+        println!(
+            "{:24}{:>10}{:>10}{:>10}",
+            "in a history", "least", "mean", "most"
+        );
+        spread("operations", rows.iter().map(|r| r.operations));
+        spread("  that succeeded", rows.iter().map(|r| r.succeeded));
+        spread("faults", rows.iter().map(|r| r.faults));
+        spread("µs of CPU", rows.iter().map(|r| r.cpu_micros));
+        for members in [3, 5] {
+            let some = rows
+                .iter()
+                .filter(|r| Simulation::mixed(r.seed).members() == members);
+            spread(
+                &format!("  with {members} members"),
+                some.map(|r| r.cpu_micros),
             );
         }
+        let failed: Vec<_> = rows.iter().filter(|r| r.failed()).collect();
+        for row in &failed {
+            println!("seed {}: {}", row.seed, row.verdict);
+        }
+        match failed.len() {
+            0 => Ok(()),
+            count => Err(format!("{count} seeds failed").into()),
+        }
     }
-    ExitCode::SUCCESS
+}
+
+fn spread(name: &str, figures: impl Iterator<Item = u64> + Clone) {
+    if let Some((least, most)) = figures.clone().min().zip(figures.clone().max()) {
+        let mean = figures.clone().sum::<u64>() / figures.count() as u64;
+        println!("{name:24}{least:10}{mean:10}{most:10}");
+    }
+}
+
+/// What came of one seed: a line of the log.
+struct Row {
+    seed: u64,
+    fingerprint: u64,
+    operations: u64,
+    succeeded: u64,
+    faults: u64,
+    /// For running and checking it.
+    cpu_micros: u64,
+    verdict: String,
+}
+
+const PASSED: &str = "passed";
+
+impl Row {
+    fn of(seed: u64) -> Self {
+        let began = cpu_micros();
+        let history = Simulation::mixed(seed).run();
+        let verdict = check(&history).map_or_else(|e| e.to_string(), |_| PASSED.to_owned());
+        Self {
+            seed,
+            fingerprint: history.fingerprint(),
+            operations: history.operations.len() as u64,
+            succeeded: history
+                .operations
+                .iter()
+                .filter_map(|o| o.revision())
+                .count() as u64,
+            faults: history.faults.len() as u64,
+            cpu_micros: cpu_micros() - began,
+            verdict: verdict.replace('\n', " "),
+        }
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.splitn(7, ' ');
+        let mut number = || fields.next()?.parse().ok();
+        Some(Self {
+            seed: number()?,
+            fingerprint: number()?,
+            operations: number()?,
+            succeeded: number()?,
+            faults: number()?,
+            cpu_micros: number()?,
+            verdict: fields.next()?.to_owned(),
+        })
+    }
+
+    fn failed(&self) -> bool {
+        self.verdict != PASSED
+    }
+}
+
+impl fmt::Display for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {} ", self.seed, self.fingerprint, self.operations)?;
+        write!(f, "{} {} {} ", self.succeeded, self.faults, self.cpu_micros)?;
+        f.write_str(&self.verdict)
+    }
+}
+
+/// What this thread has used so far.
+fn cpu_micros() -> u64 {
+    let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("a thread may ask about itself");
+    (usage.user_time() + usage.system_time()).num_microseconds() as u64
 }

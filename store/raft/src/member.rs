@@ -190,8 +190,6 @@ impl Member {
         mut asks: mpsc::Receiver<Ask>,
         letters: mpsc::Receiver<Letter>,
     ) {
-        #[cfg(feature = "testing")]
-        let _witness = crate::testing::Witness;
         let mut closed = None;
         let ended = self.serve(&mut asks, letters, &mut closed).await;
         self.stop(asks, ended.err()).await;

@@ -16,7 +16,11 @@
 //!   had ended when it began. Those of unknown outcome happened once or never.
 //! - Watches: every change of their keys once, in order, all of one revision together, with the right previous values, across
 //!   resumptions at other members; and progress only over what was told.
+//! - In a simulation also: one vote a member and one leader in each term, no panic, no damaged directory, and a full recovery.
+//!
+//! `docs/store-testing.md` in the repository has the rest.
 
+mod elections;
 mod history;
 mod linearizable;
 mod model;
@@ -29,8 +33,7 @@ pub use history::{Answer, History, Operation, Request, Seen, Watched};
 pub use linearizable::{Linearization, Violation};
 pub use network::SimulatedNetwork;
 pub use planted::Planted;
-pub use simulation::Simulation;
-pub(crate) use simulation::Witness;
+pub use simulation::{Fault, Simulation};
 
 /// Judges what clients and watchers saw.
 ///

@@ -1,53 +1,77 @@
-//! Clusters under faults keep every promise, and the checkers notice those that do not. The example `sweep` runs more seeds.
+//! Clusters under faults keep every promise, and the checkers notice those that do not. `cargo xtask sweep` runs more seeds.
 
-use luthier_store_raft::testing::{Planted, Simulation, check};
+use luthier_store_raft::testing::{Fault, History, Planted, Seen, Simulation, check};
 use std::collections::BTreeSet;
 
-fn keeps(simulation: &Simulation, seed: u64) {
-    let history = simulation.run();
-    if let Err(e) = check(&history) {
-        panic!("{history}\nseed {seed}: {e}");
-    }
-}
+/// With the system's allocator, a fifth of the time goes there.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds that once showed a fault: a crash that kept an old segment of the log, and not the removal of the next; a checker that
-/// took one write of unknown outcome for another; a state sent by one that had just ceased to lead; a member that
-/// answered its own question to join; progress from before the beginning of a watch.
-const SHOWED: &[u64] = &[100_246, 100_596, 101_191, 1043, 1092];
-
-#[test]
-fn three_members_keep_their_promises_under_faults() {
-    for seed in (0..100).chain(SHOWED.iter().copied()) {
-        keeps(&Simulation::new(seed), seed);
+fn keep_their_promises(seeds: impl IntoIterator<Item = u64>) {
+    for seed in seeds {
+        let history = Simulation::mixed(seed).run();
+        if let Err(e) = check(&history) {
+            panic!("{history}\nseed {seed}: {e}");
+        }
+        assert!(
+            history.operations.len() >= 1000 && history.faults.len() >= 20,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
-fn five_members_keep_their_promises_under_faults() {
-    // 14 once showed entries written to a segment that a state had superseded
-    for seed in (0..12).chain([14]) {
-        keeps(&Simulation::new(seed).with_members(5), seed);
-    }
+fn clusters_keep_their_promises_under_seeds_below_1500() {
+    keep_their_promises(0..1500);
+}
+
+#[test]
+fn clusters_keep_their_promises_under_seeds_from_1500() {
+    keep_their_promises(1500..3000);
+}
+
+/// Those of `docs/store-testing.md` that the ranges above leave out.
+#[test]
+fn seeds_that_once_failed_pass() {
+    keep_their_promises([100_246, 100_596, 101_191]);
 }
 
 #[test]
 fn a_seed_gives_one_history_and_others_give_others() {
-    let run = |seed| Simulation::new(seed).with_operations(300).run().to_string();
-    assert_eq!(run(1), run(1));
-    let distinct: BTreeSet<_> = (0..5).map(run).collect();
-    assert_eq!(distinct.len(), 5);
+    let mut distinct = BTreeSet::new();
+    for seed in 0..20 {
+        let [first, again] = [seed; 2].map(|seed| Simulation::mixed(seed).run());
+        assert!(first.to_string() == again.to_string(), "seed {seed}");
+        assert!(distinct.insert(first.fingerprint()), "seed {seed}");
+    }
 }
 
+/// A simulation in which nothing goes wrong, or nothing goes right, would pass too.
 #[test]
-fn faults_in_the_store_are_noticed() {
+fn histories_have_every_fault_and_every_outcome() {
+    let all: Vec<History> = (0..20).map(|seed| Simulation::mixed(seed).run()).collect();
+    let faults: BTreeSet<_> = all.iter().flat_map(|h| h.faults.clone()).collect();
+    assert_eq!(faults, Fault::ALL.into());
+    let operations = || all.iter().flat_map(|h| &h.operations);
+    assert!(operations().filter_map(|o| o.revision()).count() > 15_000);
+    let unknown = operations().filter(|o| o.ended.is_none()).count();
+    let happened: usize = all.iter().map(|h| check(h).unwrap().found()).sum();
+    assert!((20..unknown).contains(&happened), "{happened} of {unknown}");
+    let seen = || all.iter().flat_map(|h| &h.watched).flat_map(|w| &w.seen);
+    assert!(seen().any(|(_, s)| matches!(s, Seen::Compacted(..))));
+    assert!(seen().any(|(_, s)| matches!(s, Seen::Changes(c) if c.events.is_empty())));
+}
+
+/// Three times each, so that it is no luck.
+#[test]
+fn planted_faults_are_caught_within_200_seeds() {
     for fault in Planted::ALL {
-        let noticed = (0..200).find(|seed| {
-            let simulation = Simulation::new(*seed).with_planted(fault);
-            let judged = check(&simulation.run());
-            judged
+        let caught = (0..200).filter(|seed| {
+            let history = Simulation::mixed(*seed).with_planted(fault).run();
+            check(&history)
                 .inspect_err(|e| eprintln!("{fault:?}, seed {seed}: {e}"))
                 .is_err()
         });
-        assert!(noticed.is_some(), "{fault:?} was not noticed");
+        assert_eq!(caught.take(3).count(), 3, "{fault:?}");
     }
 }

@@ -1,8 +1,12 @@
+use super::Fault;
 use luthier_store::{
     Changes, Compare, Error, Event, EventKind, Keys, Op, OpResponse, RangeRequest, RangeResponse,
     Revision, Txn, TxnResponse, WatchRequest,
 };
-use std::fmt;
+use std::{
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+};
 
 /// What the clients of a store saw, and what was done to its members.
 ///
@@ -16,7 +20,9 @@ pub struct History {
     pub watched: Vec<Watched>,
     /// Compactions that were asked for, by the moment: nothing before may have been compacted.
     pub compactions: Vec<(u64, Revision)>,
-    /// What else happened, such as faults.
+    /// The faults that were injected.
+    pub faults: Vec<Fault>,
+    /// What happened to the members, in words.
     pub notes: Vec<(u64, String)>,
     /// What must never happen: a member that cannot read what it wrote, or one that does not recover.
     pub failures: Vec<(u64, String)>,
@@ -26,7 +32,7 @@ pub struct History {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Operation {
-    /// Who called.
+    /// Who called; in a simulation, the member that was called.
     pub client: String,
     /// When it began.
     pub began: u64,
@@ -76,11 +82,31 @@ pub struct Watched {
 pub enum Seen {
     /// An item of the stream.
     Changes(Changes),
-    /// The history was compacted up to there; the watcher began again after the second revision, having listed its keys.
+    /// The history was compacted up to there; the watcher began again after the second revision.
     Compacted(Revision, Revision),
 }
 
+impl History {
+    /// A hash of when operations began and ended, and at which revisions. Histories that differ in it are distinct.
+    pub fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for o in &self.operations {
+            (o.began, o.ended.as_ref().map(|(at, _)| at), o.revision()).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+}
+
 impl Operation {
+    /// The revision in its answer, if it succeeded.
+    pub fn revision(&self) -> Option<Revision> {
+        match &self.ended.as_ref()?.1 {
+            Answer::Txn(t) => Some(t.revision),
+            Answer::Range(r) => Some(r.revision),
+            Answer::Refused(_) => None,
+        }
+    }
+
     /// A call that has begun.
     pub fn new(client: impl Into<String>, began: u64, request: Request) -> Self {
         Self {

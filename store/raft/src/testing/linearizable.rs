@@ -37,6 +37,9 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
+/// The search goes back so often at most. Then the history counts as wrong: it is never passed unexplained.
+const BACKTRACKS: usize = 10_000;
+
 /// Revisions give the order of the writes: so there is no search, but for the revisions that nobody reports, each of which a write
 /// of unknown outcome must have made.
 pub(super) fn check(history: &History) -> Result<Linearization, Violation> {
@@ -48,6 +51,7 @@ pub(super) fn check(history: &History) -> Result<Linearization, Violation> {
     };
     let mut choices: Vec<Choice> = vec![];
     let mut worst: Option<(Revision, Violation)> = None;
+    let mut backtracks = 0..BACKTRACKS;
     order.reads(&mut stand)?;
     while stand.model.revision() < order.last {
         let before = (stand.model.revision(), stand.newest, stand.used.len());
@@ -64,7 +68,7 @@ pub(super) fn check(history: &History) -> Result<Linearization, Violation> {
         }
         // another write may have made an earlier revision
         loop {
-            let Some(choice) = choices.pop() else {
+            let Some(choice) = backtracks.next().and(choices.pop()) else {
                 return Err(worst.expect("it was just set").1);
             };
             let (at, newest, used) = choice.before;
@@ -147,6 +151,9 @@ impl<'a> Order<'a> {
                 (Request::Range(_), Some((_, Answer::Range(r)))) => (r.revision, false),
                 _ => return Err(Violation(format!("#{i} was answered something else"))),
             };
+            if revision < Revision(1 + u64::from(writes)) {
+                return Err(Violation(format!("#{i} is from before the first revision")));
+            }
             order.last = order.last.max(revision);
             if !writes {
                 order.readers.entry(revision).or_default().push(i);
@@ -274,6 +281,13 @@ impl<'a> Order<'a> {
 fn refusal(history: &History, i: usize, at: u64, kind: &ErrorKind) -> Result<(), Violation> {
     match kind {
         ErrorKind::Compacted { oldest } => {
+            if let Request::Range(r) = &history.operations[i].request
+                && r.at.is_none_or(|wanted| wanted >= *oldest)
+            {
+                return Err(Violation(format!(
+                    "#{i} was refused a revision that was kept"
+                )));
+            }
             let asked = history.compactions.iter();
             let mut asked = asked.filter(|(began, _)| *began < at);
             if asked.any(|(_, to)| to >= oldest) {

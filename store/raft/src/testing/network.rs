@@ -1,7 +1,9 @@
+use super::elections::Elections;
 use crate::{Inbox, Letter, Peer, Transport};
+use bytes::Bytes;
 use luthier_env::{Env, Mono, Rng};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -21,12 +23,15 @@ struct Inner {
 
 #[derive(Debug)]
 struct State {
-    inboxes: BTreeMap<String, Inbox>,
-    /// By the moment of their arrival.
-    under_way: BTreeMap<(Mono, u64), (String, Letter)>,
-    count: u64,
+    /// Elsewhere an address is known by its position here.
+    inboxes: Vec<(String, Option<Inbox>)>,
+    /// Encoded letters with their receivers, in the order of their arrival.
+    under_way: VecDeque<(Mono, usize, Bytes)>,
     chance: Rng,
-    cut: BTreeSet<(String, String)>,
+    /// A link is here as often as it was cut.
+    cut: Vec<(usize, usize)>,
+    elections: Elections,
+    violation: Option<String>,
     weather: Weather,
     /// Told of the next member that votes for another.
     on_vote: Option<oneshot::Sender<String>>,
@@ -47,11 +52,12 @@ impl SimulatedNetwork {
     /// A good one: a letter takes a millisecond.
     pub fn new(env: &Env) -> Self {
         let state = State {
-            inboxes: BTreeMap::new(),
-            under_way: BTreeMap::new(),
-            count: 0,
+            inboxes: vec![],
+            under_way: VecDeque::new(),
             chance: env.rng("network"),
-            cut: BTreeSet::new(),
+            cut: vec![],
+            elections: Elections::default(),
+            violation: None,
             weather: Weather::default(),
             on_vote: None,
         };
@@ -68,7 +74,7 @@ impl SimulatedNetwork {
     pub fn at(&self, address: &str) -> Arc<dyn Transport> {
         Arc::new(End {
             network: self.clone(),
-            address: address.to_owned(),
+            position: self.state().position(address),
         })
     }
 
@@ -87,34 +93,31 @@ impl SimulatedNetwork {
         told
     }
 
-    /// From now on nothing goes from one address to the other.
-    pub(super) fn cut(&self, from: &str, to: &str) {
-        self.state().cut.insert((from.to_owned(), to.to_owned()));
+    /// The first letter that broke a rule of elections.
+    pub(super) fn violation(&self) -> Option<String> {
+        self.state().violation.clone()
     }
 
-    /// All is well again.
-    pub(super) fn heal(&self) {
+    /// From now on nothing goes from one address to the other.
+    pub fn cut(&self, from: &str, to: &str) {
         let mut state = self.state();
-        state.cut.clear();
-        state.weather = Weather::default();
+        let link = (state.position(from), state.position(to));
+        state.cut.push(link);
+    }
+
+    /// Undoes one [`cut`](Self::cut).
+    pub fn mend(&self, from: &str, to: &str) {
+        let mut state = self.state();
+        let link = (state.position(from), state.position(to));
+        if let Some(at) = state.cut.iter().position(|cut| *cut == link) {
+            state.cut.swap_remove(at);
+        }
     }
 
     /// A whole run has one task for all letters: one for each would be most of the work.
     async fn carry(self) {
         loop {
-            let now = self.0.env.now();
-            let next = {
-                let mut state = self.state();
-                while let Some(first) = state.under_way.first_entry()
-                    && first.key().0 <= now
-                {
-                    let (to, letter) = first.remove();
-                    if let Some(inbox) = state.inboxes.get(&to) {
-                        inbox.deliver(letter);
-                    }
-                }
-                state.under_way.first_key_value().map(|((at, _), _)| *at)
-            };
+            let next = self.state().deliver(self.0.env.now());
             match next {
                 None => self.0.more.notified().await,
                 Some(at) => luthier_env::select! {
@@ -126,46 +129,66 @@ impl SimulatedNetwork {
     }
 }
 
+impl State {
+    fn position(&mut self, address: &str) -> usize {
+        let known = self.inboxes.iter().position(|(a, _)| a == address);
+        known.unwrap_or_else(|| {
+            self.inboxes.push((address.to_owned(), None));
+            self.inboxes.len() - 1
+        })
+    }
+
+    /// Delivers what is due; when the next letter is.
+    fn deliver(&mut self, now: Mono) -> Option<Mono> {
+        while let Some((_, to, bytes)) = self.under_way.pop_front_if(|(at, ..)| *at <= now) {
+            let letter = Letter::decode(bytes).expect("members send only what members accept");
+            if let Some(inbox) = &self.inboxes[to].1 {
+                inbox.deliver(letter);
+            }
+        }
+        self.under_way.front().map(|(at, ..)| *at)
+    }
+
+    fn overhear(&mut self, from: usize, letter: &Letter) {
+        if let Err(violation) = self.elections.check(letter) {
+            self.violation.get_or_insert(violation);
+        }
+        if let Some(tell) = self.on_vote.take_if(|_| letter.is_vote()) {
+            let _ = tell.send(self.inboxes[from].0.clone());
+        }
+    }
+
+    fn latency(&mut self) -> Duration {
+        let late = self.chance.below(1000) < self.weather.late;
+        let most = if self.chance.below(4) == 0 { 1000 } else { 20 };
+        Duration::from_millis(1 + self.chance.below(if late { most } else { 1 }))
+    }
+}
+
 #[derive(Debug)]
 struct End {
     network: SimulatedNetwork,
-    address: String,
+    position: usize,
 }
 
 impl Transport for End {
     fn open(&self, inbox: Inbox) {
-        let mut state = self.network.state();
-        state.inboxes.insert(self.address.clone(), inbox);
+        self.network.state().inboxes[self.position].1 = Some(inbox);
     }
 
     fn send(&self, to: &Peer, letter: Letter) {
-        let now = self.network.0.env.now();
         let mut state = self.network.state();
-        let way = (self.address.clone(), to.address.clone());
-        if letter.is_vote()
-            && let Some(tell) = state.on_vote.take()
-        {
-            let _ = tell.send(self.address.clone());
-        }
-        let weather = state.weather;
-        if state.cut.contains(&way) || state.chance.below(1000) < weather.lost {
+        state.overhear(self.position, &letter);
+        let (to, weather) = (state.position(&to.address), state.weather);
+        if state.cut.contains(&(self.position, to)) || state.chance.below(1000) < weather.lost {
             return;
         }
-        let copies = 1 + u64::from(state.chance.below(1000) < weather.twice);
-        let letter = Letter::decode(letter.encode()).unwrap_or_else(|e| panic!("{e}: {letter:?}"));
-        for _ in 0..copies {
-            let late = state.chance.below(1000) < weather.late;
-            let most = if state.chance.below(4) == 0 { 1000 } else { 20 };
-            let millis = 1 + state.chance.below(if late { most } else { 1 });
-            let at = now + Duration::from_millis(millis);
-            state.count += 1;
-            let key = (at, state.count);
-            let first = state
-                .under_way
-                .first_key_value()
-                .is_none_or(|(k, _)| key < *k);
-            state.under_way.insert(key, (way.1.clone(), letter.clone()));
-            if first {
+        let copies = 1 + usize::from(state.chance.below(1000) < weather.twice);
+        for bytes in std::iter::repeat_n(letter.encode(), copies) {
+            let at = self.network.0.env.now() + state.latency();
+            let place = state.under_way.partition_point(|(other, ..)| *other <= at);
+            state.under_way.insert(place, (at, to, bytes));
+            if place == 0 {
                 self.network.0.more.notify_one();
             }
         }

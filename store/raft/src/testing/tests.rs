@@ -198,3 +198,45 @@ fn a_watch_is_refused_for_a_compaction_alone() {
     assert!(refused(vec![(8, Revision(2))]).is_err(), "not so far");
     assert!(refused(vec![(10, Revision(3))]).is_err(), "not yet");
 }
+
+#[test]
+fn a_previous_value_tells_which_write_of_unknown_outcome_happened() {
+    let with_previous = |value: &'static str| {
+        let kv = KeyValue::new("k", "c", Revision(3)).with_history(Revision(2), 2);
+        let event = Event::put(kv, Some(KeyValue::new("k", value, Revision(2))));
+        let mut watch = Watched::new(
+            "w",
+            WatchRequest::new("k").with_prev().with_after(Revision(2)),
+        );
+        watch.seen = vec![(5, Seen::Changes(Changes::new(Revision(3), vec![event])))];
+        let [a, b, c] = ["a", "b", "c"].map(|value| Operation::new("c", 1, put(value)));
+        let operations = vec![a, b, c.with_answer(4, done(3))];
+        check(&History {
+            operations,
+            watched: vec![watch],
+            ..History::default()
+        })
+        .is_ok()
+    };
+    assert_eq!(["a", "b", "x"].map(with_previous), [true, true, false]);
+}
+
+#[test]
+fn a_write_makes_a_new_revision() {
+    assert!(judge(vec![(put("a"), 1, Some((2, done(1))))]).is_err());
+}
+
+#[test]
+fn a_read_is_refused_only_what_was_compacted() {
+    let may_be_refused = |at| {
+        let (mut history, oldest) = (changes().0, Revision(3));
+        let read = Request::Range(RangeRequest::new("a").with_revision(Revision(at)));
+        let refused = Answer::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
+        history.compactions.push((7, oldest));
+        history
+            .operations
+            .push(Operation::new("c", 8, read).with_answer(9, refused));
+        check(&history).is_ok()
+    };
+    assert_eq!([2, 3].map(may_be_refused), [true, false]);
+}

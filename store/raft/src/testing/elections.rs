@@ -1,0 +1,74 @@
+//! Raft's election safety, judged by the letters on the network. A breach rarely goes on to lose a write, so clients alone would
+//! miss most.
+
+use crate::Letter;
+use raft::eraftpb::MessageType;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub(super) struct Elections {
+    /// By term and voter.
+    votes: BTreeMap<(u64, u64), u64>,
+    /// By term.
+    leaders: BTreeMap<u64, u64>,
+}
+
+impl Elections {
+    /// In one term a member votes for one candidate, and one member leads.
+    pub(super) fn check(&mut self, letter: &Letter) -> Result<(), String> {
+        let Some(raft) = &letter.raft else {
+            return Ok(());
+        };
+        let (term, from) = (raft.term, letter.from);
+        match raft.kind() {
+            Some(MessageType::MsgRequestVote) => self.vote(term, from, from),
+            Some(MessageType::MsgAppend) => match *self.leaders.entry(term).or_insert(from) {
+                first if first == from => Ok(()),
+                first => Err(format!("{first:x} and {from:x} both led in term {term}")),
+            },
+            _ if letter.is_vote() => self.vote(term, from, letter.to),
+            _ => Ok(()),
+        }
+    }
+
+    fn vote(&mut self, term: u64, voter: u64, candidate: u64) -> Result<(), String> {
+        match *self.votes.entry((term, voter)).or_insert(candidate) {
+            first if first == candidate => Ok(()),
+            first => Err(format!(
+                "{voter:x} voted for {first:x} and for {candidate:x} in term {term}"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use MessageType::{MsgAppend, MsgRequestVote, MsgRequestVoteResponse};
+    use raft::eraftpb::Message;
+
+    #[test]
+    fn a_second_vote_and_a_second_leader_are_noticed() {
+        let mut elections = Elections::default();
+        for (msg_type, term, from, to, allowed) in [
+            (MsgRequestVote, 5, 1, 2, true),
+            (MsgRequestVoteResponse, 5, 2, 1, true),
+            (MsgRequestVoteResponse, 5, 2, 1, true),
+            (MsgRequestVoteResponse, 5, 2, 3, false),
+            (MsgRequestVoteResponse, 5, 1, 3, false),
+            (MsgRequestVoteResponse, 6, 2, 3, true),
+            (MsgAppend, 5, 1, 2, true),
+            (MsgAppend, 5, 3, 2, false),
+            (MsgAppend, 6, 3, 2, true),
+        ] {
+            let letter = Letter::of_raft(Message {
+                msg_type,
+                term,
+                from,
+                to,
+                ..Message::default()
+            });
+            assert_eq!(elections.check(&letter).is_ok(), allowed, "{letter:?}");
+        }
+    }
+}
