@@ -1,10 +1,12 @@
 //! A mutation loop for the decoders of the store's crates, which include this file in their unit tests.
 //!
-//! A target is a function from bytes to an outcome in words. It fails by panicking. A test run replays the target's corpus,
+//! A target is a function from bytes to an outcome in words. It fails by panicking, in a task too. A test run replays the target's corpus,
 //! `corpus/NAME.hex` with one input a line, and tries a fixed sequence of mutations. With `LUTHIER_FUZZ_SECONDS=600` each target
 //! runs that long from a new seed, and inputs that panic or have a new outcome are added to the corpus.
 
-use luthier_env::Rng;
+#![allow(dead_code, reason = "each crate takes what it needs")]
+
+use luthier_env::{Rng, first_panic};
 use std::{
     collections::BTreeSet,
     fs::{self, OpenOptions},
@@ -36,7 +38,8 @@ pub(crate) fn fuzz<E: ToString>(
     let mut outcomes = BTreeSet::new();
     // `None`: it panicked
     let mut is_new = |input: &[u8]| {
-        let outcome = catch_unwind(AssertUnwindSafe(|| target(input))).ok()?;
+        let (outcome, panic) = first_panic(|| catch_unwind(AssertUnwindSafe(|| target(input))));
+        let outcome = outcome.ok().filter(|_| panic.is_none())?;
         let outcome = outcome.unwrap_or_else(|e| e.to_string());
         Some(outcomes.insert(outcome.replace(|c: char| c.is_ascii_digit(), "")))
     };
@@ -58,7 +61,7 @@ pub(crate) fn fuzz<E: ToString>(
         assert!(is_new(input).is_some(), "{name} panics at {}", hex(input));
     }
     let mut rng = Rng::new(seconds.map_or(1, |_| RandomState::new().hash_one(name)));
-    let (began, mut rounds) = (Instant::now(), 0);
+    let (began, used, mut rounds) = (Instant::now(), cpu_seconds(), 0);
     while seconds.map_or(rounds < ROUNDS, |s| began.elapsed().as_secs() < s) {
         rounds += 1;
         let input = mutate(&pool, &mut rng);
@@ -76,7 +79,44 @@ pub(crate) fn fuzz<E: ToString>(
         assert!(verdict.is_some(), "{name} panics at {}", hex(&input));
         pool.push(input);
     }
-    eprintln!("{name}: {rounds} inputs, {} outcomes", outcomes.len());
+    let (used, outcomes) = (cpu_seconds() - used, outcomes.len());
+    eprintln!("{name}: {rounds} inputs in {used:.1} s of CPU, {outcomes} outcomes");
+}
+
+/// Runs the work of one input in a runtime of its own, where waiting costs nothing.
+pub(crate) fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build();
+    runtime.expect("a runtime").block_on(work)
+}
+
+/// Several messages as one input, each after a byte with its length.
+pub(crate) fn join(messages: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let part = |m: &[u8]| [&[u8::try_from(m.len()).expect("a short message")], m].concat();
+    messages
+        .into_iter()
+        .flat_map(|m| part(m.as_ref()))
+        .collect()
+}
+
+/// The reverse of [`join`], for any bytes.
+pub(crate) fn split(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = usize::from(*input.split_off_first()?);
+        input.split_off(..length.min(input.len()))
+    })
+}
+
+/// What this thread has used: `utime` and `stime` of proc_pid_stat(5), which count hundredths.
+fn cpu_seconds() -> f64 {
+    let stat = fs::read_to_string("/proc/thread-self/stat").unwrap_or_default();
+    let fields = stat.rsplit(") ").take(1).flat_map(|rest| rest.split(' '));
+    fields
+        .skip(11)
+        .take(2)
+        .flat_map(str::parse::<f64>)
+        .sum::<f64>()
+        / 100.0
 }
 
 fn mutate(pool: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {

@@ -299,3 +299,35 @@ async fn replies_that_nobody_reads_take_bounded_room() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_range_over_a_million_keys_is_refused_beyond_the_bound_and_the_rest_goes_on() {
+    let s = serve(ServerOptions::default().with_replies(16 << 20)).await;
+    for n in 0..10_000 {
+        let puts = (0..100).map(|i| Put::new(format!("{n:04}{i:02}"), "sixteen bytes..."));
+        s.store.txn(puts.fold(Txn::new(), Txn::then)).await.unwrap();
+    }
+    let range = async |limit| {
+        let (key, range_end) = ("0".into(), ":".into());
+        KvClient::new(s.channel())
+            .range(RangeRequest {
+                key,
+                range_end,
+                limit,
+                ..RangeRequest::default()
+            })
+            .await
+    };
+    let client = s.connect().await;
+    let (everything, put) = tokio::join!(range(0), client.put("meanwhile", ""));
+    assert_eq!(
+        everything.map(drop).unwrap_err().code(),
+        Code::ResourceExhausted
+    );
+    put.unwrap();
+    let page = range(10_000)
+        .await
+        .expect("the room was given back")
+        .into_inner();
+    assert_eq!((page.kvs.len(), page.count), (10_000, 1_000_000));
+}

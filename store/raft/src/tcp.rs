@@ -202,7 +202,7 @@ async fn hear(env: Env, tls: Tls, stream: TcpStream, inbox: Inbox) -> io::Result
 }
 
 /// The next frame; `None`: that was the last one. Memory is taken as bytes arrive, not as a length promises.
-async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
     let mut length = [0; 4];
     match stream.read_exact(&mut length).await {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),

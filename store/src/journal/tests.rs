@@ -81,3 +81,24 @@ async fn strange_records_are_refused() {
         assert_eq!(e.kind(), &ErrorKind::Corrupt);
     }
 }
+
+#[test]
+fn fuzz_journals() {
+    use crate::{
+        Put, Txn,
+        mutation::{fuzz, in_virtual_time, join, split},
+    };
+    let put = Command::Txn(Txn::new().then(Put::new("k", "v")));
+    let mut state = State::new();
+    state.apply(&put).unwrap();
+    let pieces = state.save().map(|piece| record(STATE, &piece));
+    let seed = join(pieces.chain([record(COMMAND, &put.encode())]));
+    fuzz("journal", vec![seed], |bytes| -> Result<_> {
+        let list = List::default();
+        list.0.lock().unwrap().0 = split(bytes).map(Bytes::copy_from_slice).collect();
+        in_virtual_time(async {
+            let store = open(&Env::simulated(1), list, Limits::default()).await?;
+            Ok(store.delete("k").await?.to_string())
+        })
+    });
+}

@@ -65,19 +65,10 @@ pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<
         Some(after) => after,
         None => shared.revision().await?,
     };
-    let wanted = Arc::new(Wanted::default());
-    let mut watch = Watch {
-        request,
-        seen: after,
-        stream: None,
-        ready: VecDeque::new(),
-        wanted: wanted.clone(),
-        reported: Revision(0),
-        shared,
-    };
+    let mut watch = Watch::new(shared, request, after);
     watch.connect().await?;
     if watch.request.progress {
-        watch.shared.watches().push(Arc::downgrade(&wanted));
+        watch.shared.watches().push(Arc::downgrade(&watch.wanted));
     }
     let items = stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
@@ -111,6 +102,18 @@ async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Stat
 }
 
 impl Watch {
+    fn new(shared: Arc<Shared>, request: WatchRequest, after: Revision) -> Self {
+        Self {
+            shared,
+            request,
+            seen: after,
+            stream: None,
+            ready: VecDeque::new(),
+            wanted: Arc::default(),
+            reported: Revision(0),
+        }
+    }
+
     /// Opens it at any server, after what was seen.
     async fn connect(&mut self) -> Result<()> {
         let (key, range_end) = wire::range_of(self.request.keys.clone());
@@ -188,7 +191,7 @@ impl Watch {
             self.seen = self.seen.max(at);
             if wanted > self.reported && at >= wanted {
                 self.reported = at;
-                self.ready.push_back(Changes::new(at, vec![]));
+                self.ready.push_back(Changes::new(self.seen, vec![]));
             }
             return Ok(());
         }
@@ -205,5 +208,61 @@ impl Watch {
             self.seen = at;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ClientOptions,
+        mutation::{fuzz, join, split},
+        proto::ResponseHeader,
+    };
+    use luthier_store::KeyValue;
+    use prost::Message;
+
+    /// Whatever a server sends, changes come out in the order of their revisions.
+    #[test]
+    fn fuzz_events() {
+        let (env, options) = (
+            luthier_env::Env::simulated(1),
+            ClientOptions::new(["http://unused"]),
+        );
+        let shared = Arc::new(Shared {
+            channel: Channel::new(&env, &options.endpoints, None).unwrap(),
+            env,
+            options,
+            compacted: AtomicU64::new(0),
+            progress: true,
+            watches: Default::default(),
+        });
+        let kv = KeyValue::new("k", "v", Revision(2));
+        let events = [
+            Event::put(kv.clone(), None),
+            Event::delete("k".into(), Revision(3), Some(kv)),
+        ];
+        let header = Some(ResponseHeader {
+            revision: 4,
+            ..ResponseHeader::default()
+        });
+        let response = |events| {
+            WatchResponse {
+                header,
+                events,
+                ..WatchResponse::default()
+            }
+            .encode_to_vec()
+        };
+        let seed = join([events.map(Into::into).into(), vec![]].map(response));
+        fuzz("events", vec![seed], |bytes| {
+            let mut watch = Watch::new(shared.clone(), WatchRequest::new("k"), Revision(1));
+            for message in split(bytes) {
+                let response = Message::decode(message).map_err(|_| "no message")?;
+                watch.take(response, Revision(3)).map_err(|_| "compacted")?;
+            }
+            assert!(watch.ready.iter().is_sorted_by_key(|c| c.revision));
+            Ok::<_, &str>(".".repeat(watch.ready.len()))
+        });
     }
 }

@@ -1,0 +1,154 @@
+//! A whole member, given letters that are made by hand or by the fuzzer.
+
+use super::*;
+use crate::{
+    Options, Place, RaftStore,
+    letter::{Piece, Received, Welcome},
+    mutation::{fuzz, in_virtual_time},
+    tcp,
+};
+use luthier_env::{Env, MemoryDisk};
+use luthier_store::{Command, Put, State, StoreExt, Txn};
+use std::{
+    sync::{Mutex, OnceLock},
+    time::Duration,
+};
+
+const CLUSTER: u64 = 7;
+
+#[derive(Debug, Default)]
+struct Tap {
+    inbox: OnceLock<Inbox>,
+    sent: Mutex<Vec<Letter>>,
+}
+
+impl Transport for Tap {
+    fn open(&self, inbox: Inbox) {
+        self.inbox.set(inbox).unwrap();
+    }
+    fn send(&self, _: &Peer, letter: Letter) {
+        self.sent.lock().unwrap().push(letter);
+    }
+}
+
+/// What member 1, which leads alone, sends when it is given these letters, and whether it then has the key of [`snapshot`].
+async fn reaction(letters: Vec<Letter>) -> (Vec<Letter>, bool) {
+    let (env, tap) = (Env::simulated(1), Arc::new(Tap::default()));
+    let options = Options::default()
+        .with_log(8 << 10, 32 << 10)
+        .with_cluster(CLUSTER);
+    let network = Network::new(tap.clone(), "1");
+    let store = RaftStore::open_member(&env, Arc::new(MemoryDisk::new()), options, network)
+        .await
+        .unwrap();
+    store.put("own", "").await.unwrap();
+    for letter in letters {
+        tap.inbox.get().unwrap().deliver(letter);
+        env.sleep(Duration::from_millis(30)).await;
+    }
+    let read = luthier_store::RangeRequest::new("sent").with_stale();
+    let found = luthier_store::Store::range(&store, read).await.unwrap();
+    (
+        std::mem::take(&mut tap.sent.lock().unwrap()),
+        !found.kvs.is_empty(),
+    )
+}
+
+fn peer(id: u64) -> Peer {
+    Peer {
+        id,
+        address: id.to_string(),
+        ..Peer::default()
+    }
+}
+
+fn letter(to: u64) -> Letter {
+    Letter {
+        cluster: CLUSTER,
+        ..Letter::new(2, to)
+    }
+}
+
+fn question(from: u64) -> Letter {
+    Letter {
+        join: Some(peer(from)),
+        ..Letter::new(from, 0)
+    }
+}
+
+/// A later state, from member 2.
+fn snapshot(to: u64) -> Vec<Letter> {
+    let mut state = State::new();
+    state
+        .apply(&Command::Txn(Txn::new().then(Put::new("sent", "v"))))
+        .unwrap();
+    let place = Place {
+        index: 50,
+        term: 5,
+        voters: vec![1, 2],
+        peers: vec![peer(1), peer(2)],
+        ..Place::default()
+    };
+    let piece = |(number, data)| Letter {
+        piece: Some(Piece {
+            term: 5,
+            place: Some(place.clone()),
+            number,
+            data,
+        }),
+        ..letter(to)
+    };
+    (0..)
+        .zip(state.save().chain([bytes::Bytes::new()]))
+        .map(piece)
+        .collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_does_not_answer_its_own_question_to_join() {
+    assert_eq!(reaction(vec![question(2)]).await.0.len(), 1);
+    assert_eq!(reaction(vec![question(1)]).await.0, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_for_a_former_member_at_this_address_is_dropped() {
+    assert!(reaction(snapshot(1)).await.1);
+    assert!(!reaction(snapshot(9)).await.1);
+}
+
+/// An input is what comes over a connection of a peer, inside TLS.
+#[test]
+fn fuzz_peers() {
+    let joining = vec![
+        question(2),
+        Letter {
+            cluster: CLUSTER,
+            ..question(2)
+        },
+        Letter {
+            welcome: Some(Welcome {
+                peers: vec![peer(3)],
+            }),
+            received: Some(Received {
+                term: 2,
+                index: 4,
+                next: 1,
+                done: true,
+            }),
+            removed: Some(1),
+            ..letter(1)
+        },
+    ];
+    let frame = |l: &Letter| [&(l.encode().len() as u32).to_le_bytes(), &l.encode()[..]].concat();
+    let seeds = [joining, snapshot(1)].map(|all| all.iter().flat_map(frame).collect());
+    fuzz("peer", seeds.into(), |mut bytes| {
+        in_virtual_time(async {
+            let mut letters = vec![];
+            while let Some(frame) = tcp::read(&mut bytes).await? {
+                letters.push(Letter::decode(frame).map_err(std::io::Error::other)?);
+            }
+            let (sent, installed) = reaction(letters).await;
+            std::io::Result::Ok(format!("{installed} {}", ".".repeat(sent.len())))
+        })
+    });
+}
