@@ -29,7 +29,7 @@
 //! | service | |
 //! |---|---|
 //! | KV | everything: nested transactions, all flags and orders of a range, answers in a stream |
-//! | Watch | any number on one stream; filters, fragments, previous values, progress |
+//! | Watch | any number on one stream; filters, fragments, previous values, progress; ended without a leader if the client requires one |
 //! | Lease | everything, if the store has leases |
 //! | Maintenance | status, snapshot (see [`snapshot`]), hashes, the NOSPACE alarm of a [`Quota`](luthier_store::Quota), moving the leader; a defragmentation has nothing to do |
 //! | Cluster | list; add, remove, update and promote if the store has [`Membership`](luthier_store::Membership). A member has one peer URL: see [`peer_address`] |

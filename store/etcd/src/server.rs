@@ -3,8 +3,11 @@
 mod auth;
 mod cluster;
 mod flight;
+#[cfg(test)]
+mod fuzz;
 mod http;
 mod kv;
+mod leader;
 mod lease;
 mod maintenance;
 mod metrics;

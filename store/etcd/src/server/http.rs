@@ -112,7 +112,12 @@ async fn converse(
         .keep_alive_timeout(Duration::from_secs(20));
     let service = service_fn(move |request| {
         let services = services.clone();
-        async move { Ok::<_, Infallible>(services.answer(request).await) }
+        async move {
+            let answer = services
+                .core
+                .require_leader(request, |r| services.answer(r));
+            Ok::<_, Infallible>(answer.await)
+        }
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     let mut together = streams.of(connection);

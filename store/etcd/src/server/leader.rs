@@ -1,0 +1,70 @@
+//! Calls that require a leader. Without this, a watch at a member that is cut off would stay open and silent for ever.
+
+use super::Core;
+use crate::status::NO_LEADER;
+use futures::{StreamExt, stream};
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as _, Frame};
+use std::{sync::Arc, time::Duration};
+use tonic::{Status, body::Body};
+
+/// A stream ends when no leader was known at so many checks in a row, as with etcd: a usual election does not end it.
+const CHECKS: u32 = 3;
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl Core {
+    /// Has `answer` answer a call. One with the metadata `hasleader: true` is refused, or ended, while this member knows no leader.
+    pub(super) async fn require_leader<B, F: Future<Output = Response<Body>>>(
+        self: &Arc<Self>,
+        request: Request<B>,
+        answer: impl FnOnce(Request<B>) -> F,
+    ) -> Response<Body> {
+        let required = request
+            .headers()
+            .get("hasleader")
+            .is_some_and(|v| v == "true")
+            && self.store.membership().is_some();
+        if required && !self.has_leader().await {
+            return Status::from(NO_LEADER).into_http();
+        }
+        answer(request)
+            .await
+            .map(|body| match required && !body.is_end_stream() {
+                true => self.clone().until_leader_is_lost(body),
+                false => body,
+            })
+    }
+
+    fn until_leader_is_lost(self: Arc<Self>, body: Body) -> Body {
+        let lost = Box::pin(self.leader_lost());
+        let frames = stream::unfold(Some((body, lost)), |open| async {
+            let (mut body, mut lost) = open?;
+            luthier_env::select! {
+                frame = body.frame() => Some((frame?, Some((body, lost)))),
+                () = &mut lost => {
+                    let mut trailers = HeaderMap::new();
+                    let written = Status::from(NO_LEADER).add_header(&mut trailers);
+                    Some((written.map(|()| Frame::trailers(trailers)), None))
+                }
+            }
+        });
+        Body::new(StreamBody::new(frames.fuse()))
+    }
+
+    async fn leader_lost(self: Arc<Self>) {
+        let mut missed = 0;
+        while missed < CHECKS {
+            self.env.sleep(INTERVAL).await;
+            missed = if self.has_leader().await {
+                0
+            } else {
+                missed + 1
+            };
+        }
+    }
+
+    async fn has_leader(&self) -> bool {
+        self.cluster().await.is_ok_and(|c| c.leader().is_some())
+    }
+}
