@@ -1,0 +1,10 @@
+//! A test for each fault in the track record of etcd's robustness suite. `docs/store-testing.md` says which is for which.
+
+mod cluster;
+mod crashes;
+mod members;
+#[path = "../served/mod.rs"]
+mod served;
+mod watches;
+
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
