@@ -368,7 +368,8 @@ impl Member {
     async fn read(&mut self, letter: Letter, inputs: &mut Vec<Input>) {
         let from = letter.from;
         if let Some(peer) = letter.join {
-            return self.welcome(letter.cluster, peer, inputs);
+            let known = letter.welcome.unwrap_or_default().peers;
+            return self.welcome(letter.cluster, peer, &known, inputs);
         }
         if letter.cluster != self.files.cluster {
             return tracing::warn!(from, "a letter from another cluster");

@@ -19,6 +19,9 @@ impl Member {
         if place.voters.is_empty() {
             network.knock(&Letter {
                 join: Some(known),
+                welcome: Some(Welcome {
+                    peers: self.strangers.values().cloned().collect(),
+                }),
                 ..self.letter(0)
             });
             return None;
@@ -35,8 +38,14 @@ impl Member {
         Some(input)
     }
 
-    /// Answers one who wants to know the cluster, or to be a member of it.
-    pub(super) fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
+    /// Answers one who wants to know the cluster, or to be a member of it, and has heard of the members in `known`.
+    pub(super) fn welcome(
+        &mut self,
+        cluster: u64,
+        peer: Peer,
+        known: &[Peer],
+        inputs: &mut Vec<Input>,
+    ) {
         if peer.id == self.node.id() {
             return; // its own question, which was passed on to the leader so late that it is the leader
         }
@@ -58,10 +67,12 @@ impl Member {
             // whoever was found at its address before has lost all it had
             let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
             let input = match place.peers.iter().find(same) {
-                Some(old) => Input::Remove(self.next_ticket, old.id),
-                None => Input::Add(self.next_ticket, peer.clone()),
+                // a late letter must not remove the successor of its sender; one who still runs learns from the answer
+                Some(old) if !known.iter().any(|p| p.id == old.id) => None,
+                Some(old) => Some(Input::Remove(self.next_ticket, old.id)),
+                None => Some(Input::Add(self.next_ticket, peer.clone())),
             };
-            inputs.push(input);
+            inputs.extend(input);
             self.next_ticket += 1;
         }
         if let Some(network) = &self.network {

@@ -116,6 +116,26 @@ async fn a_snapshot_for_a_former_member_at_this_address_is_dropped() {
     assert!(!reaction(snapshot(9)).await.1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
+    let join = |id, peers| Letter {
+        cluster: CLUSTER,
+        join: Some(Peer { id, ..peer(2) }),
+        welcome: Some(Welcome { peers }),
+        ..question(id)
+    };
+    let replaces = async |known| {
+        let letters = [vec![join(2, vec![])], vec![join(3, known); 3]].concat();
+        let (sent, _) = reaction(letters).await;
+        sent.iter()
+            .flat_map(|l| &l.welcome)
+            .flat_map(|w| &w.peers)
+            .any(|p| p.id == 3)
+    };
+    assert!(replaces(vec![peer(2)]).await);
+    assert!(!replaces(vec![]).await);
+}
+
 /// An input is what comes over a connection of a peer, inside TLS.
 #[test]
 fn fuzz_peers() {
