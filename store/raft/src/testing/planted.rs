@@ -43,6 +43,9 @@ impl Planted {
 
     /// Forges what a power cut has left.
     pub(super) fn after_crash(self, disk: &MemoryDisk) {
+        if directory::is_new(disk).unwrap_or(true) {
+            return; // a forgery there would be caught as damage, and not as this fault
+        }
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         match self {
             Self::AppliedTwice => apply_twice(&disk),
@@ -53,7 +56,7 @@ impl Planted {
 
     pub(super) fn range(self, request: RangeRequest) -> RangeRequest {
         match self {
-            Self::StaleReads => request.with_stale(),
+            Self::StaleReads if request.at.is_none() => request.with_stale(),
             _ => request,
         }
     }
