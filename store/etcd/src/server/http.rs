@@ -108,7 +108,12 @@ async fn converse(env: &Env, services: Arc<Services>, stream: impl Socket, closi
         .keep_alive_timeout(Duration::from_secs(20));
     let service = service_fn(move |request| {
         let services = services.clone();
-        Box::pin(async move { Ok::<_, Infallible>(services.answer(request).await) })
+        Box::pin(async move {
+            let answer = services
+                .core
+                .require_leader(request, |r| services.answer(r));
+            Ok::<_, Infallible>(answer.await)
+        })
     });
     let connection = builder.serve_connection(TokioIo::new(socket.clone()), service);
     let mut together = streams.of(connection, socket);

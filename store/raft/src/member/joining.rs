@@ -19,6 +19,9 @@ impl Member {
         if place.voters.is_empty() {
             network.knock(&Letter {
                 join: Some(known),
+                welcome: Some(Welcome {
+                    peers: self.strangers.values().cloned().collect(),
+                }),
                 ..self.letter(0)
             });
             return None;
@@ -33,8 +36,14 @@ impl Member {
         Some(Input::Add(self.ticket(), peer))
     }
 
-    /// Answers one who wants to know the cluster, or to be a member of it.
-    pub(super) fn welcome(&mut self, cluster: u64, peer: Peer, inputs: &mut Vec<Input>) {
+    /// Answers one who wants to know the cluster, or to be a member of it, and has heard of the members in `known`.
+    pub(super) fn welcome(
+        &mut self,
+        cluster: u64,
+        peer: Peer,
+        known: &[Peer],
+        inputs: &mut Vec<Input>,
+    ) {
         if peer.id == self.node.id() {
             return; // its own question, which was passed on to the leader so late that it is the leader
         }
@@ -55,10 +64,12 @@ impl Member {
         if cluster != 0 && !place.has(peer.id) {
             // whoever was found at its address before has lost all it had
             let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
-            inputs.push(match place.peers.iter().find(same).map(|old| old.id) {
-                Some(old) => Input::Remove(self.ticket(), old),
-                None => Input::Add(self.ticket(), peer.clone()),
-            });
+            match place.peers.iter().find(same).map(|old| old.id) {
+                // a late letter must not remove the successor of its sender; one who still runs learns from the answer
+                Some(old) if !known.iter().any(|p| p.id == old) => {}
+                Some(old) => inputs.push(Input::Remove(self.ticket(), old)),
+                None => inputs.push(Input::Add(self.ticket(), peer.clone())),
+            }
         }
         if let Some(network) = &self.network {
             network.transport.send(&peer, self.addresses(peer.id));
