@@ -26,7 +26,7 @@ impl<T, U> Default for Codec<T, U> {
 
 impl<T, U> tonic::codec::Codec for Codec<T, U>
 where
-    T: Message + Send + 'static,
+    T: Encode + Send + 'static,
     U: Message + Default + Send + 'static,
 {
     type Encode = T;
@@ -42,16 +42,27 @@ where
     }
 }
 
-/// Writes a message in one piece: tonic's buffer is slow to take single bytes.
+/// What can be sent.
+pub(crate) trait Encode {
+    fn write(&self, into: &mut EncodeBuf<'_>);
+}
+
+impl<T: Message> Encode for T {
+    /// In one piece: tonic's buffer is slow to take single bytes.
+    fn write(&self, into: &mut EncodeBuf<'_>) {
+        into.put_slice(&self.encode_to_vec());
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Encoder<T>(PhantomData<T>);
 
-impl<T: Message> tonic::codec::Encoder for Encoder<T> {
+impl<T: Encode> tonic::codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        into.put_slice(&message.encode_to_vec());
+        message.write(into);
         Ok(())
     }
     fn buffer_settings(&self) -> BufferSettings {

@@ -2,6 +2,7 @@
 
 mod auth;
 mod cluster;
+mod feeds;
 mod flight;
 #[cfg(test)]
 mod fuzz;
@@ -54,6 +55,7 @@ pub(crate) struct Core {
     store: Arc<dyn Store>,
     options: ServerOptions,
     flight: Flight,
+    feeds: Arc<feeds::Feeds>,
     totals: Totals,
 }
 
@@ -163,6 +165,7 @@ impl EtcdServer {
             env: env.clone(),
             store,
             flight: Flight::new(options.replies),
+            feeds: Arc::default(),
             totals: Totals::default(),
             options,
         });

@@ -7,12 +7,19 @@ use crate::cork::Corked;
 use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
+    task::AtomicWaker,
 };
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
-    task::{Context, Poll},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    task::{Context, Poll, Wake, Waker},
 };
+
+/// After so many rounds other tasks have their turn.
+const ROUNDS: usize = 6;
 
 /// Takes what hyper wants to run.
 #[derive(Clone, Default)]
@@ -38,6 +45,7 @@ impl Streams {
     pub(crate) fn of<C: Future>(self, connection: C, socket: Corked) -> Together<C> {
         Together {
             socket,
+            relay: Arc::default(),
             connection: Box::pin(connection),
             done: None,
             new: self,
@@ -50,6 +58,7 @@ impl Streams {
 pub(crate) struct Together<C: Future> {
     connection: Pin<Box<C>>,
     socket: Corked,
+    relay: Arc<Relay>,
     done: Option<C::Output>,
     new: Streams,
     streams: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -59,6 +68,21 @@ impl<C: Future> Together<C> {
     pub(crate) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
+
+    fn round(&mut self, cx: &mut Context<'_>) {
+        self.relay.woken.store(false, SeqCst);
+        while let Poll::Ready(Some(())) = self.streams.poll_next_unpin(cx) {}
+        // after the streams, so that it sends what they have to say
+        if self.done.is_none()
+            && let Poll::Ready(done) = self.connection.as_mut().poll(cx)
+        {
+            self.done = Some(done);
+        }
+        for stream in self.new.lock().drain(..) {
+            self.streams.push(stream);
+            self.relay.woken.store(true, SeqCst);
+        }
+    }
 }
 
 impl<C: Future> Unpin for Together<C> {}
@@ -67,28 +91,45 @@ impl<C: Future> Future for Together<C> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
-        let this = &mut *self;
-        loop {
-            while let Poll::Ready(Some(())) = this.streams.poll_next_unpin(cx) {}
-            // after the streams, so that it sends what they have to say
-            if this.done.is_none()
-                && let Poll::Ready(done) = this.connection.as_mut().poll(cx)
-            {
-                this.done = Some(done);
+        let relay = self.relay.clone();
+        relay.task.take();
+        let waker = Waker::from(relay.clone());
+        let inner = &mut Context::from_waker(&waker);
+        for _ in 0..ROUNDS {
+            self.round(inner);
+            if !relay.woken.load(SeqCst) {
+                break;
             }
-            let new = std::mem::take(&mut *this.new.lock());
-            if !new.is_empty() {
-                this.streams.extend(new);
-                continue;
-            }
-            // a socket that cannot be written ends the connection at its next read
-            let _ = this.socket.poll_uncork(cx);
-            if this.streams.is_empty()
-                && let Some(done) = this.done.take()
-            {
-                return Poll::Ready(done);
-            }
-            return Poll::Pending;
         }
+        // a socket that cannot be written ends the connection at its next read
+        let _ = self.socket.poll_uncork(inner);
+        if self.streams.is_empty()
+            && let Some(done) = self.done.take()
+        {
+            return Poll::Ready(done);
+        }
+        relay.task.register(cx.waker());
+        if relay.woken.load(SeqCst) {
+            relay.task.wake();
+        }
+        Poll::Pending
+    }
+}
+
+/// Wakes the task only while it does not run. Streams and connection wake each other all the time, and for a task that wakes itself
+/// tokio rouses another thread.
+#[derive(Default)]
+struct Relay {
+    woken: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for Relay {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.woken.store(true, SeqCst);
+        self.task.wake();
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Core, EtcdServer, ServerOptions, auth::AuthService, cluster::ClusterService, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, watch::WatchService,
+    lease::LeaseService, maintenance::MaintenanceService, watch,
 };
 use crate::{
     mutation::{fuzz, in_virtual_time, join, split},
@@ -48,7 +48,7 @@ async fn call(core: Arc<Core>, method: &str, messages: &[u8]) -> http::Response<
         .unwrap();
     let answer = match method.split_once('/').unwrap().0 {
         "KV" => proto::kv_server::KvServer::new(KvService(core)).call(r),
-        "Watch" => proto::watch_server::WatchServer::new(WatchService(core)).call(r),
+        "Watch" => return watch::serve(core, r).await,
         "Lease" => proto::lease_server::LeaseServer::new(LeaseService(core)).call(r),
         "Auth" => proto::auth_server::AuthServer::new(AuthService(core)).call(r),
         "Cluster" => proto::cluster_server::ClusterServer::new(ClusterService(core)).call(r),

@@ -2,8 +2,7 @@
 
 use super::{
     Core, auth::AuthService, cluster::ClusterService, flight::Held, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary,
-    watch::WatchService,
+    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
 };
 use crate::{
     cork::{Corked, Socket},
@@ -135,7 +134,6 @@ type Answer = http::Response<Body>;
 struct Services {
     core: Arc<Core>,
     kv: proto::kv_server::KvServer<KvService>,
-    watch: proto::watch_server::WatchServer<WatchService>,
     lease: proto::lease_server::LeaseServer<LeaseService>,
     maintenance: proto::maintenance_server::MaintenanceServer<MaintenanceService>,
     cluster: proto::cluster_server::ClusterServer<ClusterService>,
@@ -161,8 +159,6 @@ impl Services {
         Self {
             kv: proto::kv_server::KvServer::new(KvService(core.clone()))
                 .max_decoding_message_size(most)
-                .max_encoding_message_size(usize::MAX),
-            watch: proto::watch_server::WatchServer::new(WatchService(core.clone()))
                 .max_encoding_message_size(usize::MAX),
             lease: proto::lease_server::LeaseServer::new(LeaseService(core.clone())),
             maintenance: proto::maintenance_server::MaintenanceServer::new(MaintenanceService(
@@ -221,11 +217,13 @@ impl Services {
                     .oneshot(request)
                     .await
             }
+            _ if uri.path() == "/etcdserverpb.Watch/Watch" => {
+                Ok(watch::serve(self.core.clone(), request.map(Body::new)).await)
+            }
             name => dispatch!(
                 name,
                 request,
                 self.kv,
-                self.watch,
                 self.lease,
                 self.maintenance,
                 self.cluster,

@@ -1,44 +1,46 @@
-use super::Core;
+use super::{
+    Core,
+    feeds::{Item, Reader, Topic},
+};
 use crate::{
+    codec::{Codec, Encode},
     proto::{
-        Event, WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
-        watch_request::RequestUnion, watch_server::Watch,
+        WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
+        watch_request::RequestUnion,
     },
     status::refuse,
     wire,
 };
+use bytes::{BufMut, Bytes};
 use futures::{
-    Stream, StreamExt,
+    StreamExt,
     future::BoxFuture,
-    stream::{self, AbortHandle, Abortable, BoxStream, SelectAll},
+    stream::{self, AbortHandle, BoxStream, SelectAll},
 };
-use luthier_store::{self as store, ErrorKind, EventKind, Revision, Store, WatchStream};
+use luthier_store::{self as store, ErrorKind, Revision, Store};
 use prost::Message;
 use std::{
     collections::{BTreeMap, VecDeque},
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
 };
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming, body::Body, codec::EncodeBuf, server::Grpc};
 
 /// Stands for no watch, or for all of a stream.
 const ALL: i64 = -1;
-/// One response takes so many events while more are ready, or so many bytes.
-const GATHER: (usize, usize) = (1000, 256 << 10);
 
-/// Watches: any number on one stream.
-#[derive(Clone, Debug)]
-pub(super) struct WatchService(pub(super) Arc<Core>);
+/// A response, and events of it that are encoded already.
+struct Reply(WatchResponse, Vec<u8>);
 
-#[tonic::async_trait]
-impl Watch for WatchService {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+impl Encode for Reply {
+    fn write(&self, into: &mut EncodeBuf<'_>) {
+        self.0.write(into);
+        into.put_slice(&self.1);
+    }
+}
 
-    async fn watch(
-        &self,
-        r: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+/// Answers the one method of the watch service: any number of watches on one stream.
+pub(super) async fn serve(core: Arc<Core>, request: http::Request<Body>) -> http::Response<Body> {
+    let service = tower::service_fn(move |r: Request<Streaming<WatchRequest>>| {
         let talk = Talk {
             requests: r.into_inner(),
             more: true,
@@ -51,12 +53,15 @@ impl Watch for WatchService {
             waiting: 0,
             seen_by_all: None,
             furthest: Revision(0),
-            tick: self.0.env.sleep(self.0.options.progress),
-            core: self.0.clone(),
+            tick: core.env.sleep(core.options.progress),
+            core: core.clone(),
         };
         let responses = stream::try_unfold(Box::new(talk), Talk::next);
-        Ok(Response::new(responses.boxed()))
-    }
+        std::future::ready(Ok(Response::new(responses.boxed())))
+    });
+    Grpc::new(Codec::default())
+        .streaming(service, request)
+        .await
 }
 
 /// One stream. It moves when its responses are read: while nobody reads, nothing is taken from the store.
@@ -65,11 +70,11 @@ struct Talk {
     requests: Streaming<WatchRequest>,
     /// The client may still send.
     more: bool,
-    watches: SelectAll<Watching>,
+    watches: SelectAll<BoxStream<'static, (i64, Item)>>,
     known: BTreeMap<i64, Known>,
     /// The next id to give.
     next: i64,
-    ready: VecDeque<WatchResponse>,
+    ready: VecDeque<Reply>,
     /// The store is being asked to report progress.
     asking: Option<BoxFuture<'static, store::Result<()>>>,
     /// It is to be asked once more after that.
@@ -85,6 +90,7 @@ struct Talk {
 
 /// What is remembered of a watch beside its changes.
 struct Known {
+    topic: Topic,
     end: AbortHandle,
     fragment: bool,
     /// It is to hear from time to time that nothing happened.
@@ -113,29 +119,32 @@ fn begins_after(r: &WatchCreateRequest, now: Revision) -> Revision {
     }
 }
 
+fn topic(r: &WatchCreateRequest) -> Topic {
+    Topic {
+        // copied: a slice would keep the network's buffer
+        key: Bytes::copy_from_slice(if r.key.is_empty() { &[0] } else { &r.key }),
+        range_end: Bytes::copy_from_slice(&r.range_end),
+        prev: r.prev_kv,
+        no_puts: r.filters().any(|f| f == FilterType::Noput),
+        no_deletes: r.filters().any(|f| f == FilterType::Nodelete),
+    }
+}
+
 impl Core {
-    /// Registers with the store. The revision is read before, since a client that lost its connection goes on from there.
-    async fn open_watch(&self, r: &WatchCreateRequest) -> (Revision, store::Result<WatchStream>) {
-        let now = match self.store.status().await {
-            Ok(status) => status.revision,
-            Err(e) => return (Revision(0), Err(e)),
-        };
-        let key = if r.key.is_empty() {
-            vec![0].into()
-        } else {
-            r.key.clone()
-        };
-        let keys = wire::keys(key, r.range_end.clone());
+    async fn open_watch(&self, topic: &Topic, after: Revision) -> store::Result<Reader> {
+        let keys = wire::keys(topic.key.clone(), topic.range_end.clone());
         let mut request = store::WatchRequest::new(keys)
-            .with_after(begins_after(r, now))
+            .with_after(after)
             .with_progress();
-        request.prev = r.prev_kv;
-        (now, self.store.watch(request).await)
+        request.prev = topic.prev;
+        Ok(self
+            .feeds
+            .read(topic, after, self.store.watch(request).await?))
     }
 }
 
 impl Talk {
-    async fn next(mut self: Box<Self>) -> Result<Option<(WatchResponse, Box<Self>)>, Status> {
+    async fn next(mut self: Box<Self>) -> Result<Option<(Reply, Box<Self>)>, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(Some((response, self)));
@@ -151,7 +160,12 @@ impl Talk {
                     Some(request) => Box::pin(self.take(request)).await,
                     None => self.more = false,
                 },
-                Some(seen) = self.watches.next() => self.tell(seen),
+                Some((id, item)) = self.watches.next() => match item {
+                    Item::Events(revision, events) => self.tell(id, revision, events),
+                    Item::Progress(at) => self.progressed(id, at),
+                    Item::Dropped(after) => Box::pin(self.resume(id, after)).await,
+                    Item::Failed(why) => self.fail(id, &why),
+                },
                 asked = asking => self.asked(asked),
                 () = &mut self.tick => {
                     self.tick = self.core.env.sleep(self.core.options.progress);
@@ -168,7 +182,7 @@ impl Talk {
                 if let Some(known) = self.forget(r.watch_id) {
                     known.end.abort();
                     let now = self.core.store.status().await.unwrap_or_default().revision;
-                    self.ready.push_back(WatchResponse {
+                    self.send(WatchResponse {
                         canceled: true,
                         ..self.response(r.watch_id, now)
                     });
@@ -194,7 +208,12 @@ impl Talk {
     }
 
     async fn create(&mut self, r: WatchCreateRequest) {
-        let (now, opened) = self.core.clone().open_watch(&r).await;
+        let (core, topic) = (self.core.clone(), topic(&r));
+        // the revision first, since a client that lost its connection goes on from there
+        let (now, opened) = match core.store.status().await.map(|s| s.revision) {
+            Ok(now) => (now, core.open_watch(&topic, begins_after(&r, now)).await),
+            Err(e) => (Revision(0), Err(e)),
+        };
         let id = match &opened {
             Err(e) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
             _ => self
@@ -208,27 +227,19 @@ impl Talk {
         let id = match id {
             Ok(id) => id,
             Err(cancel_reason) => {
-                return self.ready.push_back(WatchResponse {
+                return self.send(WatchResponse {
                     canceled: true,
                     cancel_reason,
                     ..created
                 });
             }
         };
-        self.ready.push_back(created);
-        let changes = match opened {
-            Ok(changes) => changes,
+        self.send(created);
+        let end = match opened {
+            Ok(reader) => self.follow(id, reader),
             // clients expect it of a watch that is there
-            Err(e) => return self.ready.push_back(self.ended(id, now, &e)),
+            Err(e) => return self.send(self.ended(id, now, &e)),
         };
-        let (end, ended) = AbortHandle::new_pair();
-        let wants = |not: FilterType| !r.filters().any(|f| f == not);
-        self.watches.push(Watching {
-            id,
-            changes: Abortable::new(changes, ended),
-            puts: wants(FilterType::Noput),
-            deletes: wants(FilterType::Nodelete),
-        });
         self.furthest = self.furthest.max(now);
         let ahead = Some(begins_after(&r, now)).filter(|after| *after > now);
         if ahead.is_some() {
@@ -242,6 +253,7 @@ impl Talk {
             Report::Nothing
         };
         let known = Known {
+            topic,
             end,
             fragment: r.fragment,
             notify: r.progress_notify,
@@ -264,34 +276,54 @@ impl Talk {
         Some(self.next - 1)
     }
 
-    fn tell(&mut self, seen: Seen) {
-        let Some(known) = self.known.get_mut(&seen.id) else {
+    fn send(&mut self, response: WatchResponse) {
+        self.ready.push_back(Reply(response, vec![]));
+    }
+
+    fn follow(&mut self, id: i64, reader: Reader) -> AbortHandle {
+        let (items, end) = stream::abortable(reader.map(move |item| (id, item)));
+        self.watches.push(items.boxed());
+        end
+    }
+
+    /// Goes on with a watch that has lost its place in a feed.
+    async fn resume(&mut self, id: i64, after: Revision) {
+        let Some(topic) = self.known.get(&id).map(|known| known.topic.clone()) else {
+            return;
+        };
+        let end = match self.core.clone().open_watch(&topic, after).await {
+            Ok(reader) => self.follow(id, reader),
+            Err(why) => return self.fail(id, &why),
+        };
+        let known = self.known.get_mut(&id).expect("it was just found");
+        known.end = end;
+        if known.report != Report::Nothing {
+            self.ask(); // the answer may be in the feed that it left
+        }
+    }
+
+    fn tell(&mut self, id: i64, revision: Revision, events: Vec<u8>) {
+        let (mut response, limit) = (self.response(id, revision), self.core.options.request);
+        let Some(known) = self.known.get_mut(&id) else {
             return; // canceled meanwhile
         };
-        if !seen.events.is_empty() {
-            known.told = true;
-            self.furthest = self.furthest.max(seen.revision);
-            let fragment = known.fragment;
-            let response = WatchResponse {
-                events: seen.events,
-                ..self.response(seen.id, seen.revision)
-            };
-            if fragment {
-                self.ready
-                    .extend(fragments(response, self.core.options.request));
-            } else {
-                self.ready.push_back(response);
-            }
+        known.told = true;
+        self.furthest = self.furthest.max(revision);
+        if !known.fragment || events.len() <= limit {
+            return self.ready.push_back(Reply(response, events));
         }
-        if let Some(at) = seen.progress {
-            self.progressed(seen.id, at);
+        response
+            .merge(Bytes::from(events))
+            .expect("this server has encoded them");
+        for fragment in fragments(response, limit) {
+            self.send(fragment);
         }
-        if let Some(error) = seen.end {
-            self.forget(seen.id);
-            self.ready
-                .push_back(self.ended(seen.id, seen.revision, &error));
-            self.answer_progress();
-        }
+    }
+
+    fn fail(&mut self, id: i64, why: &store::Error) {
+        self.forget(id);
+        self.send(self.ended(id, Revision(0), why));
+        self.answer_progress();
     }
 
     fn ended(&self, id: i64, revision: Revision, error: &store::Error) -> WatchResponse {
@@ -365,7 +397,7 @@ impl Talk {
         };
         match std::mem::replace(&mut known.report, Report::Nothing) {
             Report::Nothing => {} // somebody else wanted to know
-            Report::Quiet => self.ready.push_back(self.response(id, at)),
+            Report::Quiet => self.send(self.response(id, at)),
             Report::Stream => {
                 self.waiting -= 1;
                 self.seen_by_all = Some(self.seen_by_all.map_or(at, |all| all.min(at)));
@@ -380,7 +412,7 @@ impl Talk {
         {
             match at < self.furthest {
                 true => self.ask_all(),
-                false => self.ready.push_back(self.response(ALL, at)),
+                false => self.send(self.response(ALL, at)),
             }
         }
     }
@@ -429,75 +461,10 @@ fn fragments(mut whole: WatchResponse, limit: usize) -> Vec<WatchResponse> {
     all
 }
 
-/// One watch of the store.
-struct Watching {
-    id: i64,
-    changes: Abortable<WatchStream>,
-    puts: bool,
-    deletes: bool,
-}
-
-/// What came of it.
-struct Seen {
-    id: i64,
-    /// That of the last change.
-    revision: Revision,
-    events: Vec<Event>,
-    /// Nothing up to here is still to come.
-    progress: Option<Revision>,
-    end: Option<store::Error>,
-}
-
-impl Stream for Watching {
-    type Item = Seen;
-
-    /// Takes what is ready, up to a limit.
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Seen>> {
-        let mut seen = Seen {
-            id: self.id,
-            revision: Revision(0),
-            events: vec![],
-            progress: None,
-            end: None,
-        };
-        let (mut looked, mut bytes) = (0, 0);
-        while looked < GATHER.0 && bytes < GATHER.1 && seen.progress.is_none() {
-            let changes = match self.changes.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(changes))) => changes,
-                Poll::Ready(Some(Err(e))) => {
-                    seen.end = Some(e);
-                    break;
-                }
-                Poll::Ready(None) if seen.events.is_empty() => return Poll::Ready(None),
-                Poll::Ready(None) => break,
-                Poll::Pending if seen.events.is_empty() => return Poll::Pending,
-                Poll::Pending => break,
-            };
-            if changes.events.is_empty() {
-                seen.progress = Some(changes.revision);
-                break;
-            }
-            seen.revision = changes.revision;
-            looked += changes.events.len();
-            for event in changes.events {
-                let wanted = match event.kind {
-                    EventKind::Put => self.puts,
-                    EventKind::Delete => self.deletes,
-                };
-                if wanted {
-                    bytes += event.kv.value.len();
-                    seen.events.push(event.into());
-                }
-            }
-        }
-        Poll::Ready(Some(seen))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::KeyValue;
+    use crate::proto::{Event, KeyValue};
 
     #[test]
     fn a_response_is_cut_between_events_and_says_so() {

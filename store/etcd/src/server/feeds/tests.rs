@@ -1,0 +1,99 @@
+use super::*;
+use crate::proto::WatchResponse;
+use futures::FutureExt;
+use luthier_env::Rng;
+use luthier_store::{Command, Machine, Put, Txn, WatchRequest};
+use prost::Message;
+
+#[derive(Default)]
+struct Server {
+    machine: Machine,
+    feeds: Arc<Feeds>,
+}
+
+impl Server {
+    fn put(&self, size: usize) -> Revision {
+        let put = Txn::new().then(Put::new("k", vec![0; size]));
+        self.machine.apply(&Command::Txn(put)).unwrap();
+        self.machine.status().revision
+    }
+
+    fn read(&self, after: Revision) -> Reader {
+        let own = self
+            .machine
+            .watch(WatchRequest::new("k").with_after(after).with_progress());
+        self.feeds.read(&Topic::default(), after, own.unwrap())
+    }
+
+    /// Checks that the next item follows `seen`; whether the reader was dropped.
+    fn follow(&self, (reader, seen): &mut (Reader, Revision)) -> bool {
+        match reader.next().now_or_never().map(Option::unwrap) {
+            Some(Item::Events(last, events)) => {
+                for event in WatchResponse::decode(&events[..]).unwrap().events {
+                    *seen = seen.next();
+                    assert_eq!(event.kv.unwrap().mod_revision as u64, seen.0);
+                }
+                assert_eq!(last, *seen);
+            }
+            Some(Item::Progress(at)) => assert_eq!(at, *seen),
+            Some(Item::Dropped(at)) => {
+                assert_eq!(at, *seen);
+                *reader = self.read(at);
+                return true;
+            }
+            Some(Item::Failed(e)) => panic!("{e}"),
+            None => {}
+        }
+        false
+    }
+}
+
+#[test]
+fn readers_of_any_pace_see_each_revision_once_and_leave_nothing_behind() {
+    let mut dropped = 0;
+    for seed in 0..10 {
+        let (server, mut rng) = (Server::default(), Rng::new(seed));
+        let mut now = server.put(1);
+        let mut readers: Vec<_> = (0..8).map(|_| (server.read(now), now)).collect();
+        for _ in 0..2000 {
+            // each reads half as often as the one before
+            let reader = &mut readers[rng.next_u64().trailing_zeros().min(7) as usize];
+            match rng.below(100) {
+                0..20 => now = server.put(rng.below(200_000) as usize),
+                20..23 => server.machine.progress(),
+                23 => {
+                    let after = Revision((now.0 + 2).saturating_sub(rng.below(6)).max(1));
+                    *reader = (server.read(after), after);
+                }
+                _ => dropped += u32::from(server.follow(reader)),
+            }
+        }
+        for reader in &mut readers {
+            for _ in 0..1000 {
+                server.follow(reader);
+            }
+            assert!(reader.1 >= now, "seed {seed}");
+        }
+        drop(readers);
+        assert_eq!(server.feeds.bytes.load(Ordering::Relaxed), 0);
+        assert!(lock(&server.feeds.open).is_empty());
+    }
+    assert!(dropped > 0, "nobody was slow enough");
+}
+
+#[test]
+fn a_compaction_ends_only_the_readers_that_it_overtook() {
+    let server = Server::default();
+    let mut old = server.read(server.put(1));
+    let now = server.put(1);
+    server.machine.apply(&Command::Compact(now)).unwrap();
+    let mut new = (server.read(now), now);
+    let next = server.put(1);
+    assert!(server.follow(&mut new));
+    server.follow(&mut new);
+    assert_eq!(new.1, next);
+    assert!(matches!(
+        old.next().now_or_never(),
+        Some(Some(Item::Failed(_)))
+    ));
+}
