@@ -86,7 +86,7 @@
 //! | letters from other members that wait | 4096 | they are dropped, and sent again |
 //! | answers that no majority gives | 10 s | a write is `Indeterminate`, a read `Unavailable` |
 //! | entries kept for members who are behind | half of [`Options::log`], 16 times that while one is sent the state | it is sent the state |
-//! | the log | [`Options::log`], or half the state | a checkpoint replaces it |
+//! | the log | [`Options::log`], or the size of the state | a checkpoint replaces it |
 //! | state and history | see `luthier_store` | |
 
 mod checkpoint;

@@ -42,6 +42,8 @@ pub(crate) struct Record {
 }
 
 const KIND: [u8; 8] = *b"LUTHRLOG";
+/// Bytes at most: a new store waits for it.
+const FIRST_SEGMENT: u64 = 2 << 20;
 const PAGE: usize = 4096;
 const FIRST: u8 = 0x5A;
 const NEXT: u8 = 0xA5;
@@ -161,7 +163,8 @@ impl Log {
         let mut numbers: Vec<u64> = names.iter().filter_map(|n| number_of(n)).collect();
         numbers.sort_unstable();
         if numbers.is_empty() {
-            prepare(&*disk, cluster, 1, size).map_err(|e| io_error("open", &name(1), e))?;
+            prepare(&*disk, cluster, 1, size.min(FIRST_SEGMENT))
+                .map_err(|e| io_error("open", &name(1), e))?;
             numbers.push(1);
         }
         let (mut full, mut now) = (VecDeque::new(), None::<Segment>);

@@ -122,6 +122,8 @@ pub struct Output {
 const ELECTION: usize = 10;
 /// Ticks after which whoever waits is told that nothing came.
 const PATIENCE: u64 = 200;
+/// So many proposals are appended at once, however many others are not yet committed.
+const WORTH_A_SYNC: usize = 64;
 /// So many times more bytes of entries are kept while a member is being sent the state.
 const PINNED: usize = 16;
 
@@ -452,6 +454,9 @@ impl Node {
                 ..Letter::new(id, leader)
             });
             return;
+        }
+        if proposals.len() < self.proposals.in_flight().min(WORTH_A_SYNC) {
+            return; // they wait for those, or for more: each batch costs every member a sync
         }
         let mut new = Vec::with_capacity(proposals.len());
         for p in proposals {

@@ -86,6 +86,11 @@ impl Proposals {
         })
     }
 
+    /// How many the leader was told.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.told
+    }
+
     /// The next `count` of those were told.
     pub(crate) fn told(&mut self, count: usize) {
         let told = self.open.range_mut(self.told..self.told + count);

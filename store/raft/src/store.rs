@@ -57,7 +57,7 @@ pub struct Options {
     pub cluster: Option<u64>,
     /// Bytes of one file of the log. 8 MiB unless changed.
     pub segment: u64,
-    /// A checkpoint is written when the log has so many bytes, and more than half as many as the state. 32 MiB unless changed.
+    /// A checkpoint is written when the log has so many bytes, and as many as the state. 32 MiB unless changed.
     pub log: u64,
     /// Whether the only writer of the only member may commit on its own thread, which about doubles its rate. That blocks the thread
     /// for one fdatasync, and happens only after 16 commits within 2 ms of each other. Turn it off for a runtime that must not

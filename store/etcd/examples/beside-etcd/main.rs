@@ -20,10 +20,6 @@ use std::process::ExitCode;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// That of the `luthier` command.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Of the server that answers constants: where the client is the limit, that is enough.
 const SHARE: f64 = 0.8;
 

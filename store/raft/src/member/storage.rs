@@ -13,6 +13,9 @@ impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
         if self.has_room(length) {
+            if self.ahead.is_none() && !self.has_room(self.with_reserve(length)) {
+                self.make_ahead();
+            }
             return Ok(());
         }
         let made = self.next_segment(self.with_reserve(length)).await;
@@ -30,8 +33,12 @@ impl Member {
     pub(super) async fn next_segment(&mut self, length: usize) -> io::Result<()> {
         let next = self.make_segment(length).await?;
         self.log.advance(next)?;
-        self.ahead = Some(self.beside("segment", self.log.next(self.options.segment, 0)));
+        self.make_ahead();
         Ok(())
+    }
+
+    fn make_ahead(&mut self) {
+        self.ahead = Some(self.beside("segment", self.log.next(self.options.segment, 0)));
     }
 
     pub(super) async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
@@ -72,7 +79,7 @@ impl Member {
 
     /// Begins a checkpoint when the log has grown beyond what the state is worth, or somebody wants one.
     pub(super) fn begin_checkpoint(&mut self) {
-        let worth = self.options.log.max(self.machine.status().bytes / 2);
+        let worth = self.options.log.max(self.machine.status().bytes);
         let due = self.node.place().index > self.checkpointed && self.log.length() >= worth;
         if self.checkpoint.is_some() || !due && self.want_checkpoint.is_empty() {
             return;
