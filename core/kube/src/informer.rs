@@ -15,7 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -34,15 +34,7 @@ pub struct Informers(Arc<Inner>);
 
 impl Debug for Informers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set()
-            .entries(
-                self.0
-                    .started
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .keys(),
-            )
-            .finish()
+        f.debug_set().entries(self.started().keys()).finish()
     }
 }
 
@@ -91,11 +83,7 @@ impl Informers {
     /// Like [`all`](Self::all), for a kind that not every server has: while it is not served, the cache is empty and holds up no loop.
     pub fn optional<K: Kept<DynamicType = ()>>(&self) -> Objects<K> {
         let objects = self.all();
-        let started = self
-            .0
-            .started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let started = self.started();
         started[&name_of::<K>("", "")].optional.store(true, Relaxed);
         objects
     }
@@ -120,19 +108,16 @@ impl Informers {
     /// Ends the watch that [`metadata`](Self::metadata) started, for a kind that is no longer served.
     pub fn forget(&self, resource: &ApiResource) {
         let name = format!("metadata {}/{}", resource.api_version, resource.plural);
-        self.0
-            .started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&name);
+        self.started().remove(&name);
+    }
+
+    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Started>> {
+        let started = self.0.started.lock();
+        started.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn start<K: Kept>(&self, name: String, api: Api<K>, fields: &str, labels: &str) -> Objects<K> {
-        let mut started = self
-            .0
-            .started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut started = self.started();
         if let Some(there) = started.get(&name) {
             let cache = there
                 .cache
