@@ -42,7 +42,10 @@ impl Computed for Explanations {
         name: &str,
     ) -> Result<Option<Value>, String> {
         let _turn = self.turn.acquire().await;
-        let picture = Picture::take(&client).await.map_err(|e| e.to_string())?;
+        let picture = Picture::take_for(&client, namespace, name).await;
+        let Some(picture) = picture.map_err(|e| e.to_string())? else {
+            return Ok(None);
+        };
         let (profiles, namespace, name) =
             (self.profiles.clone(), namespace.to_owned(), name.to_owned());
         let explain =

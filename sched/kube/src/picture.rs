@@ -86,6 +86,22 @@ where
 }
 
 impl Picture {
+    /// Like [`take`](Self::take), for a question about one pod. `None`: there is no such pod, and nothing else was read.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub async fn take_for(
+        client: &Client,
+        namespace: &str,
+        pod: &str,
+    ) -> Result<Option<Self>, kube::Error> {
+        let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+        match pods.get_opt(pod).await? {
+            Some(_) => Self::take(client).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
     /// Reads everything that counts.
     ///
     /// # Errors

@@ -150,6 +150,7 @@ impl Ledger {
             return;
         }
         let pods: Vec<_> = round.pods.iter().map(|a| a.pod.clone()).collect();
+        self.scheduler.take_fault(); // not this gang's
         if let Decision::Group(nodes) = self.scheduler.schedule(&pods, &self.cluster)
             && nodes.len() == pods.len()
         {

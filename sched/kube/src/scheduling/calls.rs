@@ -1,6 +1,9 @@
 //! What the scheduler writes to the API.
 
-use super::{caches::Caches, session::News};
+use super::{
+    caches::Caches,
+    session::{InFlight, News},
+};
 use crate::{
     Profiles,
     allocating::deallocate,
@@ -53,10 +56,10 @@ impl Calls {
     }
 
     /// Returns what the ledger must hear of it.
-    pub(super) async fn carry_out(&self, order: Order) -> Option<News> {
+    pub(super) async fn carry_out(&self, order: Order, in_flight: &mut InFlight) -> Option<News> {
         let told = match order {
             Order::Bind(assignment) => {
-                let why = self.assign(&assignment).await.err()?;
+                let why = self.assign(&assignment, in_flight).await.err()?;
                 let pod = assignment.attempt.pod;
                 return Some(Box::new(move |ledger, now| ledger.unbound(now, &pod, why)));
             }
@@ -95,7 +98,11 @@ impl Calls {
         }
     }
 
-    async fn assign(&self, assignment: &Assignment) -> Result<(), String> {
+    async fn assign(
+        &self,
+        assignment: &Assignment,
+        in_flight: &mut InFlight,
+    ) -> Result<(), String> {
         let Assignment {
             attempt,
             begun,
@@ -107,7 +114,7 @@ impl Calls {
         let result = luthier_env::select! {
             // If it was the pod that went, nobody reads this
             () = withdrawn.cancelled() => Err(node_gone(node)),
-            result = self.bind(assignment, &object) => result,
+            result = self.bind(assignment, &object, in_flight) => result,
         };
         let (metrics, now) = (self.profiles.metrics(), self.env.now());
         let ended = result.as_ref().map_or(Ended::Error, |()| Ended::Scheduled);
@@ -122,7 +129,12 @@ impl Calls {
         Ok(())
     }
 
-    async fn bind(&self, assignment: &Assignment, object: &Pod) -> Result<(), String> {
+    async fn bind(
+        &self,
+        assignment: &Assignment,
+        object: &Pod,
+        in_flight: &mut InFlight,
+    ) -> Result<(), String> {
         let (pod, node) = (&assignment.attempt.pod, &assignment.node);
         let patience = self.profiles.each[self.profile(object)].volume_timeout;
         provision(
@@ -133,6 +145,7 @@ impl Calls {
             patience,
         )
         .await?;
+        in_flight.count();
         let reserved = self
             .caches
             .devices

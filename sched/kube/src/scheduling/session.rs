@@ -10,7 +10,7 @@ use luthier_env::{Cancel, Mono};
 use luthier_sched::PodInfo;
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, Weak},
     task::{Context, Poll, Wake, Waker},
     time::Duration,
 };
@@ -38,6 +38,18 @@ impl Bell {
 impl Wake for Bell {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
+    }
+}
+
+/// A call's part in [`Scheduling::IN_FLIGHT`], from when it is counted until this is dropped.
+pub(super) struct InFlight {
+    all: Weak<()>,
+    counted: Option<Arc<()>>,
+}
+
+impl InFlight {
+    pub(super) fn count(&mut self) {
+        self.counted = self.all.upgrade();
     }
 }
 
@@ -133,17 +145,19 @@ impl Session {
 
     pub(super) fn carry_out(&self, order: Order) -> impl Future<Output = ()> + use<> {
         let (calls, results, over) = (self.calls.clone(), self.results.clone(), self.over.clone());
-        // A volume may take minutes, in which others are placed
-        let waits = matches!(&order, Order::Bind(a) if !a.provisions.is_empty());
-        let counted = (!waits).then(|| self.in_flight.clone());
-        if waits {
-            self.bell.wake_by_ref();
+        let mut in_flight = InFlight {
+            all: Arc::downgrade(&self.in_flight),
+            counted: None,
+        };
+        match &order {
+            // A volume may take minutes, in which others are placed
+            Order::Bind(a) if !a.provisions.is_empty() => self.bell.wake_by_ref(),
+            _ => in_flight.count(),
         }
         async move {
-            let _counted = counted;
             luthier_env::select! {
                 () = over.cancelled() => {}
-                news = Box::pin(calls.carry_out(order)) => {
+                news = Box::pin(calls.carry_out(order, &mut in_flight)) => {
                     results.lock().unwrap_or_else(PoisonError::into_inner).extend(news);
                 }
             }

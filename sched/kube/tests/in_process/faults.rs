@@ -2,11 +2,14 @@
 
 use crate::world::{Call, World, nodes};
 use futures::FutureExt;
-use k8s_openapi::api::core::v1::Node;
-use kube::Api;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use kube::{Api, Client, api::Patch};
 use luthier_env::{Cancel, Env};
-use luthier_sched::{FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, plugins};
-use luthier_sched_kube::{DEFAULT_SCHEDULER, Profiles};
+use luthier_sched::{
+    Decision, Explanation, FilterPlugin, FirstFit, NodeId, NodeSet, PodInfo, PodUid, Rejection,
+    Scheduler, Snapshot, plugins,
+};
+use luthier_sched_kube::{DEFAULT_SCHEDULER, Picture, Profiles, Scheduling};
 use serde_json::json;
 use std::{
     future::pending,
@@ -230,4 +233,106 @@ async fn a_plugin_that_panics_is_named_contained_and_retried() {
 async fn a_plugin_that_hangs_is_named_contained_and_retried() {
     let text = "plugin \"Faulty\" did not return within 500ms";
     is_named_contained_and_retried(Env::real(), Fault::Hangs, text).await;
+}
+
+/// Takes a gang whole, and panics when the pod `other` is released.
+#[derive(Debug)]
+struct PanicsOnRelease;
+
+impl Scheduler for PanicsOnRelease {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        Decision::Group(vec![cluster.node("n1").expect("there"); pods.len()])
+    }
+
+    fn release(&mut self, pod: &PodUid, node: NodeId, cluster: &mut Snapshot) {
+        assert!(cluster.pods(node).iter().all(|p| &*p.name != "other"));
+        cluster.remove_pod(pod, node);
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        FirstFit.explain(pod, cluster)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_over_another_pod_does_not_fail_the_next_gang() {
+    let profiles = Profiles::only(DEFAULT_SCHEDULER, || PanicsOnRelease).with_pod_groups(true);
+    let w = World::with(Env::simulated(1), profiles).await;
+    w.node("n1", "2").await;
+    w.pod("other", "1", json!({ "nodeName": "n1" })).await;
+    w.env.sleep(Duration::from_secs(1)).await;
+    w.remove("other").await;
+    w.group("job", 2).await;
+    let begun = w.env.now();
+    w.member("a", "1").await;
+    w.member("b", "1").await;
+    w.bound("a").await;
+    assert!(
+        w.env.now() - begun < Duration::from_secs(1),
+        "it backed off"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_binding_is_in_flight_once_it_has_its_volume() {
+    let w = World::bare(Env::simulated(1), |_| true).await;
+    w.node("n1", "9").await;
+    w.node("n2", "9").await;
+    let class = json!({ "metadata": { "name": "late" }, "provisioner": "example.com/disk", "volumeBindingMode": "WaitForFirstConsumer" });
+    w.post("/apis/storage.k8s.io/v1/storageclasses", class)
+        .await
+        .unwrap();
+    let names = || (0..Scheduling::IN_FLIGHT).map(|n| format!("p{n}"));
+    for name in names() {
+        let spec = json!({ "storageClassName": "late", "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1" } } });
+        let claim = json!({ "metadata": { "name": name }, "spec": spec });
+        w.post("/api/v1/namespaces/default/persistentvolumeclaims", claim)
+            .await
+            .unwrap();
+        let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": name } });
+        w.pod(&name, "1m", json!({ "volumes": [volume] })).await;
+    }
+    w.schedule(&w.env, Profiles::default(), |path, call| {
+        match path.contains("/pods/p") && path.ends_with("/binding") {
+            true => pending().boxed(),
+            false => call,
+        }
+    });
+    let is_placed = async |name| {
+        w.env.sleep(Duration::from_secs(1)).await;
+        w.pod(name, "1m", json!({})).await;
+        w.env
+            .timeout(Duration::from_secs(5), w.bound(name))
+            .await
+            .is_ok()
+    };
+    assert!(is_placed("while-they-wait").await);
+    let claims = Api::<PersistentVolumeClaim>::namespaced(w.client.clone(), "default");
+    for name in names() {
+        let metadata = json!({ "annotations": { "pv.kubernetes.io/bind-completed": "yes" } });
+        let bound = Patch::Merge(json!({ "metadata": metadata, "spec": { "volumeName": name } }));
+        claims
+            .patch(&name, &Default::default(), &bound)
+            .await
+            .unwrap();
+    }
+    assert!(!is_placed("while-they-bind").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_listed_for_a_pod_that_is_missing() {
+    let w = World::new().await;
+    let direct = w.client.clone();
+    let only_the_pod = tower::service_fn(move |request: http::Request<_>| {
+        assert!(request.uri().path().ends_with("/pods/missing"));
+        let direct = direct.clone();
+        async move { direct.send(request).await }
+    });
+    let client = Client::new(only_the_pod, "default");
+    assert!(
+        Picture::take_for(&client, "default", "missing")
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
