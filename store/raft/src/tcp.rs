@@ -1,6 +1,7 @@
 use crate::{Inbox, Letter, Peer, Transport};
 use bytes::{Bytes, BytesMut};
 use luthier_env::{Cancel, Env};
+use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
 use std::{
@@ -180,9 +181,22 @@ async fn in_time<T>(env: &Env, work: impl Future<Output = io::Result<T>>) -> io:
     env.timeout(PATIENCE, work).await.map_err(late)?
 }
 
+/// Has the kernel end a connection whose other side is gone within [`PATIENCE`], an idle one too.
+fn configure(stream: &TcpStream) -> io::Result<()> {
+    setsockopt(
+        stream,
+        sockopt::TcpUserTimeout,
+        &(PATIENCE.as_millis() as u32),
+    )?;
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &1)?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
+    stream.set_nodelay(true)
+}
+
 /// Reads letters until the connection ends.
 async fn hear(env: Env, tls: Tls, stream: TcpStream, inbox: Inbox) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+    configure(&stream)?;
     let accept = TlsAcceptor::from(tls.server.clone()).accept(stream);
     let mut stream = in_time(&env, accept).await?;
     let shown = stream.get_ref().1.peer_certificates();
@@ -252,14 +266,7 @@ async fn converse(
     letters: &mut mpsc::Receiver<Letter>,
 ) -> io::Result<()> {
     let stream = in_time(env, TcpStream::connect(address)).await?;
-    stream.set_nodelay(true)?;
-    // a way that was cut is found out by this, not by minutes of ever rarer attempts
-    let patience = PATIENCE.as_millis() as u32;
-    nix::sys::socket::setsockopt(
-        &stream,
-        nix::sys::socket::sockopt::TcpUserTimeout,
-        &patience,
-    )?;
+    configure(&stream)?;
     let name = match &tls.name {
         Some(name) => name.clone(),
         None => {
@@ -284,7 +291,12 @@ async fn converse(
         stream.write_all(&buffer).await?;
         stream.flush().await?;
         buffer.clear();
-        if letters.recv_many(batch, QUEUE).await == 0 {
+        // Followers write to each other only in elections: a connection that ended unnoticed would swallow the next votes
+        let count = luthier_env::select! {
+            _ = stream.read_u8() => return Err(io::ErrorKind::ConnectionReset.into()),
+            count = letters.recv_many(batch, QUEUE) => count,
+        };
+        if count == 0 {
             return stream.shutdown().await;
         }
     }

@@ -1,5 +1,6 @@
 //! Members as processes that talk over TCP: one becomes three, and the leader is killed again and again.
 
+mod connections;
 mod operations;
 
 use luthier_env::{Env, RealDisk};
