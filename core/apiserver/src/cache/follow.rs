@@ -4,6 +4,7 @@ use super::{Cache, Change, Object, View};
 use crate::{hooks, server::Server};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
+use luthier_env::Mono;
 use luthier_store::{Changes, EventKind, KeyValue, Keys, RangeRequest, Revision, WatchRequest};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,6 +20,15 @@ struct News {
     key: String,
     revision: u64,
     new: Option<Arc<Object>>,
+}
+
+/// How news was learned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// Change by change.
+    Watch,
+    /// By comparing two states, which does not tell what happened between them.
+    List,
 }
 
 /// Fills the cache, tells `ready`, and keeps it up to date for as long as the store can be read.
@@ -58,7 +68,7 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                     read(server, changes, &mut news);
                 }
                 end => {
-                    publish(server, news, revision);
+                    publish(server, news, revision, Origin::Watch);
                     return end.and_then(Result::err).unwrap_or_else(gone);
                 }
             }
@@ -70,7 +80,11 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                 None => break,
             }
         }
-        publish(server, news, revision);
+        let behind = news.len() >= BATCH;
+        publish(server, news, revision, Origin::Watch);
+        if behind {
+            tokio::task::yield_now().await; // or a backlog would overrun the watchers
+        }
     }
 }
 
@@ -117,7 +131,7 @@ pub(crate) fn object(
     Object::new(resource, key, text, kv.modified.0)
 }
 
-/// Reads everything; what differs from before is published like changes.
+/// Reads everything; watches that have missed changes expire.
 async fn load(server: &Server) -> luthier_store::Result<Revision> {
     let (mut kvs, mut at) = (Vec::new(), None);
     let mut keys = Keys::prefix(ROOT);
@@ -162,18 +176,18 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
         new: None,
     }));
     news.sort_by_key(|n| n.revision);
-    publish(server, news, revision.0);
+    publish(server, news, revision.0, Origin::List);
     Ok(revision)
 }
 
-fn publish(server: &Server, news: Vec<News>, revision: u64) {
+fn publish(server: &Server, news: Vec<News>, revision: u64, origin: Origin) {
     let mut view = server.cache.view();
-    let first = !server.cache.lock().loaded;
+    let redefined = news.iter().any(|n| &*n.resource == CRDS);
     let mut logged: BTreeMap<Arc<str>, Vec<Change>> = BTreeMap::new();
     for n in news {
         hooks::observe(server, &n.resource, &n.key, n.new.as_deref());
         let old = view.change(&n.resource, &n.key, n.revision, n.new.clone());
-        if first || old.is_none() && n.new.is_none() {
+        if origin == Origin::List || old.is_none() && n.new.is_none() {
             continue;
         }
         logged.entry(n.resource).or_default().push(Change {
@@ -183,27 +197,40 @@ fn publish(server: &Server, news: Vec<News>, revision: u64) {
         });
     }
     view.set_revision(revision.max(view.revision()));
-    let redefined = logged.contains_key(CRDS) || first && !view.collection(CRDS).is_empty();
     if redefined {
         server.set_kinds(hooks::kinds(server, &view));
     }
-    server.cache.publish(view, logged, first);
+    match origin {
+        Origin::Watch => server.cache.publish(view, logged, server.env.now()),
+        Origin::List => server.cache.replace(view),
+    }
     if redefined {
         server.redefined.notify_one();
     }
 }
 
 impl Cache {
-    fn publish(&self, view: View, logged: BTreeMap<Arc<str>, Vec<Change>>, first: bool) {
-        let mut state = self.lock();
-        if first {
-            (state.loaded, state.floor) = (true, view.revision());
+    fn replace(&self, view: View) {
+        let (mut state, revision) = (self.lock(), view.revision());
+        if revision > state.view.revision() {
+            state.floor = revision;
+            state
+                .logs
+                .values_mut()
+                .for_each(|log| log.skip_to(revision));
         }
+        state.view = view;
+        drop(state);
+        self.moved.notify_waiters();
+    }
+
+    fn publish(&self, view: View, logged: BTreeMap<Arc<str>, Vec<Change>>, now: Mono) {
+        let mut state = self.lock();
         state.view = view;
         for (resource, changes) in logged {
             let log = state.logs.entry(resource).or_default();
             let count = changes.len();
-            changes.into_iter().for_each(|c| log.push(c));
+            changes.into_iter().for_each(|c| log.push(c, now));
             log.wake(count);
         }
         drop(state);

@@ -1,9 +1,11 @@
 //! The latest changes of a resource, and who waits for them.
 
 use super::{Cache, Object, View};
+use luthier_env::Mono;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 use tokio::sync::Notify;
 
@@ -41,12 +43,16 @@ pub struct Lagged {
 /// How much of the past a resource keeps: bytes of objects that only the log holds. At least [`KEPT`] changes stay.
 const KEPT_BYTES: usize = 8 << 20;
 const KEPT: usize = 1024;
+/// Changes this recent may take more: a client whose server hangs needs time to notice, and to resume at another.
+const RECENT: Duration = Duration::from_secs(60);
+const RECENT_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
     /// Number of the first change that is kept.
     first: u64,
-    changes: VecDeque<Change>,
+    /// Each with the time at which it was published.
+    changes: VecDeque<(Mono, Change)>,
     bytes: usize,
     /// Revision of the last change that was dropped.
     dropped: u64,
@@ -55,18 +61,34 @@ pub(super) struct Log {
 }
 
 impl Log {
-    pub(super) fn push(&mut self, change: Change) {
+    pub(super) fn push(&mut self, change: Change, now: Mono) {
         let size = |c: &Change| c.old.as_ref().map_or(64, |o| o.stored().len() + 64);
         self.bytes += size(&change);
-        self.changes.push_back(change);
-        while self.bytes > KEPT_BYTES && self.changes.len() > KEPT {
-            let Some(old) = self.changes.pop_front() else {
-                break;
-            };
+        self.changes.push_back((now, change));
+        while self.is_overfull(now)
+            && let Some((_, old)) = self.changes.pop_front()
+        {
             self.first += 1;
             self.bytes -= size(&old);
             self.dropped = old.revision;
         }
+    }
+
+    fn is_overfull(&self, now: Mono) -> bool {
+        let recent = self
+            .changes
+            .front()
+            .is_some_and(|(at, _)| now - *at < RECENT);
+        self.changes.len() > KEPT && self.bytes > if recent { RECENT_BYTES } else { KEPT_BYTES }
+    }
+
+    /// Changes up to `revision` were missed: every watcher loses its place.
+    pub(super) fn skip_to(&mut self, revision: u64) {
+        (self.first, self.dropped) = (self.end() + 1, revision);
+        self.changes.clear();
+        self.bytes = 0;
+        let waiting = self.waiting.values().flatten();
+        waiting.for_each(|(_, w)| w.notify_one());
     }
 
     /// Wakes those who wait for one of the last `count` changes.
@@ -82,7 +104,7 @@ impl Log {
         if self.waiting.keys().all(|s| *s == Scope::All) {
             return;
         }
-        for change in self.changes.range(start..) {
+        for (_, change) in self.changes.range(start..) {
             let objects = [&change.old, &change.new].map(|o| o.as_deref());
             let Some(any) = objects[1].or(objects[0]) else {
                 continue;
@@ -159,7 +181,7 @@ impl Cache {
         if revision < oldest {
             return Err(Lagged { oldest });
         }
-        let seen = log.changes.partition_point(|c| c.revision <= revision);
+        let seen = log.changes.partition_point(|(_, c)| c.revision <= revision);
         let next = log.first + seen as u64;
         Ok(self.register(log, resource, scope, next))
     }
@@ -203,7 +225,7 @@ impl Watcher {
             return Err(Lagged { oldest });
         };
         let mut found = Vec::new();
-        for change in log.changes.range(start as usize..) {
+        for (_, change) in log.changes.range(start as usize..) {
             if found.len() == most {
                 return Ok((found, change.revision - 1));
             }

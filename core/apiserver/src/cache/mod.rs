@@ -35,7 +35,6 @@ struct State {
     logs: BTreeMap<Arc<str>, Log>,
     /// Watches can begin at this revision or later.
     floor: u64,
-    loaded: bool,
 }
 
 impl Cache {

@@ -5,7 +5,7 @@ use crate::{
     cache::{self, Collection, Object, View, check_selectable},
     http::{Answer, Body, Shape},
     request::Query,
-    server::{store_failed, store_key},
+    server::{key_of, store_failed, store_key},
     status::{FieldError, Result, Status},
     tree::Tree,
 };
@@ -16,6 +16,9 @@ use base64::{
 };
 use luthier_store::{ErrorKind, Keys, RangeRequest, Revision};
 use std::sync::Arc;
+
+/// Keys that are read from the store at a time for a page: about so many at most.
+const MOST_READ: usize = 10_000;
 
 /// As lenient as Go's with what is left over at the end.
 const TOKENS: GeneralPurpose = GeneralPurpose::new(
@@ -215,8 +218,8 @@ fn check_watch(matching: &str, next: &str, initial: Option<bool>) -> Vec<FieldEr
 enum Source {
     /// The cache
     View(Collection),
-    /// The store, as it was
-    Past(Vec<Arc<Object>>),
+    /// The store, as it was: enough for a page, and the number of keys after those
+    Past(Vec<Arc<Object>>, usize),
 }
 
 /// Some objects, and whether and how it goes on.
@@ -298,28 +301,41 @@ impl Call {
         if all.changed() <= revision {
             return Ok((Source::View(all.clone()), revision));
         }
-        Ok((Source::Past(self.past(revision, options).await?), revision))
+        Ok((self.past(revision, options).await?, revision))
     }
 
-    /// All objects as they were at a revision.
-    async fn past(&self, revision: u64, options: &ListOptions) -> Result<Vec<Arc<Object>>> {
+    /// The selected objects of a page as they were at a revision, and at least one more if there is one.
+    async fn past(&self, revision: u64, options: &ListOptions) -> Result<Source> {
         let root = store_key(&self.resource, "");
-        let prefix = match self.namespace() {
-            "" => root.clone(),
-            ns => format!("{root}{ns}/"),
-        };
-        let range = RangeRequest::new(Keys::prefix(prefix)).with_revision(Revision(revision));
-        let found = self.server.store.range(range).await;
-        let found = found.map_err(|e| match e.kind() {
-            ErrorKind::Compacted { .. } => self.too_old(options),
-            _ => store_failed(e),
-        })?;
-        let read = |kv: luthier_store::KeyValue| {
-            let key = String::from_utf8_lossy(&kv.key[root.len()..]).into_owned();
-            cache::object(&self.server, &self.resource, &key, &kv).map(Arc::new)
-        };
-        let all: std::result::Result<Vec<_>, _> = found.kvs.into_iter().map(read).collect();
-        all.map_err(Status::internal)
+        let prefix = store_key(&self.resource, &key_of(self.namespace(), ""));
+        let mut keys = Keys::prefix(prefix.clone());
+        if let (Some(token), Keys::Between(start, _)) = (&options.next, &mut keys) {
+            *start = (prefix + &token.start).into();
+        }
+        let mut range = RangeRequest::new(keys).with_revision(Revision(revision));
+        range.limit = options.limit.min(MOST_READ) + usize::from(options.limit > 0);
+        range.total = options.selector.is_empty();
+        let mut objects = vec![];
+        loop {
+            let found = self.server.store.range(range.clone()).await;
+            let found = found.map_err(|e| match e.kind() {
+                ErrorKind::Compacted { .. } => self.too_old(options),
+                _ => store_failed(e),
+            })?;
+            for kv in &found.kvs {
+                let key = String::from_utf8_lossy(&kv.key[root.len()..]);
+                let object = cache::object(&self.server, &self.resource, &key, kv);
+                let object = object.map_err(Status::internal)?;
+                objects.extend(options.selector.matches(&object).then(|| Arc::new(object)));
+            }
+            let short = found.more && objects.len() <= options.limit;
+            let Some(last) = found.kvs.last().filter(|_| short) else {
+                let unread = (found.count as usize).saturating_sub(found.kvs.len());
+                return Ok(Source::Past(objects, unread));
+            };
+            range.keys = range.keys.after(&last.key);
+            range.limit = (range.limit * 2).min(MOST_READ);
+        }
     }
 
     fn too_old(&self, options: &ListOptions) -> Status {
@@ -350,9 +366,9 @@ impl Call {
             .as_ref()
             .map(|t| format!("{prefix}{}", t.start));
         let start = start.unwrap_or_default();
-        let all: Box<dyn Iterator<Item = &Arc<Object>> + '_> = match source {
-            Source::View(all) => self.pick(all, &options.selector, &start),
-            Source::Past(all) => Box::new(all.iter().filter(|o| **o.key() >= *start)),
+        let (all, unread): (Box<dyn Iterator<Item = &Arc<Object>> + '_>, _) = match source {
+            Source::View(all) => (self.pick(all, &options.selector, &start), 0),
+            Source::Past(read, unread) => (Box::new(read.iter()), *unread),
         };
         let mut all = all.filter(|o| options.selector.matches(o)).peekable();
         let limit = if options.limit == 0 {
@@ -373,7 +389,7 @@ impl Call {
             };
             metadata += &format!(r#","continue":"{}""#, token.write());
             if options.selector.is_empty() {
-                metadata += &format!(r#","remainingItemCount":{}"#, all.count());
+                metadata += &format!(r#","remainingItemCount":{}"#, all.count() + unread);
             }
         }
         metadata.push('}');

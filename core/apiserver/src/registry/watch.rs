@@ -199,7 +199,8 @@ impl Watch {
         if changes.is_empty() && now >= self.bookmark_at {
             self.bookmark_at = now + BOOKMARK;
             if self.bookmarks {
-                piece.extend(self.bookmark(revision, false));
+                // resumed at a server that is behind, it must not lead its client back
+                piece.extend(self.bookmark(revision.max(self.since), false));
             }
         }
         if now >= self.end_at {
