@@ -11,7 +11,7 @@ use crate::{
 };
 use http::{HeaderName, HeaderValue, Method, header};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// Kubernetes' own groups, in the order in which discovery lists them.
 const GROUPS: [&str; 20] = [
@@ -40,8 +40,11 @@ const GROUPS: [&str; 20] = [
 /// The Kubernetes version whose API this is.
 const VERSION: (&str, &str, &str) = ("1", "36", "v1.36.2");
 
+/// How long `/readyz` waits for the store.
+const READY: Duration = Duration::from_secs(2);
+
 /// Answers a request whose path names no resource.
-pub(crate) fn answer(server: &Arc<Server>, request: &Request, method: &Method) -> Answer {
+pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Method) -> Answer {
     let path = request.info.path.as_str();
     let parts: Vec<&str> = path.split('/').filter(|p| !p.is_empty()).collect();
     let table = server.kinds();
@@ -49,7 +52,7 @@ pub(crate) fn answer(server: &Arc<Server>, request: &Request, method: &Method) -
     match parts[..] {
         [] => document(server, request, root(&table)),
         ["healthz" | "livez" | "readyz"] if !path.ends_with('/') => {
-            health(server, request, parts[0])
+            health(server, request, parts[0]).await
         }
         ["healthz" | "livez" | "readyz", "ping"] => Answer::text(200, "ok"),
         ["version"] if !read => Answer::status(Status::method_not_allowed()),
@@ -112,7 +115,12 @@ fn document(server: &Server, request: &Request, json: Value) -> Answer {
     }
 }
 
-fn health(_server: &Server, request: &Request, name: &str) -> Answer {
+/// A server that is cut off from its store lives, but is not ready: load balancers go by that.
+async fn health(server: &Server, request: &Request, name: &str) -> Answer {
+    if name == "readyz" && !matches!(server.env.timeout(READY, server.fresh()).await, Ok(Ok(_))) {
+        let checks = "[+]ping ok\n[-]etcd failed: reason withheld";
+        return Answer::text(500, format!("{checks}\n{name} check failed\n"));
+    }
     if !request.query.is_on("verbose") && request.query.get("verbose").is_none() {
         return Answer::text(200, "ok");
     }

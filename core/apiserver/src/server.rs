@@ -280,7 +280,12 @@ pub fn store_key(resource: &str, key: &str) -> String {
 pub fn store_failed(error: luthier_store::Error) -> Status {
     use luthier_store::ErrorKind::{Indeterminate, NoSpace, TooLarge, Unavailable};
     match error.kind() {
-        Unavailable | NoSpace => Status::new(503, "ServiceUnavailable", error.to_string()),
+        NoSpace => {
+            tracing::warn!(%error, "the store is full");
+            // Kubernetes passes etcd's words on, and alerts match them
+            Status::new(500, "", "etcdserver: mvcc: database space exceeded")
+        }
+        Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),
         Indeterminate => Status::new(504, "Timeout", error.to_string()),
         TooLarge => Status::new(
             413,

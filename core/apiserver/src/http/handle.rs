@@ -92,7 +92,7 @@ where
         return Answer::status(status);
     }
     if !request.info.is_resource {
-        return discovery::answer(server, &request, method);
+        return discovery::answer(server, &request, method).await;
     }
     let call = match find(server, request, method) {
         Ok(mut call) => {
