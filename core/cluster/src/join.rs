@@ -4,12 +4,7 @@ use k8s_openapi::{
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use kube::{
-    Api, Client, Config,
-    api::PostParams,
-    config::{KubeConfigOptions, Kubeconfig},
-    runtime::wait::await_condition,
-};
+use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::await_condition};
 use luthier_env::Env;
 use luthier_pki::{Credentials, JoinToken, Template, kubeconfig, kubeconfig_with_token};
 use std::{
@@ -126,19 +121,13 @@ impl Join {
                     .as_ref()
                     .ok_or_else(|| Error::said(WHAT, "it has no certificate yet: give a token"))?;
                 let pem = self.greet(env, token).await?;
-                let client = client(&kubeconfig_with_token(
-                    "join",
-                    &self.server,
-                    &pem,
-                    &token.bearer(),
-                ))
-                .await?;
+                let client = self.bearer(&pem, token)?;
                 let node = self.known(env, &client).await?;
                 std::fs::write(&authority_file, &pem).map_err(|e| Error::new(WHAT, e))?;
                 (pem, node)
             }
         };
-        let client = client(&kubeconfig("node", &self.server, &authority_pem, &node)).await?;
+        let client = client(&kubeconfig("node", &self.server, &authority_pem, &node))?;
         Ok(Joined::new(authority_pem, client))
     }
 
@@ -153,7 +142,7 @@ impl Join {
             None => {
                 let node = self.known(env, &joined.client).await?;
                 let pem = &joined.authority_pem;
-                let new = client(&kubeconfig("node", &self.server, pem, &node)).await?;
+                let new = client(&kubeconfig("node", &self.server, pem, &node))?;
                 *joined
                     .newest
                     .write()
@@ -228,6 +217,19 @@ impl Join {
             Ok(Err(e)) => Err(Error::new(WHAT, e)),
             Err(e) => Err(Error::new(WHAT, e)),
         }
+    }
+
+    /// A client that speaks as the holder of `token`, and trusts the authority that [`greet`](Self::greet) returned.
+    ///
+    /// # Errors
+    /// When the server's URL or the authority cannot be read.
+    pub fn bearer(&self, authority_pem: &str, token: &JoinToken) -> Result<Client, Error> {
+        client(&kubeconfig_with_token(
+            "join",
+            &self.server,
+            authority_pem,
+            &token.bearer(),
+        ))
     }
 
     async fn ask(
@@ -326,8 +328,7 @@ fn refused(e: kube::Error) -> Error {
 }
 
 /// A client for what a kubeconfig says.
-async fn client(kubeconfig: &str) -> Result<Client, Error> {
+fn client(kubeconfig: &str) -> Result<Client, Error> {
     let config = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(WHAT, e))?;
-    let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await;
-    Client::try_from(config.map_err(|e| Error::new(WHAT, e))?).map_err(|e| Error::new(WHAT, e))
+    Client::try_from(config).map_err(|e| Error::new(WHAT, e))
 }

@@ -2,7 +2,7 @@
 
 mod store;
 
-pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Restore, Snapshot};
+pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Restore, Snapshot};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -99,6 +99,8 @@ pub(crate) struct Server {
     #[arg(long, value_enum, default_value_t = StoreKind::Raft, conflicts_with = "datastore_endpoint")]
     pub(crate) store: StoreKind,
     #[command(flatten)]
+    pub(crate) quota: Quota,
+    #[command(flatten)]
     pub(crate) masters: Masters,
     #[command(flatten)]
     pub(crate) datastore: Datastore,
@@ -171,7 +173,12 @@ pub(crate) struct Masters {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Datastore {
     /// Keep the state in an etcd instead: its members as https://host:port, separated by commas
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(
+        long,
+        value_name = "URLS",
+        value_delimiter = ',',
+        conflicts_with = "quota_backend_bytes"
+    )]
     pub(crate) datastore_endpoint: Vec<String>,
     /// The authority that signed the certificates of that etcd
     #[arg(long, value_name = "FILE", requires = "datastore_endpoint")]

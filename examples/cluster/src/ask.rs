@@ -18,7 +18,7 @@ pub(crate) async fn explain(
     }: Explain,
 ) -> Outcome {
     let (_, profiles) = scheduler_config(question.config.as_deref())?;
-    let client = client(&question.api).await?;
+    let client = client(&question.api)?;
     // A master that runs the scheduler knows its configuration; any other cluster is read and judged here
     let mut said = None;
     if question.config.is_none() {
@@ -28,7 +28,10 @@ pub(crate) async fn explain(
         });
     }
     if said.is_none() {
-        said = PodExplanation::of(&take(&client).await?, &profiles, &namespace, &name);
+        let picture = Picture::take_for(&client, &namespace, &name)
+            .await
+            .map_err(unreadable)?;
+        said = picture.and_then(|p| PodExplanation::of(&p, &profiles, &namespace, &name));
     }
     print!(
         "{}",
@@ -37,14 +40,15 @@ pub(crate) async fn explain(
     Ok(())
 }
 
-async fn take(client: &kube::Client) -> Outcome<Picture> {
-    let picture = Picture::take(client).await;
-    picture.map_err(|e| format!("the cluster cannot be read: {e}"))
+fn unreadable(e: kube::Error) -> String {
+    format!("the cluster cannot be read: {e}")
 }
 
 pub(crate) async fn what_if(Simulate::Drain { nodes, question }: Simulate) -> Outcome {
     let (_, profiles) = scheduler_config(question.config.as_deref())?;
-    let picture = take(&client(&question.api).await?).await?;
+    let picture = Picture::take(&client(&question.api)?)
+        .await
+        .map_err(unreadable)?;
     let cluster = picture.cluster();
     if let Some(name) = nodes.iter().find(|name| cluster.node(name).is_none()) {
         return Err(format!("there is no node {name}"));

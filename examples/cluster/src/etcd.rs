@@ -13,7 +13,6 @@ use crate::{
 use luthier::{
     env::Env,
     pki::{self, ServerIdentity},
-    store::Limits,
 };
 use luthier_store_etcd::{EtcdServer, Member, ServerOptions};
 use luthier_store_raft::{Network, Options};
@@ -24,9 +23,6 @@ use rustls::{
 };
 use std::{path::Path, sync::Arc};
 use tokio::net::TcpListener;
-
-/// Bytes of the state unless told otherwise, as with etcd.
-const QUOTA: u64 = 2 << 30;
 
 pub(crate) async fn run(args: Etcd) -> Outcome {
     let env = Env::real();
@@ -40,11 +36,7 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         given => given.to_vec(),
     };
     let data = DataDir::open(&args.data.data_dir)?;
-    let limits = match u64::try_from(args.quota_backend_bytes) {
-        Ok(0) => Limits::default().with_quota(QUOTA),
-        Ok(bytes) => Limits::default().with_quota(bytes),
-        Err(_) => Limits::default(),
-    };
+    let limits = args.quota.limits();
     let network = peers::network(&env, &args.name, &args.peers).await?;
     let network = network.map(|n| n.with_client_urls(urls.clone()));
     if let Some(Network { address, .. }) = &network {

@@ -2,7 +2,7 @@
 
 use crate::{
     Outcome,
-    args::{LoopOptions, Server, StoreKind},
+    args::{LoopOptions, Quota, Server, StoreKind},
     data_dir::DataDir,
     datastore, machine, parts, peers,
 };
@@ -18,7 +18,7 @@ use luthier::{
     env::{Cancel, Env, RealDisk, Task},
     kubelet::API_SERVER,
     pki::{self, Directory, Template},
-    store::{MemoryStore, Store},
+    store::{Limits, MemoryStore, Store},
 };
 use luthier_store_raft::{Network, Options, RaftStore};
 use serde_json::json;
@@ -36,6 +36,9 @@ use tokio::net::TcpListener;
 
 /// How long a term as leader lasts without renewal.
 const TERM: Duration = Duration::from_secs(15);
+
+/// Bytes of history among several masters: the watchers of one that was away go on only if the history reaches back that far.
+const SHARED_HISTORY: u64 = 128 << 20;
 
 /// A master that runs.
 #[derive(Debug)]
@@ -66,12 +69,16 @@ impl Master {
         let elsewhere = !args.datastore.datastore_endpoint.is_empty();
         let (raft, several) = match args.store {
             _ if elsewhere => (None, false),
+            StoreKind::Memory if args.quota.quota_backend_bytes > 0 => {
+                return Err("--quota-backend-bytes needs --store raft".to_owned());
+            }
             StoreKind::Memory => (None, false),
             StoreKind::Raft => {
                 let network = peers::network(env, args, data, &pki, node_ip, join).await?;
                 let several = network.is_some();
+                let options = Options::default().with_limits(limits(&args.quota, several));
                 (
-                    Some(open_store(env, data, Options::default(), network).await?),
+                    Some(open_store(env, data, options, network).await?),
                     several,
                 )
             }
@@ -123,6 +130,9 @@ impl Master {
         }
         let cluster = builder.start().await.map_err(|e| e.to_string())?;
         let stop = Cancel::new();
+        if let Some(raft) = raft.clone().filter(|_| several) {
+            peers::keep_listed(env, raft, cluster.admin(), stop.clone()).await;
+        }
         let api: ApiServer = cluster.api().clone();
         let end = stop.clone();
         let serving = env.spawn(
@@ -141,10 +151,6 @@ impl Master {
             write_kubeconfig(&pki, address, copy)?;
         }
         let_nodes_join(&cluster).await?;
-        if let Some(raft) = raft.clone().filter(|_| several) {
-            let listed = peers::keep_listed(env.clone(), raft, cluster.admin(), stop.clone());
-            env.spawn("masters", listed).detach();
-        }
         Ok(Self {
             cluster,
             pki,
@@ -176,6 +182,17 @@ impl Master {
             raft.close().await;
         }
     }
+}
+
+/// No client compacts the store of a master, so history is kept to a quarter of the quota: it never raises the alarm alone.
+fn limits(quota: &Quota, several: bool) -> Limits {
+    let limits = quota.limits();
+    let history = if several {
+        SHARED_HISTORY
+    } else {
+        limits.history
+    };
+    limits.with_history(limits.quota.map_or(history, |bytes| history.min(bytes / 4)))
 }
 
 pub(crate) async fn open_store(

@@ -5,7 +5,7 @@ use crate::{
     args::{DataDir, Kubeconfig, Member},
     machine,
     parts::client,
-    peers::{LABEL, PROMOTE, keys_for, name},
+    peers::{self, LABEL, PROMOTE, keys_for, name},
     token,
 };
 use k8s_openapi::{
@@ -25,6 +25,7 @@ use luthier_store_raft::{MemberStatus, RaftStore};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::{
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -40,7 +41,7 @@ pub(crate) async fn run(command: Member) -> Outcome {
 }
 
 async fn masters(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
-    let maps = Api::namespaced(client(api).await?, "kube-system");
+    let maps = Api::namespaced(client(api)?, "kube-system");
     let all = maps.list(&ListParams::default().labels(LABEL)).await;
     let all = all.map_err(|e| e.to_string())?.items;
     match all.is_empty() {
@@ -85,7 +86,10 @@ async fn remove(api: &Kubeconfig, id: &str) -> Outcome {
     let gone = await_condition(maps, &name, is_deleted(&uid));
     match Env::real().timeout(Duration::from_secs(60), gone).await {
         Ok(Ok(_)) => println!("{id} removed: it stops, and its data directory is of no more use"),
-        _ => return Err("it is not out after a minute: do most masters run?".to_owned()),
+        Ok(Err(_)) => println!(
+            "{id} is being removed. The master that was asked no longer answers, as when it is that one: ask another for `luthier member list`"
+        ),
+        Err(_) => return Err("it is not out after a minute: do most masters run?".to_owned()),
     }
     Ok(())
 }
@@ -127,7 +131,7 @@ async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     let sealed = sealed.map_err(|e| e.to_string())?;
 
     let (token, secret) = token::make(&env, &api, ttl, "a master").await?;
-    let (id, client) = (token.id(), client(&api).await?);
+    let (id, client) = (token.id(), client(&api)?);
     let name = keys_for(id);
     // it all goes with the token
     let owner = secret.owner_ref(&()).ok_or("the token has no name")?;
@@ -153,7 +157,7 @@ async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     create::<Role>(&client, role).await?;
     create::<RoleBinding>(&client, binding).await?;
 
-    let server = client_address(&api)?;
+    let server = client_address(&api, peers::address(dir).unwrap_or_else(machine::address))?;
     println!(
         "On the new machine:\n\n  luthier server --server {server} --token {}\n",
         token.for_master(key)
@@ -176,11 +180,16 @@ where
 }
 
 /// Where others reach the API that a kubeconfig of this machine names.
-fn client_address(api: &Kubeconfig) -> Outcome<String> {
+fn client_address(api: &Kubeconfig, own: IpAddr) -> Outcome<String> {
     let file = kube::config::Kubeconfig::read_from(&api.kubeconfig).map_err(|e| e.to_string())?;
     let mut servers = file.clusters.into_iter().filter_map(|c| c.cluster?.server);
     let server = servers.next().ok_or("the kubeconfig names no server")?;
-    Ok(server.replace("//127.0.0.1:", &format!("//{}:", machine::address())))
+    let local = server
+        .strip_prefix("https://127.0.0.1:")
+        .and_then(|port| port.parse().ok());
+    Ok(local.map_or(server, |port| {
+        format!("https://{}", SocketAddr::new(own, port))
+    }))
 }
 
 /// Where a master keeps its store.

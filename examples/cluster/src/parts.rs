@@ -6,10 +6,7 @@ use crate::{
     machine::{self, asked_to_end},
     master, monitoring,
 };
-use kube::{
-    Client, Config,
-    config::{KubeConfigOptions, Kubeconfig as File},
-};
+use kube::{Client, config::Kubeconfig as File};
 use luthier::{
     Leading, Role,
     core::Metrics,
@@ -76,7 +73,7 @@ async fn run(
     api: &Kubeconfig,
     args: &Part,
 ) -> Outcome {
-    let client = client(api).await?;
+    let client = client(api)?;
     client
         .apiserver_version()
         .await
@@ -114,11 +111,8 @@ async fn run(
 }
 
 /// A client for what a kubeconfig says.
-pub(crate) async fn client(api: &Kubeconfig) -> Outcome<Client> {
+pub(crate) fn client(api: &Kubeconfig) -> Outcome<Client> {
     let said = |e: &dyn std::fmt::Display| format!("{}: {e}", api.kubeconfig.display());
     let file = File::read_from(&api.kubeconfig).map_err(|e| said(&e))?;
-    let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
-        .await
-        .map_err(|e| said(&e))?;
-    Client::try_from(config).map_err(|e| said(&e))
+    Client::try_from(file).map_err(|e| said(&e))
 }

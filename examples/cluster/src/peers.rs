@@ -7,14 +7,13 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
-    Api, Client, Config, ResourceExt,
+    Api, Client, ResourceExt,
     api::{DeleteParams, ListParams, Patch, PatchParams},
-    config::{KubeConfigOptions, Kubeconfig},
 };
 use luthier::{
     Join,
     env::{Cancel, Env},
-    pki::{self, Directory, JoinToken, MasterKeys, Subject, Template},
+    pki::{self, Directory, MasterKeys, Subject, Template},
     store::Membership,
 };
 use luthier_store_raft::{MemberStatus, Network, RaftStore, TcpTransport, Tls};
@@ -24,6 +23,7 @@ use std::{
     collections::BTreeMap,
     fs,
     net::{IpAddr, SocketAddr},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -63,7 +63,9 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
             folder.display()
         ));
     }
-    let client = bearer(server, &authority, &token).await?;
+    let client = greeting
+        .bearer(&authority, &token)
+        .map_err(|e| e.to_string())?;
     let found = Api::<Secret>::namespaced(client, "kube-system")
         .get(&keys_for(token.id()))
         .await;
@@ -78,11 +80,10 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
     Ok(stores.split_whitespace().map(str::to_owned).collect())
 }
 
-async fn bearer(server: &str, authority: &str, token: &JoinToken) -> Outcome<Client> {
-    let text = pki::kubeconfig_with_token("join", server, authority, &token.bearer());
-    let file = Kubeconfig::from_yaml(&text).map_err(|e| e.to_string())?;
-    let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
-    Client::try_from(config.map_err(|e| e.to_string())?).map_err(|e| e.to_string())
+/// The address at which other masters reach the one in `dir`.
+pub(crate) fn address(dir: &Path) -> Option<IpAddr> {
+    let remembered = fs::read_to_string(dir.join(REMEMBERED)).ok()?;
+    Some(remembered.parse::<SocketAddr>().ok()?.ip())
 }
 
 /// How this master's store reaches the others; `None` if it is to stay alone.
@@ -145,20 +146,25 @@ pub(crate) const PROMOTE: &str = "luthier.dev/promote";
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Keeps a ConfigMap for each master, and does what is asked there: one that is deleted removes its master. Whoever leads the
-/// store sees to it.
-pub(crate) async fn keep_listed(env: Env, raft: Arc<RaftStore>, client: Client, stop: Cancel) {
+/// store sees to it. Returns after the first time, so that `luthier member` works as soon as the API answers.
+pub(crate) async fn keep_listed(env: &Env, raft: Arc<RaftStore>, client: Client, stop: Cancel) {
     let maps = Api::namespaced(client, "kube-system");
-    while !stop.is_cancelled() {
-        let members = raft.members().await.unwrap_or_default();
-        if members.iter().any(|m| m.leads && m.id == raft.member())
-            && let Err(e) = list(&raft, &members, &maps).await
-        {
-            tracing::warn!("the list of masters is not up to date: {e}");
+    list_if_leading(&raft, &maps).await;
+    let clock = env.clone();
+    let again = async move {
+        while clock.timeout(LOOK, stop.cancelled()).await.is_err() {
+            list_if_leading(&raft, &maps).await;
         }
-        luthier::env::select! {
-            () = stop.cancelled() => {}
-            () = env.sleep(LOOK) => {}
-        }
+    };
+    env.spawn("masters", again).detach();
+}
+
+async fn list_if_leading(raft: &RaftStore, maps: &Api<ConfigMap>) {
+    let members = raft.members().await.unwrap_or_default();
+    if members.iter().any(|m| m.leads && m.id == raft.member())
+        && let Err(e) = list(raft, &members, maps).await
+    {
+        tracing::warn!("the list of masters is not up to date: {e}");
     }
 }
 

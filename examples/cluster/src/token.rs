@@ -30,8 +30,8 @@ pub(crate) async fn run(command: Token) -> Outcome {
     }
 }
 
-async fn secrets(api: &Kubeconfig) -> Outcome<Api<Secret>> {
-    Ok(Api::namespaced(client(api).await?, "kube-system"))
+fn secrets(api: &Kubeconfig) -> Outcome<Api<Secret>> {
+    Ok(Api::namespaced(client(api)?, "kube-system"))
 }
 
 async fn create(api: &Kubeconfig, ttl: Duration, description: &str) -> Outcome {
@@ -67,8 +67,7 @@ pub(crate) async fn make(
     }
     let object = json!({ "metadata": { "name": format!("bootstrap-token-{id}") }, "type": TYPE, "stringData": data });
     let object: Secret = serde_json::from_value(object).map_err(|e| e.to_string())?;
-    let made = secrets(api)
-        .await?
+    let made = secrets(api)?
         .create(&PostParams::default(), &object)
         .await
         .map_err(|e| e.to_string())?;
@@ -106,11 +105,7 @@ fn authority(api: &Kubeconfig) -> Outcome<String> {
 
 async fn list(api: &Kubeconfig) -> Outcome {
     let only = ListParams::default().fields(&format!("type={TYPE}"));
-    let found = secrets(api)
-        .await?
-        .list(&only)
-        .await
-        .map_err(|e| e.to_string())?;
+    let found = secrets(api)?.list(&only).await.map_err(|e| e.to_string())?;
     println!("{:8} {:22} DESCRIPTION", "ID", "EXPIRES");
     for secret in found {
         let data = secret.data.unwrap_or_default();
@@ -135,7 +130,7 @@ async fn list(api: &Kubeconfig) -> Outcome {
 }
 
 async fn delete(api: &Kubeconfig, ids: &[String]) -> Outcome {
-    let secrets = secrets(api).await?;
+    let secrets = secrets(api)?;
     for id in ids {
         let gone = secrets
             .delete(&format!("bootstrap-token-{id}"), &DeleteParams::default())

@@ -2,6 +2,7 @@
 
 use super::{DataDir, duration};
 use clap::{Args, Subcommand, ValueEnum};
+use luthier::store::Limits;
 use std::{path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
@@ -43,6 +44,14 @@ pub(crate) struct Etcd {
     /// How often a watch that asked for it hears that nothing happened
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
     pub(crate) watch_progress_notify_interval: Duration,
+    #[command(flatten)]
+    pub(crate) quota: Quota,
+    #[command(flatten)]
+    pub(crate) peers: EtcdPeers,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Quota {
     /// Bytes of the state, history included, beyond which the NOSPACE alarm is raised; 0 is 2 GiB, a negative number no bound
     #[arg(
         long,
@@ -51,8 +60,16 @@ pub(crate) struct Etcd {
         allow_negative_numbers = true
     )]
     pub(crate) quota_backend_bytes: i64,
-    #[command(flatten)]
-    pub(crate) peers: EtcdPeers,
+}
+
+impl Quota {
+    pub(crate) fn limits(&self) -> Limits {
+        match u64::try_from(self.quota_backend_bytes) {
+            Ok(0) => Limits::default().with_quota(2 << 30),
+            Ok(bytes) => Limits::default().with_quota(bytes),
+            Err(_) => Limits::default(),
+        }
+    }
 }
 
 #[derive(Args, Debug)]

@@ -27,7 +27,6 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     assert!(whole.contains("is whole"), "{whole}");
 
     let first = a.master(&["--cluster-init"]);
-    a.sh("kubectl wait --for=create configmap -n kube-system -l luthier.dev/master --timeout 30s");
     let worker = a.sh("luthier token create");
     let wrong = b.fails(&format!(
         "luthier server --bind-address $IP --data-dir wrong --server https://{}:6443 --token {worker}",
@@ -89,7 +88,6 @@ fn a_learner_serves_the_api_and_votes_only_when_promoted() {
         return;
     };
     let _first = a.master(&["--cluster-init"]);
-    a.sh("kubectl wait --for=create configmap -n kube-system -l luthier.dev/master --timeout 30s");
     let learner = join(&a, &b, &["--learner"]);
     b.sh("kubectl create configmap through-the-learner");
     drop(learner);
@@ -101,4 +99,22 @@ fn a_learner_serves_the_api_and_votes_only_when_promoted() {
     assert_eq!(column(2), "false");
     b.sh(&format!("luthier member promote {}", column(0)));
     assert_eq!(column(2), "true");
+}
+
+#[test]
+fn a_master_is_ready_only_with_a_majority_and_can_remove_itself() {
+    let (Some(a), Some(b)) = (Place::new(), Place::new()) else {
+        return;
+    };
+    let mut first = a.master(&["--cluster-init"]);
+    let second = join(&a, &b, &[]);
+    b.sh("until luthier member list | grep \"$IP:.* true \"; do sleep 0.2; done");
+    second.signal("STOP");
+    let said = a.fails("kubectl get --raw /readyz");
+    assert!(said.contains("etcd failed"), "{said}");
+    a.sh("kubectl get --raw /livez");
+    second.signal("CONT");
+    a.sh("until kubectl get --raw /readyz; do sleep 0.2; done; luthier member remove 1");
+    assert!(!first.ended(), "it has no more use");
+    b.sh("kubectl create configmap alone");
 }

@@ -170,6 +170,33 @@ fn the_quota_raises_an_alarm_that_survives_a_kill_until_etcdctl_disarms_it() {
     assert_eq!(sh(&p, "ctl 1 put b < large; ctl 1 alarm list"), "OK\n");
 }
 
+#[test]
+fn a_master_beyond_its_quota_restarts_reads_and_deletes() {
+    let Some(p) = place() else { return };
+    let start = || p.master(&["--quota-backend-bytes", "2000000"]);
+    let killed = start();
+    p.file("large", vec![b'x'; 200_000]);
+    // history alone does not fill it
+    p.sh("kubectl create configmap c0 --from-file large
+          for i in $(seq 12); do kubectl label configmap c0 n=$i --overwrite; done");
+    let full = "etcdserver: mvcc: database space exceeded";
+    refused(
+        &p,
+        "for i in $(seq 10); do kubectl create configmap c$i --from-file large; done",
+        full,
+    );
+    drop(killed);
+
+    let _master = start();
+    refused(&p, "kubectl create configmap small", full);
+    p.sh(
+        r#"kubectl get configmap c0; kubectl delete configmap c0 c1 c2
+        ctl() { etcdctl-3.5 --endpoints unix://$PWD/data/admin/etcd.sock "$@"; }
+        ctl compact $(ctl endpoint status -w fields | sed -n 's/"Revision" : //p')
+        ctl alarm disarm; kubectl create configmap again --from-file large"#,
+    );
+}
+
 /// On a small tmpfs, in namespaces that take the mount and the processes with them.
 #[test]
 fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
