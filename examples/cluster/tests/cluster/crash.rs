@@ -4,12 +4,12 @@ use crate::place::Place;
 use std::{collections::BTreeSet, fs, process::Command};
 
 /// What a cluster may leave behind on a machine, by name.
-fn traces() -> BTreeSet<String> {
+fn traces(mark: &str) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
         if let Ok(command) = fs::read(entry.path().join("cmdline")) {
             let command = String::from_utf8_lossy(&command).replace('\0', " ");
-            if command.contains("marked-by-this-test") {
+            if command.contains(mark) {
                 all.insert(command);
             }
         }
@@ -19,7 +19,13 @@ fn traces() -> BTreeSet<String> {
 
 #[test]
 fn what_was_acknowledged_is_there_after_a_kill_and_pods_run_on() {
-    let Some(place) = Place::new() else { return };
+    if let Some(place) = Place::new() {
+        kill_and_restart(&place);
+    }
+}
+
+pub(crate) fn kill_and_restart(place: &Place) {
+    let mark = format!("marked-at-{};", place.address);
     let mut up = place.up(&["--keep"]);
     place.file(
         "pod.yaml",
@@ -29,8 +35,8 @@ kind: Pod
 metadata: { name: steady }
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{ name: main, image: 'host:/bin/sh', command: [/bin/sh, -c, ': marked-by-this-test; while sleep 0.1; do :; done'] }]
-",
+  containers: [{ name: main, image: 'host:/bin/sh', command: [/bin/sh, -c, ': MARK while sleep 0.1; do :; done'] }]
+".replace("MARK", &mark),
     );
     place.sh(
         "kubectl apply -f pod.yaml; kubectl wait --for=condition=Ready pod/steady --timeout 120s",
@@ -50,7 +56,8 @@ spec:
     );
     place.sh(&many);
     assert!(!up.ended(), "it was killed");
-    assert_eq!(traces().len(), 1, "the pod runs on: {:?}", traces());
+    let left = traces(&mark);
+    assert_eq!(left.len(), 1, "the pod runs on: {left:?}");
 
     let _up = place.up(&["--keep"]);
     place.sh(

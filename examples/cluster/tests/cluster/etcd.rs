@@ -1,7 +1,7 @@
 //! `luthier etcd`, and clusters whose state is in an etcd.
 
 use crate::{
-    kubectl,
+    crash, helm, kubectl,
     place::{Place, Running},
 };
 use luthier::{
@@ -62,20 +62,23 @@ fn etcdctl_is_served_and_what_it_wrote_survives_a_kill() {
     let _served = ours(&place);
     assert_eq!(place.sh(&format!("{ETCDCTL} get a --rev 2")), "a\n1\n");
     assert_eq!(place.sh(&format!("{ETCDCTL} get a")), "a\n2\n");
-    let status = place.sh(&format!(
-        "{ETCDCTL} endpoint status; {ETCDCTL} member list; {ETCDCTL} endpoint health 2>&1"
-    ));
-    assert!(
-        status.contains("is healthy") && status.matches(&place.address).count() == 3,
-        "{status}"
-    );
+    for version in ["3.4", "3.5"] {
+        if tool(&format!("etcdctl-{version}")).is_none() {
+            continue;
+        }
+        let ctl = ETCDCTL.replace("3.5", version);
+        let status = place.sh(&format!(
+            "{ctl} endpoint status; {ctl} member list; {ctl} endpoint health 2>&1"
+        ));
+        assert!(
+            status.contains("is healthy") && status.matches(&place.address).count() == 3,
+            "{status}"
+        );
+    }
 }
 
-#[test]
-fn a_cluster_keeps_its_state_in_our_etcd() {
-    let Some(place) = Place::new().filter(|_| tool("etcdctl-3.5").is_some()) else {
-        return;
-    };
+fn over_our_etcd() -> Option<Place> {
+    let place = Place::new().filter(|_| tool("etcdctl-3.5").is_some())?;
     certificates(&place);
     let store = ours(&place);
     let url = format!("https://{}:2379", place.address);
@@ -85,7 +88,12 @@ fn a_cluster_keeps_its_state_in_our_etcd() {
         .into_iter()
         .chain(tls.split(' '))
         .collect();
-    let place = place.over(store, &flags);
+    Some(place.over(store, &flags))
+}
+
+#[test]
+fn a_cluster_keeps_its_state_in_our_etcd() {
+    let Some(place) = over_our_etcd() else { return };
     kubectl::drive(&place, "kubectl", "host:/bin/sh");
     let keys = place.sh(&format!(
         "{ETCDCTL} get --prefix /registry/core/nodes/ --keys-only"
@@ -93,11 +101,8 @@ fn a_cluster_keeps_its_state_in_our_etcd() {
     assert!(keys.contains("/registry/core/nodes/"), "{keys}");
 }
 
-#[test]
-fn a_cluster_keeps_its_state_in_etcd() {
-    let (Some(place), Some(etcd)) = (Place::new(), tool("etcd-3.5")) else {
-        return;
-    };
+fn over_etcd() -> Option<Place> {
+    let (place, etcd) = (Place::new()?, tool("etcd-3.5")?);
     let url = format!("http://{}:2379", place.address);
     let peer = format!("http://{}:2380", place.address);
     let cluster = format!("default={peer}");
@@ -116,6 +121,31 @@ fn a_cluster_keeps_its_state_in_etcd() {
         &cluster,
     ];
     let store = place.run_other(&etcd, "etcd", &args, "ready to serve client requests");
-    let place = place.over(store, &["--datastore-endpoint", &url]);
+    Some(place.over(store, &["--datastore-endpoint", &url]))
+}
+
+#[test]
+fn a_cluster_keeps_its_state_in_etcd() {
+    let Some(place) = over_etcd() else { return };
     kubectl::drive(&place, "kubectl", "host:/bin/sh");
+}
+
+#[test]
+fn helm_works_over_our_etcd() {
+    over_our_etcd().iter().for_each(helm::drive);
+}
+
+#[test]
+fn a_master_over_our_etcd_survives_a_kill() {
+    over_our_etcd().iter().for_each(crash::kill_and_restart);
+}
+
+#[test]
+fn helm_works_over_etcd() {
+    over_etcd().iter().for_each(helm::drive);
+}
+
+#[test]
+fn a_master_over_etcd_survives_a_kill() {
+    over_etcd().iter().for_each(crash::kill_and_restart);
 }

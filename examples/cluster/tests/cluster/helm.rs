@@ -4,7 +4,12 @@ use crate::place::Place;
 
 #[test]
 fn helm_installs_upgrades_rolls_back_and_removes() {
-    let Some(place) = Place::new() else { return };
+    if let Some(place) = Place::new() {
+        drive(&place);
+    }
+}
+
+pub(crate) fn drive(place: &Place) {
     place.sh("helm create chart > /dev/null; rm -r chart/templates/* chart/values.yaml; mkdir chart/crds");
     place.file("chart/values.yaml", "word: one\n");
     place.file(
