@@ -1,3 +1,4 @@
+use crate::Outcome;
 use serde_json::json;
 use std::{fmt, time::Duration};
 
@@ -49,6 +50,29 @@ impl Figures {
         self.add(what, time.as_secs_f64() * 1e3, "ms", bar);
     }
 
+    /// How often something happened that never may.
+    pub(crate) fn never(&mut self, what: impl Into<String>, count: usize) {
+        self.add(what, count as f64, "", Some(1.0));
+    }
+
+    /// Takes over figures that are claims, and fails if one of them misses its bar.
+    pub(crate) fn require(&mut self, claims: Self) -> Outcome {
+        let misses = |f: &&Figure| {
+            f.bar.is_some_and(|bar| f.value >= bar) || f.floor.is_some_and(|floor| f.value < floor)
+        };
+        let missed: Vec<_> = claims
+            .0
+            .iter()
+            .filter(misses)
+            .map(|f| f.what.clone())
+            .collect();
+        self.0.extend(claims.0);
+        match missed.is_empty() {
+            true => Ok(()),
+            false => Err(format!("missed: {}", missed.join("; ")).into()),
+        }
+    }
+
     pub(crate) fn json(&self) -> String {
         let each = self.0.iter();
         let each = each
@@ -60,7 +84,7 @@ impl Figures {
 /// Three digits that count, and no more after the point than that.
 fn digits(value: f64) -> String {
     match value.abs() {
-        v if v >= 100.0 => format!("{value:.0}"),
+        v if v >= 100.0 || v.fract() == 0.0 => format!("{value:.0}"),
         v if v >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
     }

@@ -1,5 +1,6 @@
 //! `cargo xtask bench`: figures of this machine, in a release build, beside the bars that some of them have to clear.
 
+mod availability;
 mod figures;
 mod inprocess;
 mod nodes;
@@ -9,6 +10,8 @@ mod requests;
 mod scheduling;
 mod up;
 
+use availability::{SCENARIOS, Scenario, Size};
+use clap::{Parser, builder::PossibleValue};
 use figures::Figures;
 use futures::future::{BoxFuture, FutureExt};
 use scheduling::Through;
@@ -60,47 +63,64 @@ const BENCHES: &[Bench] = &[
     ),
 ];
 
+/// Figures of this machine. LUTHIER names another build of `luthier` to measure.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask bench")]
+struct Args {
+    /// What to run; without a name, all that need no root
+    #[arg(value_parser = names())]
+    names: Vec<String>,
+    /// Only this workload of the scheduler
+    #[arg(long, value_name = "NAME")]
+    workload: Option<String>,
+    /// Write the figures there too
+    #[arg(long, value_name = "FILE")]
+    json: Option<String>,
+    #[command(flatten)]
+    size: Size,
+}
+
+fn names() -> Vec<PossibleValue> {
+    let scenarios = SCENARIOS.iter().map(|s| (s.0, s.1));
+    let all = BENCHES.iter().map(|b| (b.0, b.1)).chain(scenarios);
+    all.map(|(name, about)| PossibleValue::new(name).help(about))
+        .collect()
+}
+
 fn main() -> ExitCode {
-    let mut args: Vec<String> = std::env::args().skip(1).collect();
-    let mut option = |name: &str| {
-        args.iter().position(|a| a == name).map(|at| {
-            args.remove(at);
-            if at < args.len() {
-                args.remove(at)
-            } else {
-                String::new()
-            }
-        })
-    };
-    let (json, workload) = (option("--json"), option("--workload"));
-    let known = |name: &String| BENCHES.iter().any(|b| b.0 == name);
-    if !args.iter().all(known) || json.as_ref().is_some_and(String::is_empty) {
-        eprintln!("usage: cargo xtask bench [NAME..] [--workload NAME] [--json FILE]\n");
-        for Bench(name, about, _) in BENCHES {
-            eprintln!("  {name:14} {about}");
-        }
-        return ExitCode::from(2);
-    }
+    let args = Args::parse();
+    let named = |name: &str| args.names.iter().any(|n| n == name);
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut figures = Figures::default();
     let mut code = ExitCode::SUCCESS;
-    for Bench(name, about, run) in BENCHES {
-        if !args.is_empty() && !args.iter().any(|a| a == name) {
-            continue;
-        }
-        eprintln!("{name}: {about} ...");
-        if let Err(why) = runtime.block_on(run(&mut figures, workload.as_deref())) {
+    let mut ended = |name: &str, outcome: Outcome| {
+        if let Err(why) = outcome {
             eprintln!("{name}: {why}");
             code = ExitCode::FAILURE;
         }
+    };
+    for Bench(name, about, run) in BENCHES {
+        if args.names.is_empty() || named(name) {
+            eprintln!("{name}: {about} ...");
+            ended(
+                name,
+                runtime.block_on(run(&mut figures, args.workload.as_deref())),
+            );
+        }
+    }
+    for scenario @ Scenario(name, about, _) in SCENARIOS {
+        if named(name) {
+            eprintln!("{name}: {about} ...");
+            ended(name, scenario.run(&mut figures, &args.size));
+        }
     }
     println!("{figures}");
-    if let Some(file) = json
-        && let Err(why) = std::fs::write(&file, figures.json())
-    {
-        eprintln!("{file}: {why}");
-        code = ExitCode::FAILURE;
+    if let Some(file) = &args.json {
+        ended(
+            file,
+            std::fs::write(file, figures.json()).map_err(Into::into),
+        );
     }
     code
 }

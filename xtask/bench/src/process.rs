@@ -1,8 +1,5 @@
 use crate::{Outcome, objects::LIMIT};
-use kube::{
-    Client, Config,
-    config::{KubeConfigOptions, Kubeconfig},
-};
+use kube::{Client, config::Kubeconfig};
 use luthier::env::{Env, Mono};
 use nix::{
     sys::signal::{Signal, kill},
@@ -16,6 +13,14 @@ use std::{
 };
 use tempfile::TempDir;
 
+/// What is measured: the program that `LUTHIER` names, or the one beside this.
+pub(crate) fn program() -> Outcome<PathBuf> {
+    Ok(match std::env::var_os("LUTHIER") {
+        Some(named) => named.into(),
+        None => std::env::current_exe()?.with_file_name("luthier"),
+    })
+}
+
 /// `luthier up` on the loopback network with a data directory of its own.
 pub(crate) struct Up {
     child: Option<Child>,
@@ -25,7 +30,7 @@ pub(crate) struct Up {
 
 impl Up {
     pub(crate) fn start(env: &Env, flags: &[&str]) -> Outcome<Self> {
-        let luthier = std::env::current_exe()?.with_file_name("luthier");
+        let luthier = program()?;
         let dir = tempfile::tempdir()?;
         let loopback = ["--bind-address", "127.0.0.1", "--node-ip", "127.0.0.1"];
         let begun = env.now();
@@ -50,7 +55,7 @@ impl Up {
     pub(crate) async fn client(&mut self, env: &Env) -> Outcome<Client> {
         let answers = async {
             loop {
-                if let Ok(client) = self.try_client().await
+                if let Ok(client) = self.try_client()
                     && client.apiserver_version().await.is_ok()
                 {
                     return Ok(client);
@@ -66,10 +71,9 @@ impl Up {
         env.timeout(LIMIT, answers).await?
     }
 
-    async fn try_client(&self) -> Outcome<Client> {
+    fn try_client(&self) -> Outcome<Client> {
         let file = Kubeconfig::read_from(self.dir.path().join("data/kubeconfig"))?;
-        let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
-        Ok(Client::try_from(config)?)
+        Ok(Client::try_from(file)?)
     }
 
     fn proc(&self, file: &str) -> PathBuf {
@@ -77,12 +81,14 @@ impl Up {
         PathBuf::from(format!("/proc/{id}/{file}"))
     }
 
-    /// Resident memory in megabytes of 10^6 bytes.
-    pub(crate) fn memory(&self) -> Outcome<f64> {
+    /// A `field` of its status, such as `VmRSS`, in megabytes of 10^6 bytes.
+    pub(crate) fn memory(&self, field: &str) -> Outcome<f64> {
         let status = fs::read_to_string(self.proc("status"))?;
-        let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));
+        let line = status
+            .lines()
+            .find_map(|l| l.strip_prefix(field)?.strip_prefix(':'));
         let kib = line.and_then(|l| l.trim().trim_end_matches(" kB").parse::<f64>().ok());
-        Ok(kib.ok_or("no VmRSS")? * 1024.0 / 1e6)
+        Ok(kib.ok_or_else(|| format!("no {field}"))? * 1024.0 / 1e6)
     }
 
     /// Processor time so far.

@@ -42,7 +42,18 @@ pub(crate) async fn idle(figures: &mut Figures) -> Outcome {
     let (cpu, begun) = (up.cpu()?, env.now());
     env.sleep(WATCHED).await;
     let used = (up.cpu()? - cpu).as_secs_f64() / (env.now() - begun).as_secs_f64();
-    figures.add("luthier up: idle memory", up.memory()?, "MB", Some(100.0));
+    for (part, field, bar) in [
+        ("", "VmRSS", Some(100.0)),
+        (", anonymous", "RssAnon", None),
+        (", file-backed", "RssFile", None),
+    ] {
+        figures.add(
+            format!("luthier up: idle memory{part}"),
+            up.memory(field)?,
+            "MB",
+            bar,
+        );
+    }
     figures.add("luthier up: idle CPU", used * 100.0, "% a core", Some(2.0));
     up.end()
 }

@@ -1,0 +1,105 @@
+//! A client that shares the cores with three masters, and so parses no JSON.
+
+use super::network::address;
+use crate::Outcome;
+use bytes::Bytes;
+use http::{Method, Request, header};
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use luthier::{
+    env::Env,
+    pki::{self, Directory, Template},
+};
+use std::{path::Path, sync::Arc};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
+
+/// Connects to masters as an administrator.
+#[derive(Clone)]
+pub(super) struct Client {
+    pub(super) env: Env,
+    tls: TlsConnector,
+}
+
+impl Client {
+    /// With a certificate from the authority in a data directory.
+    pub(super) fn new(env: &Env, data: &Path) -> Outcome<Self> {
+        let pki = Directory::open(env.clone(), data.join("pki"))?;
+        let admin = Template::client("bench").with_group("system:masters");
+        let admin = pki.authority().issue(env, &admin)?;
+        let tls = pki::client_config(env, pki.authority().certificate_pem(), Some(&admin))?;
+        Ok(Self {
+            env: env.clone(),
+            tls: Arc::new(tls).into(),
+        })
+    }
+
+    pub(super) async fn connect(&self, host: usize) -> Outcome<Connection> {
+        let stream = TcpStream::connect((address(host), 6443)).await?;
+        stream.set_nodelay(true)?;
+        let stream = self.tls.connect(address(host).into(), stream).await?;
+        Connection::over(&self.env, stream).await
+    }
+}
+
+/// One connection of HTTP/1.1. An answer that is no success is an error.
+pub(super) struct Connection(http1::SendRequest<Full<Bytes>>);
+
+impl Connection {
+    pub(super) async fn over(
+        env: &Env,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> Outcome<Self> {
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        env.spawn("connection", connection).detach();
+        Ok(Self(sender))
+    }
+
+    pub(super) async fn get(&mut self, path: &str) -> Outcome<String> {
+        self.call(Method::GET, path, String::new()).await
+    }
+
+    pub(super) async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Outcome<String> {
+        text(self.stream(method, path, body).await?).await
+    }
+
+    pub(super) async fn stream(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Outcome<Incoming> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(header::HOST, "kubernetes")
+            .header(header::CONTENT_TYPE, "application/json")
+            .body(body.into())?;
+        self.0.ready().await?;
+        let (head, body) = self.0.send_request(request).await?.into_parts();
+        match head.status.is_success() {
+            true => Ok(body),
+            false => Err(format!("{path}: {}", text(body).await?).into()),
+        }
+    }
+}
+
+async fn text(body: Incoming) -> Outcome<String> {
+    Ok(String::from_utf8(body.collect().await?.to_bytes().into())?)
+}
+
+/// The first string called `name` in compact JSON. It must have no escapes.
+pub(super) fn field<'a>(json: &'a str, name: &str) -> Outcome<&'a str> {
+    let rest = json.split_once(&format!(r#""{name}":""#));
+    let value = rest.and_then(|(_, rest)| rest.split('"').next());
+    value.ok_or_else(|| format!("no {name} in {json:.300}").into())
+}

@@ -1,0 +1,200 @@
+//! The processes of the masters, operated as a person would.
+
+use super::{
+    client::{Client, Connection},
+    ensure, eventually,
+    network::{HOSTS, Network, address, output},
+};
+use crate::{Outcome, process::program};
+use luthier::env::Env;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
+use tempfile::TempDir;
+use tokio::net::UnixStream;
+
+pub(crate) struct Masters {
+    pub(super) env: Env,
+    pub(super) network: Network,
+    /// By host.
+    running: BTreeMap<usize, Child>,
+    dir: TempDir,
+}
+
+impl Masters {
+    pub(super) fn new(network: Network) -> Outcome<Self> {
+        Ok(Self {
+            env: Env::real(),
+            network,
+            running: BTreeMap::new(),
+            dir: tempfile::tempdir()?,
+        })
+    }
+
+    /// Starts `luthier`, and returns when its API is ready.
+    pub(super) async fn start(&mut self, host: usize, line: &str) -> Outcome<Client> {
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log(host))?;
+        let line = format!(
+            "{line} --node-name master-{host} --node-ip {}",
+            address(host)
+        );
+        let child = self
+            .command(host, &line)?
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()?;
+        self.running.insert(host, child);
+        let data = self.data(host);
+        eventually(&self.env, async || {
+            ensure(
+                data.join("kubeconfig").exists(),
+                format!("master {host} has not started"),
+            )?;
+            let client = Client::new(&self.env, &data)?;
+            client.connect(host).await?.get("/readyz").await?;
+            Ok(client)
+        })
+        .await
+    }
+
+    pub(super) async fn serve(&mut self, host: usize, flags: &str) -> Outcome<Client> {
+        self.start(host, &format!("server --disable-agent {flags}"))
+            .await
+    }
+
+    /// Runs on `host` what `luthier member add` prints on `member`, and returns when it votes.
+    pub(super) async fn join(&mut self, host: usize, member: usize) -> Outcome {
+        let printed = self.run(member, "member add").await?;
+        let (_, flags) = printed
+            .split_once("luthier server")
+            .ok_or("no command was printed")?;
+        self.serve(host, flags).await?;
+        eventually(&self.env, async || {
+            ensure(
+                self.has_metric(host, "etcd_server_is_learner 0").await?,
+                "it does not vote",
+            )
+        })
+        .await
+    }
+
+    /// Has `member` remove the master on `host`, which then ends by itself.
+    pub(super) async fn remove(&mut self, host: usize, member: usize) -> Outcome {
+        let listed = self.run(member, "member list").await?;
+        let line = listed
+            .lines()
+            .find(|l| l.contains(&format!("{}:", address(host))));
+        let (id, _) = line
+            .and_then(|l| l.split_once(' '))
+            .ok_or("it is not listed")?;
+        self.run(member, &format!("member remove {id}")).await?;
+        self.ended(host).await
+    }
+
+    /// Waits until `luthier member list` shows so many members, all of them voters.
+    pub(super) async fn listed(&self, host: usize, voters: usize) -> Outcome {
+        eventually(&self.env, async || {
+            let listed = self.run(host, "member list").await?;
+            let votes = listed.lines().skip(1).map(|l| l.split_whitespace().nth(2));
+            ensure(votes.eq(vec![Some("true"); voters]), &listed)
+        })
+        .await
+    }
+
+    /// The host whose master leads the store.
+    pub(super) async fn leader(&self) -> Outcome<usize> {
+        eventually(&self.env, async || {
+            for &host in self.running.keys() {
+                if self.has_metric(host, "etcd_server_is_leader 1").await? {
+                    return Ok(host);
+                }
+            }
+            Err("nobody leads".into())
+        })
+        .await
+    }
+
+    pub(super) fn signal(&self, host: usize, signal: Signal) -> Outcome {
+        Ok(kill(
+            Pid::from_raw(self.running[&host].id() as i32),
+            signal,
+        )?)
+    }
+
+    pub(super) async fn stop(&mut self, host: usize, signal: Signal) -> Outcome {
+        self.signal(host, signal)?;
+        self.ended(host).await
+    }
+
+    pub(super) async fn wipe(&self, host: usize) -> Outcome {
+        let data = self.data(host);
+        Ok(self.env.blocking(|| fs::remove_dir_all(data)).await??)
+    }
+
+    pub(super) fn print_logs(&self) {
+        for host in HOSTS {
+            let log = fs::read_to_string(self.log(host)).unwrap_or_default();
+            for line in log.lines().skip(log.lines().count().saturating_sub(20)) {
+                eprintln!("master {host}: {line}");
+            }
+        }
+    }
+
+    async fn ended(&mut self, host: usize) -> Outcome {
+        let child = self.running.get_mut(&host).ok_or("it was not started")?;
+        eventually(&self.env, async || {
+            ensure(child.try_wait()?.is_some(), "it runs on")
+        })
+        .await?;
+        self.running.remove(&host);
+        Ok(())
+    }
+
+    async fn has_metric(&self, host: usize, line: &str) -> Outcome<bool> {
+        let socket = UnixStream::connect(self.data(host).join("admin/etcd.sock")).await?;
+        let mut admin = Connection::over(&self.env, socket).await?;
+        Ok(admin.get("/metrics").await?.lines().any(|l| l == line))
+    }
+
+    async fn run(&self, host: usize, line: &str) -> Outcome<String> {
+        let mut command = self.command(host, line)?;
+        self.env.blocking(move || output(&mut command)).await?
+    }
+
+    fn command(&self, host: usize, line: &str) -> Outcome<Command> {
+        let mut command = self.network.command(host);
+        command
+            .arg(program()?)
+            .args(line.split_whitespace())
+            .env("LUTHIER_DATA_DIR", self.data(host))
+            .env("KUBECONFIG", self.data(host).join("kubeconfig"))
+            .stdin(Stdio::null());
+        Ok(command)
+    }
+
+    fn data(&self, host: usize) -> PathBuf {
+        self.dir.path().join(host.to_string())
+    }
+
+    fn log(&self, host: usize) -> PathBuf {
+        self.data(host).with_extension("log")
+    }
+}
+
+impl Drop for Masters {
+    fn drop(&mut self) {
+        for child in self.running.values_mut() {
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
