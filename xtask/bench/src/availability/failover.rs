@@ -153,7 +153,7 @@ impl Failover<'_> {
 
     fn rates(&mut self, whole: Duration, wanted: u32) {
         let writes = self.load.ledger().writes as f64;
-        let available = whole - self.outages.iter().sum();
+        let available = whole - self.outages.iter().sum::<Duration>();
         for (when, time, floor) in [
             ("outages included", whole, None),
             ("between outages", available, Some(wanted.into())),
