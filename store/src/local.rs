@@ -283,9 +283,16 @@ impl<S: Sequencer> Store for LocalStore<S> {
     }
 
     async fn compact(&self, revision: Revision) -> Result<()> {
-        self.0.sequencer.submit(Command::Compact(revision)).await?;
-        self.0.machine.reclaim(&self.0.env).await;
-        Ok(())
+        let inner = self.0.clone();
+        // a task, so that the memory comes back when the caller stops waiting too
+        let compact = self.0.env.spawn("store compaction", async move {
+            inner.sequencer.submit(Command::Compact(revision)).await?;
+            inner.machine.reclaim(&inner.env).await;
+            Ok(())
+        });
+        compact
+            .await
+            .map_err(|e| Error::new(ErrorKind::Indeterminate, "compact").with_source(e))?
     }
 
     async fn status(&self) -> Result<StoreStatus> {

@@ -61,6 +61,9 @@ impl Machine {
 
     /// Applies one command, and wakes whoever watches what it changed.
     pub fn apply(&self, command: &Command) -> Result<Answer> {
+        if matches!(command, Command::Txn(txn) if !txn.writes()) {
+            return self.state().apply(command); // it may read for long
+        }
         let mut core = self.lock();
         let (before, end) = (core.state.revision, core.state.versions.history().end());
         let answer = core.state.apply(command);

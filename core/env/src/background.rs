@@ -19,7 +19,7 @@ pub(crate) struct IdleThread {
 type Slice = Box<dyn FnOnce() + Send>;
 
 /// A slice that takes so long has found the machine without idle time.
-const STARVED: Duration = Duration::from_millis(100);
+const STARVED: Duration = Duration::from_millis(50);
 /// After that, the work goes on at normal priority so long.
 const BOOST: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,7 @@ impl Env {
     /// at once, in place.
     ///
     /// # Guarantees
-    /// Work goes on where the machine is never idle too: after a slice that took 100 ms, those of the next second have normal priority.
+    /// Work goes on where the machine is never idle too: after a slice that took 50 ms, those of the next second have normal priority.
     ///
     /// # Assumptions
     /// A slice takes about a millisecond, and no lock that others wait for.

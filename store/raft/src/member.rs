@@ -105,6 +105,10 @@ pub(crate) struct Member {
     sending: BTreeMap<u64, Sending>,
     /// A state that comes in.
     incoming: Option<Incoming>,
+    /// Reads that state back.
+    arrival: Option<Task<()>>,
+    /// Frees compacted history.
+    reclaim: Option<Task<()>>,
     /// A state that is whole, until the node says whether it is wanted.
     arrived: Option<(Half, State)>,
     /// Members that the state does not know yet.
@@ -189,6 +193,8 @@ impl Member {
             sending: BTreeMap::new(),
             incoming: None,
             arrived: None,
+            arrival: None,
+            reclaim: None,
             strangers: BTreeMap::new(),
             done: parts.done,
             pace: Pace::default(),
@@ -492,6 +498,10 @@ impl Member {
         if let Some(swept) = self.sweep.take() {
             let _ = swept.await;
         }
+        if let Some(read) = self.arrival.take() {
+            let _ = read.await;
+        }
+        (self.incoming, self.arrived) = (None, None); // their files go before the lock does
         drop(self);
         for closed in closing {
             let _ = closed.send(());

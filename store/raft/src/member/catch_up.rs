@@ -38,14 +38,13 @@ impl Member {
         self.post(vec![letter]);
     }
 
-    fn finish(&self, writer: checkpoint::Writer) {
-        let (env, files, done) = (self.env.clone(), self.files.clone(), self.done.clone());
+    fn finish(&mut self, writer: checkpoint::Writer) {
+        let (env, files) = (self.env.clone(), self.files.clone());
         let work = async move {
-            let whole = transfer::finish(&env, writer).await.map(Box::new);
-            let _ = done.send(Done::Arrived(whole));
-            drop(files);
+            let _locked = files;
+            Done::Arrived(transfer::finish(&env, writer).await.map(Box::new))
         };
-        self.env.thread("store arrival", work).detach();
+        self.arrival = Some(self.report("arrival", work, |e| Done::Arrived(Err(e))));
     }
 
     pub(super) fn done(&mut self, done: Done) -> Vec<Input> {
@@ -103,13 +102,10 @@ impl Member {
             return; // the end of the one before is still to come, and begins another
         }
         self.node.pin(true);
-        let (env, done) = (self.env.clone(), self.done.clone());
-        let state = self.machine.state().stream(&env);
-        let work = async move {
-            let whole = parcel.send(env, state, told).await;
-            let _ = done.send(Done::Sent(to, whole));
-        };
-        self.env.thread("store transfer", work).detach();
+        let (env, state) = (self.env.clone(), self.machine.state().stream(&self.env));
+        let work = async move { Done::Sent(to, parcel.send(env, state, told).await) };
+        self.report("transfer", work, move |_| Done::Sent(to, false))
+            .detach();
     }
 
     /// Puts the state that arrived in place of the one there is, with a log that begins there.

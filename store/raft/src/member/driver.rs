@@ -210,11 +210,13 @@ impl Member {
 
     /// The thread sees to everything else, so at the latest when the segment is full.
     fn can_commit_in_place(&self, proposal: &Proposal) -> bool {
+        let length = proposal.encoded.len() + 2 * SLACK;
         self.options.commit_in_place
             && self.failure.is_none()
             && self.node.leads()
             && !self.ticks()
-            && self.has_room(proposal.encoded.len() + 2 * SLACK)
+            && self.has_room(length)
+            && !self.needs_ahead(length)
             && self.pace.streak_at(self.env.now()) >= STREAK
     }
 }

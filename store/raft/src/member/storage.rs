@@ -2,8 +2,9 @@
 
 use super::{Beside, Done, Member};
 use crate::{checkpoint, header::io_error, log::Log};
-use luthier_env::DiskFile;
-use luthier_store::Result;
+use futures::FutureExt;
+use luthier_env::{DiskFile, Task};
+use luthier_store::{Error, ErrorKind, Result};
 use std::io;
 
 /// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
@@ -13,7 +14,7 @@ impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
         if self.has_room(length) {
-            if self.ahead.is_none() && !self.has_room(self.with_reserve(length)) {
+            if self.needs_ahead(length) {
                 self.make_ahead();
             }
             return Ok(());
@@ -24,6 +25,11 @@ impl Member {
 
     pub(super) fn has_room(&self, length: usize) -> bool {
         self.log.fits(self.with_reserve(length))
+    }
+
+    /// Whether the segment is nearly full, and nobody makes the next.
+    pub(super) fn needs_ahead(&self, length: usize) -> bool {
+        self.ahead.is_none() && !self.has_room(self.with_reserve(length))
     }
 
     fn with_reserve(&self, length: usize) -> usize {
@@ -69,12 +75,37 @@ impl Member {
         })
     }
 
-    /// Frees compacted history.
-    pub(super) fn reclaim(&self) {
+    /// Runs `work` on a thread, and tells the member how it ended: by `lost` if it panicked or found no thread.
+    pub(super) fn report(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = Done> + Send + 'static,
+        lost: impl FnOnce(Error) -> Done + Send + 'static,
+    ) -> Task<()> {
+        let (running, done) = (
+            self.env.thread(format!("store {name}"), work),
+            self.done.clone(),
+        );
+        self.env.spawn("store report", async move {
+            let lost = |e| lost(Error::new(ErrorKind::Unavailable, name).with_source(e));
+            let _ = done.send(running.await.unwrap_or_else(lost));
+        })
+    }
+
+    /// Frees compacted history, unless that is under way: it goes on until none is left.
+    pub(super) fn reclaim(&mut self) {
+        if self
+            .reclaim
+            .as_mut()
+            .is_some_and(|task| task.now_or_never().is_none())
+        {
+            return;
+        }
         let (env, machine) = (self.env.clone(), self.machine.clone());
-        self.env
-            .thread("store reclaim", async move { machine.reclaim(&env).await })
-            .detach();
+        self.reclaim = Some(
+            self.env
+                .thread("store reclaim", async move { machine.reclaim(&env).await }),
+        );
     }
 
     /// Begins a checkpoint when the log has grown beyond what the state is worth, or somebody wants one.
@@ -88,17 +119,17 @@ impl Member {
         let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
         self.checkpointed = index;
         let write = checkpoint::write_in_background(self.env.clone(), files, place, segment, state);
-        let (done, waiting) = (self.done.clone(), std::mem::take(&mut self.want_checkpoint));
+        let waiting = std::mem::take(&mut self.want_checkpoint);
         let work = async move {
             let written = write
                 .await
                 .map_err(|e| io_error("write", "a checkpoint", e));
-            let _ = done.send(Done::Checkpoint(written.clone().map(|()| index)));
             for answer in waiting {
                 let _ = answer.send(written.clone());
             }
+            Done::Checkpoint(written.map(|()| index))
         };
-        self.checkpoint = Some(self.env.thread("store checkpoint", work));
+        self.checkpoint = Some(self.report("checkpoint", work, |e| Done::Checkpoint(Err(e))));
     }
 
     /// With a checkpoint in place, what it covers can go.
@@ -122,6 +153,13 @@ impl Member {
                 disk.sync() // the oldest first, for a crash too: a gap would look like damage
             })
         };
-        self.sweep = Some(self.beside("sweep", remove));
+        let (earlier, files) = (self.sweep.take(), self.files.clone());
+        self.sweep = Some(self.env.thread("store sweep", async move {
+            let _locked = files;
+            if let Some(earlier) = earlier {
+                let _ = earlier.await;
+            }
+            remove()
+        }));
     }
 }
