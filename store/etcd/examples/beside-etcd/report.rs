@@ -28,7 +28,7 @@ impl Report {
                     report.rounds = rounds.ok_or("--rounds wants a number above 0")?;
                 }
                 "--json" => {
-                    report.file = Some(args.next().ok_or("--json wants a file")?.to_owned())
+                    report.file = Some(args.next().ok_or("--json wants a file")?.to_owned());
                 }
                 name => report.wanted.push(name.to_owned()),
             }

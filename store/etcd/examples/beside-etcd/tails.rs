@@ -118,7 +118,7 @@ impl Bench {
         let url = format!("http://{}", listener.local_addr()?);
         let server = EtcdServer::new(env, store.clone(), ServerOptions::default());
         env.spawn("server", async move {
-            server.serve(listener, None, Cancel::new()).await
+            server.serve(listener, None, Cancel::new()).await;
         })
         .detach();
         Ok(Self {

@@ -206,7 +206,7 @@ impl Feed {
                 Poll::Ready(Some(Ok(changes))) => self.push(changes),
                 Poll::Ready(Some(Err(e))) => self.changes = Err(e),
                 Poll::Ready(None) => {
-                    self.changes = Err(Error::new(ErrorKind::Unavailable, "watch"))
+                    self.changes = Err(Error::new(ErrorKind::Unavailable, "watch"));
                 }
                 Poll::Pending if entries == self.entries.len() => return,
                 Poll::Pending => break,
