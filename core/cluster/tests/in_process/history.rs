@@ -71,7 +71,8 @@ async fn watches_expire_when_the_server_has_missed_changes() {
     let overtake = async {
         s.env.sleep(Duration::from_secs(1)).await;
         s.write("a");
-        s.store.compact(s.write("a")).await.unwrap();
+        let compact = Command::Compact(s.write("a"));
+        s.store.machine().apply(&compact).unwrap();
     };
     let (running, ()) = tokio::join!(s.event_after(seen), overtake);
     assert!(is_expired(running));

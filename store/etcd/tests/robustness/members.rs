@@ -82,7 +82,10 @@ async fn snapshots_in_quick_succession_are_taken_in() -> Outcome {
     for round in 0..3 {
         let before = cluster.checkpoints(2)?;
         cluster.isolate(2);
-        cluster.outrun().await?;
+        // beyond the longer log that a leader keeps until the snapshot before is confirmed
+        for _ in 0..9 {
+            cluster.outrun().await?;
+        }
         cluster.reconnect(2);
         cluster.assert_members_agree().await?;
         assert_ne!(cluster.checkpoints(2)?, before, "round {round}");
