@@ -50,7 +50,8 @@ impl Member {
     pub(super) async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
         let size = self.options.segment;
         let next = match self.ahead.take() {
-            Some(made) => Some(made.await.map_err(io::Error::other)??),
+            // a failure is old news: the disk may have room by now
+            Some(made) => made.await.ok().and_then(io::Result::ok),
             None => None,
         };
         match next {
