@@ -1,10 +1,8 @@
-//! A mutation loop for the decoders of the store's crates, which include this file in their unit tests.
+//! A mutation loop for the decoders of the store's crates.
 //!
 //! A target is a function from bytes to an outcome in words. It fails by panicking, in a task too. A test run replays the target's corpus,
 //! `corpus/NAME.hex` with one input a line, and tries a fixed sequence of mutations. With `LUTHIER_FUZZ_SECONDS=600` each target
 //! runs that long from a new seed, and inputs that panic or have a new outcome are added to the corpus.
-
-#![allow(dead_code, reason = "each crate takes what it needs")]
 
 use luthier_env::{Rng, first_panic};
 use std::{
@@ -24,7 +22,7 @@ const POOL: usize = 100;
 
 /// Runs `target` on `seeds`, which it must accept, on its corpus, and on mutations of both.
 #[expect(clippy::disallowed_methods, reason = "the duration is real time")]
-pub(crate) fn fuzz<E: ToString>(
+pub fn fuzz<E: ToString>(
     name: &str,
     seeds: Vec<Vec<u8>>,
     target: impl Fn(&[u8]) -> Result<String, E>,
@@ -84,14 +82,14 @@ pub(crate) fn fuzz<E: ToString>(
 }
 
 /// Runs the work of one input in a runtime of its own, where waiting costs nothing.
-pub(crate) fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
+pub fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(work)
 }
 
 /// Several messages as one input, each after a byte with its length.
-pub(crate) fn join(messages: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+pub fn join(messages: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let part = |m: &[u8]| [&[u8::try_from(m.len()).expect("a short message")], m].concat();
     messages
         .into_iter()
@@ -100,7 +98,7 @@ pub(crate) fn join(messages: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<
 }
 
 /// The reverse of [`join`], for any bytes.
-pub(crate) fn split(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn split(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = usize::from(*input.split_off_first()?);
         input.split_off(..length.min(input.len()))
@@ -154,10 +152,7 @@ fn mutate(pool: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
 }
 
 fn corpus(name: &str) -> PathBuf {
-    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .ancestors()
-        .map(|d| d.join("fuzz/corpus"));
-    let folder = folders.find(|d| d.is_dir()).expect("beside this file");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     folder.join(name).with_extension("hex")
 }
 

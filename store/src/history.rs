@@ -77,12 +77,12 @@ impl Change {
 
 /// Every change since the last compaction, in order. All watches read this one: a slow one holds up nobody.
 ///
-/// Changes are numbered by their position. They are kept in chunks, which clones share.
+/// Changes are numbered by their position, from 1. They are kept in chunks, which clones share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// Invariant: none is empty.
     chunks: VecDeque<Chunk>,
-    end: u64,
+    pushed: u64,
     bytes: u64,
 }
 
@@ -111,7 +111,7 @@ impl Chunk {
 impl History {
     /// The position that the next change gets.
     pub(crate) fn end(&self) -> u64 {
-        self.end
+        self.pushed + 1
     }
 
     /// The sum of [`Change::size`].
@@ -129,19 +129,26 @@ impl History {
             }
             _ => self.chunks.push_back(Chunk {
                 changes: Arc::new([change].into()),
-                start: self.end,
+                start: self.end(),
                 last,
                 bytes,
             }),
         }
-        self.end += 1;
+        self.pushed += 1;
         self.bytes += bytes;
     }
 
     /// The change at `position`, unless it is forgotten.
     pub(crate) fn get(&self, position: u64) -> Option<&Change> {
-        let after = self.chunks.partition_point(|c| c.start <= position);
-        let chunk = &self.chunks[after.checked_sub(1)?];
+        let chunk = match self.chunks.back()? {
+            newest if newest.start <= position => newest,
+            _ => {
+                &self.chunks[self
+                    .chunks
+                    .partition_point(|c| c.start <= position)
+                    .checked_sub(1)?]
+            }
+        };
         chunk.changes.get((position - chunk.start) as usize)
     }
 
@@ -191,9 +198,16 @@ impl History {
         Some(self.chunks.front()?.changes.front()?.revision())
     }
 
-    /// The revision in the middle of what is kept, to compact to when it has become too much.
+    /// The revision up to which the changes take half of the bytes.
     pub(crate) fn middle(&self) -> Option<Revision> {
-        self.chunks.get(self.chunks.len() / 2).map(|c| c.last)
+        let mut left = self.bytes / 2;
+        let mut reaches = |bytes| {
+            let reached = bytes >= left;
+            left -= if reached { 0 } else { bytes };
+            reached
+        };
+        let chunk = self.chunks.iter().find(|c| reaches(c.bytes))?;
+        Some(chunk.changes().find(|c| reaches(c.size()))?.revision())
     }
 }
 
@@ -203,7 +217,7 @@ mod tests {
     use crate::record::Meta;
 
     fn extend(history: &mut History, revisions: impl Iterator<Item = u64>) {
-        let record = Record::new(b"k", b"v", Meta::default());
+        let record = Record::new(b"k", b"v", Meta::default(), Default::default());
         revisions.for_each(|r| history.push(Change::Delete(Revision(r), record.clone())));
     }
 
@@ -224,12 +238,21 @@ mod tests {
         while h.forget_chunk(Revision(700)).is_some() {}
         while h.forget(Revision(700)).is_some() {}
         assert_eq!(since(&h, 0)[..3], [701, 701, 702]);
-        let found = [1401, 1402, 4999, 5000].map(|at| h.get(at).map(|c| c.revision().0));
+        let found = [1402, 1403, 5000, 5001].map(|at| h.get(at).map(|c| c.revision().0));
         assert_eq!(found, [None, Some(701), Some(2499), None]);
         assert_eq!(
             h.bytes(),
             h.since(Revision(0)).map(Change::size).sum::<u64>()
         );
+    }
+
+    #[test]
+    fn the_middle_is_found_within_a_chunk() {
+        for length in [2, 6, 14, 100] {
+            let mut h = History::default();
+            extend(&mut h, 1..=length);
+            assert_eq!(h.middle(), Some(Revision(length / 2)));
+        }
     }
 
     #[test]

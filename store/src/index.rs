@@ -21,6 +21,8 @@ pub(crate) struct Index {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Page {
     records: Vec<Record>,
+    /// The [`tag`] of each. A binary search would miss the processor's cache at every record that it looks at.
+    tags: Vec<u8>,
     bytes: u64,
     /// A record with a lease is here, or was.
     leased: bool,
@@ -41,7 +43,7 @@ impl Index {
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
         let (_, page) = self.pages.get_prev(key)?;
-        page.records.get(page.find(key).ok()?)
+        page.records.get(page.find(key)?)
     }
 
     /// The records among `keys` in their order, those of a page at a time.
@@ -61,25 +63,28 @@ impl Index {
         self.pages.into_iter().map(|(_, page)| page)
     }
 
-    /// Adds a record, in place of the one that has its key.
-    pub(crate) fn insert(&mut self, record: Record) {
-        self.bytes += record.size();
-        let Some((_, page)) = self.pages.get_prev_mut(record.key()) else {
-            self.keys += 1;
-            self.pages.insert(Bytes::new(), Page::of(vec![record]));
-            return;
-        };
-        let page = Arc::make_mut(page);
-        match page.find(record.key()) {
-            Ok(at) => self.bytes -= page.replace(at, record).size(),
-            Err(at) => {
-                self.keys += 1;
-                if let Some(upper) = page.insert(at, record) {
-                    self.pages
-                        .insert(Bytes::copy_from_slice(upper.first_key()), upper);
-                }
-            }
+    /// Puts what `make` makes of the record of `key` in its place. Returns the new one and the old.
+    pub(crate) fn upsert(
+        &mut self,
+        key: &[u8],
+        make: impl FnOnce(Option<&Record>) -> Record,
+    ) -> (Record, Option<Record>) {
+        let page = Arc::make_mut(match self.pages.get_prev_mut(key) {
+            Some((_, page)) => page,
+            None => self.pages.entry(Bytes::new()).or_default(),
+        });
+        let found = page.find(key);
+        let new = make(found.map(|at| &page.records[at]));
+        self.bytes -= page.bytes;
+        let old = page.put(found, new.clone());
+        self.bytes += page.bytes;
+        self.keys += u64::from(old.is_none());
+        if page.records.len() == PAGE {
+            let upper = page.cut(PAGE / 2..PAGE);
+            self.pages
+                .insert(Bytes::copy_from_slice(upper.first_key()), upper);
         }
+        (new, old)
     }
 
     /// Takes out the records among `keys`, as pages in order of which none is empty.
@@ -117,13 +122,6 @@ impl Index {
 }
 
 impl Page {
-    fn of(records: Vec<Record>) -> Arc<Self> {
-        let mut page = Self::default();
-        records.iter().for_each(|record| page.account(record));
-        page.records = records;
-        Arc::new(page)
-    }
-
     pub(crate) fn records(&self) -> &[Record] {
         &self.records
     }
@@ -157,35 +155,46 @@ impl Page {
         start..start + self.records[start..].partition_point(|r| !keys.end_before(r.key()))
     }
 
-    fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.records.binary_search_by(|r| r.key().cmp(key))
+    fn find(&self, key: &[u8]) -> Option<usize> {
+        let wanted = tag(key);
+        let mut all = self.tags.iter().zip(&self.records);
+        all.position(|(tag, record)| *tag == wanted && record.key() == key)
     }
 
-    fn account(&mut self, record: &Record) {
+    /// Adds a record, in place of the one that was `found` for its key.
+    fn put(&mut self, found: Option<usize>, record: Record) -> Option<Record> {
         self.bytes += record.size();
         self.leased |= record.meta().lease != LeaseId::NONE;
-    }
-
-    fn replace(&mut self, at: usize, record: Record) -> Record {
-        self.account(&record);
-        let old = std::mem::replace(&mut self.records[at], record);
-        self.bytes -= old.size();
-        old
-    }
-
-    /// Returns the upper half if that fills the page.
-    fn insert(&mut self, at: usize, record: Record) -> Option<Arc<Self>> {
-        self.account(&record);
+        if let Some(at) = found {
+            self.bytes -= self.records[at].size();
+            return Some(std::mem::replace(&mut self.records[at], record));
+        }
+        let at = self.records.partition_point(|r| r.key() < record.key());
+        self.tags.insert(at, tag(record.key()));
         self.records.insert(at, record);
-        (self.records.len() == PAGE).then(|| self.cut(PAGE / 2..PAGE))
+        None
     }
 
     fn cut(&mut self, span: Range<usize>) -> Arc<Self> {
-        let cut = Self::of(self.records.drain(span).collect());
+        let records: Vec<_> = self.records.drain(span.clone()).collect();
+        let cut = Self {
+            tags: self.tags.drain(span).collect(),
+            bytes: records.iter().map(Record::size).sum(),
+            leased: self.leased && records.iter().any(|r| r.meta().lease != LeaseId::NONE),
+            records,
+        };
         self.bytes -= cut.bytes;
         if self.records.len() * 2 <= self.records.capacity() {
-            self.records = self.records.drain(..).collect(); // `shrink_to_fit` may leave it where it is
+            // `shrink_to_fit` may leave them where they are
+            self.records = self.records.drain(..).collect();
+            self.tags = self.tags.drain(..).collect();
         }
-        cut
+        Arc::new(cut)
     }
+}
+
+/// One byte that differs between most neighbours. Keys that are chosen to collide cost a look at one page.
+fn tag(key: &[u8]) -> u8 {
+    key.iter()
+        .fold(0, |tag, byte| tag.wrapping_mul(37).wrapping_add(*byte))
 }

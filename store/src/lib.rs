@@ -56,9 +56,6 @@ mod lease;
 mod local;
 mod machine;
 mod membership;
-#[cfg(test)]
-#[path = "../fuzz/mutation.rs"]
-mod mutation;
 mod quota;
 mod range;
 mod record;

@@ -4,7 +4,7 @@ use crate::{
     WatchStream, expiry::Expiry,
 };
 use async_trait::async_trait;
-use luthier_env::{Env, Mono, Rng};
+use luthier_env::{Env, Mono, Rng, Task};
 use std::{
     fmt::Debug,
     sync::{
@@ -54,6 +54,7 @@ struct Inner<S> {
     ids: Mutex<Rng>,
     /// History is being compacted because it was full.
     compacting: AtomicBool,
+    reclaimer: Task<()>,
 }
 
 /// What a store takes at most.
@@ -106,6 +107,10 @@ impl<S: Sequencer> LocalStore<S> {
         expiry.follow(&machine.read(|state| state.leases.clone()), env.now());
         let changed = Arc::new(Notify::new());
         let inner = Arc::new(Inner {
+            reclaimer: env.spawn(
+                "store reclaimer",
+                machine.clone().keep_reclaiming(env.clone()),
+            ),
             machine,
             sequencer,
             env: env.clone(),
@@ -146,6 +151,7 @@ impl<S: Sequencer> LocalStore<S> {
 
 impl<S> Drop for LocalStore<S> {
     fn drop(&mut self) {
+        self.0.reclaimer.abort();
         self.0.changed.notify_one(); // the task finds the store gone
     }
 }
@@ -155,15 +161,14 @@ impl<S: Sequencer> Inner<S> {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Submits a command if the quota has room for it, and raises the alarm otherwise.
-    async fn submit_within_quota(&self, command: Command) -> Result<Answer> {
+    /// Raises the alarm unless the quota has room for so many more bytes.
+    async fn check_quota(&self, growth: u64) -> Result<()> {
         if let Some(quota) = self.limits.quota {
-            let growth = command.growth();
             let exceeds = || growth > 0 && self.machine.status().bytes + growth > quota;
             if exceeds() {
                 // room may have been made through another member
                 self.sequencer.barrier().await?;
-                self.machine.reclaim(&self.env).await;
+                Box::pin(self.machine.reclaim(&self.env)).await;
             }
             if exceeds() {
                 if !self.machine.status().no_space {
@@ -177,7 +182,7 @@ impl<S: Sequencer> Inner<S> {
                 return Err(Error::new(ErrorKind::NoSpace, "write").with_subject(subject));
             }
         }
-        self.sequencer.submit(command).await
+        Ok(())
     }
 
     /// Ends the leases whose time is over; when to look again.
@@ -233,7 +238,6 @@ impl<S: Sequencer> Inner<S> {
         let compact = async move {
             // if it fails, a later transaction tries again
             let _ = inner.sequencer.submit(Command::Compact(half)).await;
-            inner.machine.reclaim(&inner.env).await;
             inner.compacting.store(false, Ordering::Release);
         };
         self.env.spawn("store compaction", compact).detach();
@@ -266,7 +270,9 @@ impl<S: Sequencer> Store for LocalStore<S> {
             return Err(Error::new(ErrorKind::TooLarge, "txn")
                 .with_subject(format!("{} bytes", txn.size())));
         }
-        let Answer::Txn(answer) = self.0.submit_within_quota(Command::Txn(txn)).await? else {
+        let command = Command::Txn(txn);
+        self.0.check_quota(command.growth()).await?;
+        let Answer::Txn(answer) = self.0.sequencer.submit(command).await? else {
             return Err(
                 Error::new(ErrorKind::Corrupt, "txn").with_subject("another command's answer")
             );
@@ -283,16 +289,9 @@ impl<S: Sequencer> Store for LocalStore<S> {
     }
 
     async fn compact(&self, revision: Revision) -> Result<()> {
-        let inner = self.0.clone();
-        // a task, so that the memory comes back when the caller stops waiting too
-        let compact = self.0.env.spawn("store compaction", async move {
-            inner.sequencer.submit(Command::Compact(revision)).await?;
-            inner.machine.reclaim(&inner.env).await;
-            Ok(())
-        });
-        compact
-            .await
-            .map_err(|e| Error::new(ErrorKind::Indeterminate, "compact").with_source(e))?
+        self.0.sequencer.submit(Command::Compact(revision)).await?;
+        self.0.machine.reclaim(&self.0.env).await; // so that the caller finds the room made
+        Ok(())
     }
 
     async fn status(&self) -> Result<StoreStatus> {
@@ -350,9 +349,9 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
         let id = id.unwrap_or_else(|| self.0.new_lease());
         let seconds = (ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).max(1);
-        self.0
-            .submit_within_quota(Command::Grant(id, seconds))
-            .await?;
+        let command = Command::Grant(id, seconds);
+        self.0.check_quota(command.growth()).await?;
+        self.0.sequencer.submit(command).await?;
         let ttl = Duration::from_secs(seconds);
         self.0.expiry().begin(id, ttl, self.0.env.now());
         self.0.changed.notify_one();

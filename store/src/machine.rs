@@ -1,6 +1,7 @@
 use crate::{
-    Answer, Changes, Command, Error, ErrorKind, Keys, RangeRequest, RangeResponse, Result,
-    Revision, State, StoreStatus, WatchRequest, WatchStream, history::Change, watchers::Watchers,
+    Answer, Changes, Command, Error, ErrorKind, Keys, Op, RangeRequest, RangeResponse, Result,
+    Revision, State, StoreStatus, Txn, WatchRequest, WatchStream, history::Change,
+    watchers::Watchers,
 };
 use futures::Stream;
 use luthier_env::Env;
@@ -11,6 +12,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, Waker},
 };
+use tokio::sync::Notify;
 
 /// A [`State`] that many use at once, and its watches. Clones are the same machine.
 ///
@@ -32,6 +34,8 @@ impl fmt::Debug for Machine {
 struct Core {
     state: State,
     watchers: Watchers,
+    /// Told of each compaction.
+    compacted: Arc<Notify>,
     /// Why no more will come.
     ended: Option<Error>,
 }
@@ -61,8 +65,8 @@ impl Machine {
 
     /// Applies one command, and wakes whoever watches what it changed.
     pub fn apply(&self, command: &Command) -> Result<Answer> {
-        if matches!(command, Command::Txn(txn) if !txn.writes()) {
-            return self.state().apply(command); // it may read for long
+        if matches!(command, Command::Txn(txn) if !txn.writes() && !is_short_txn(txn)) {
+            return self.state().apply(command);
         }
         let mut core = self.lock();
         let (before, end) = (core.state.revision, core.state.versions.history().end());
@@ -70,6 +74,9 @@ impl Machine {
         let wake = core.publish(before);
         let added = core.state.versions.history().end() - end;
         core.state.prune((PRUNE * added) as usize);
+        if matches!(command, Command::Compact(_)) {
+            core.compacted.notify_one();
+        }
         drop(core);
         wake.into_iter().for_each(Waker::wake);
         answer
@@ -77,12 +84,8 @@ impl Machine {
 
     /// Reads keys.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        let small = matches!(request.keys, Keys::One(_))
-            || (1..=READ_IN_PLACE).contains(&request.limit)
-                && !request.total
-                && !request.count_only;
         let core = self.lock();
-        if small && request.at.is_none() {
+        if is_short(request) {
             return core.state.range(request);
         }
         let state = core.state.clone();
@@ -164,6 +167,15 @@ impl Machine {
         }
     }
 
+    /// [Reclaims](Self::reclaim) after each compaction, whoever has asked for it.
+    pub(crate) async fn keep_reclaiming(self, env: Env) {
+        let compacted = self.lock().compacted.clone();
+        loop {
+            compacted.notified().await;
+            self.reclaim(&env).await;
+        }
+    }
+
     /// Where to compact to if the history takes more than `limit` bytes.
     pub fn overfull(&self, limit: u64) -> Option<Revision> {
         let core = self.lock();
@@ -193,6 +205,20 @@ impl Machine {
         drop(core);
         wake.into_iter().for_each(Waker::wake);
     }
+}
+
+/// Whether writers can wait for it.
+fn is_short(read: &RangeRequest) -> bool {
+    let few = (1..=READ_IN_PLACE).contains(&read.limit) && !read.total && !read.count_only;
+    read.at.is_none() && (few || matches!(read.keys, Keys::One(_)))
+}
+
+fn is_short_txn(txn: &Txn) -> bool {
+    let short =
+        |side: &[Op]| side.is_empty() || matches!(side, [Op::Range(read)] if is_short(read));
+    txn.when.iter().all(|c| matches!(c.keys, Keys::One(_)))
+        && short(&txn.then)
+        && short(&txn.otherwise)
 }
 
 impl Core {

@@ -4,7 +4,7 @@ use triomphe::ThinArc;
 
 /// One version of a key, in one allocation behind one pointer. Clones share it.
 ///
-/// The bytes are the key's length, the key, the fields of [`Meta`] in their order, and the value. Numbers are LEB128.
+/// The bytes are the key's length, the key, the fields of [`Meta`] in their order, its [`Links`], and the value. Numbers are LEB128.
 #[derive(Clone, Debug)]
 pub(crate) struct Record(ThinArc<(), u8>);
 
@@ -15,8 +15,17 @@ pub(crate) struct Meta {
     pub(crate) created: Revision,
     pub(crate) version: u64,
     pub(crate) lease: LeaseId,
-    /// Where the history has the change that replaced an earlier version by this one. It differs between members.
-    pub(crate) position: u64,
+}
+
+/// A skip list through the earlier versions of a key. Link `n` is where the history has the change that replaced the last version whose
+/// number is a multiple of 16ⁿ. Positions differ between members; 0 is none.
+pub(crate) type Links = [u64; LEVELS];
+pub(crate) const LEVELS: usize = 6;
+
+/// How many links a version has: none for the first, a second from the 17th on.
+fn levels(version: u64) -> usize {
+    let earlier = version.saturating_sub(1).checked_ilog2();
+    earlier.map_or(0, |bits| LEVELS.min(bits as usize / 4 + 1))
 }
 
 /// Bytes that a key is accounted beside its name and value, and that a change is accounted in the history.
@@ -24,19 +33,14 @@ pub(crate) const OVERHEAD: u64 = 64;
 
 impl Record {
     /// Copies key and value: a slice of a request would keep the network's whole buffer alive.
-    pub(crate) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
-        let mut bytes = Vec::with_capacity(key.len() + value.len() + 32);
+    pub(crate) fn new(key: &[u8], value: &[u8], meta: Meta, links: Links) -> Self {
+        let mut bytes = Vec::with_capacity(key.len() + value.len() + 48);
         put_number(&mut bytes, key.len() as u64);
         bytes.extend_from_slice(key);
         let lease = meta.lease.0.cast_unsigned();
-        for number in [
-            meta.modified.0,
-            meta.created.0,
-            meta.version,
-            lease,
-            meta.position,
-        ] {
-            put_number(&mut bytes, number);
+        let fields = [meta.modified.0, meta.created.0, meta.version, lease];
+        for number in fields.iter().chain(&links[..levels(meta.version)]) {
+            put_number(&mut bytes, *number);
         }
         bytes.extend_from_slice(value);
         Self(ThinArc::from_header_and_slice((), &bytes))
@@ -51,7 +55,21 @@ impl Record {
     }
 
     pub(crate) fn meta(&self) -> Meta {
-        self.parts().1
+        take_meta(&mut self.split_key().1)
+    }
+
+    pub(crate) fn links(&self) -> Links {
+        let (mut rest, mut links) = (self.split_key().1, Links::default());
+        links[..levels(take_meta(&mut rest).version)].fill_with(|| take_number(&mut rest));
+        links
+    }
+
+    /// The links of the version that replaces this one by the change at `position`.
+    pub(crate) fn links_of_next(&self, position: u64) -> Links {
+        let mut links = self.links();
+        let reached = self.meta().version.trailing_zeros() as usize / 4 + 1;
+        links[..reached.min(LEVELS)].fill(position);
+        links
     }
 
     pub(crate) fn value(&self) -> &[u8] {
@@ -73,10 +91,7 @@ impl Record {
     }
 
     pub(crate) fn without_value(&self) -> KeyValue {
-        let (key, meta, _) = self.parts();
-        KeyValue::new(Bytes::copy_from_slice(key), Bytes::new(), meta.modified)
-            .with_history(meta.created, meta.version)
-            .with_lease(meta.lease)
+        self.meta().to_kv(Bytes::copy_from_slice(self.key()))
     }
 
     fn split_key(&self) -> (&[u8], &[u8]) {
@@ -87,15 +102,20 @@ impl Record {
 
     fn parts(&self) -> (&[u8], Meta, &[u8]) {
         let (key, mut rest) = self.split_key();
-        let mut next = || take_number(&mut rest);
-        let meta = Meta {
-            modified: Revision(next()),
-            created: Revision(next()),
-            version: next(),
-            lease: LeaseId(next().cast_signed()),
-            position: next(),
-        };
+        let meta = take_meta(&mut rest);
+        for _ in 0..levels(meta.version) {
+            take_number(&mut rest);
+        }
         (key, meta, rest)
+    }
+}
+
+impl Meta {
+    /// With an empty value.
+    pub(crate) fn to_kv(self, key: Bytes) -> KeyValue {
+        KeyValue::new(key, Bytes::new(), self.modified)
+            .with_history(self.created, self.version)
+            .with_lease(self.lease)
     }
 }
 
@@ -113,6 +133,15 @@ fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
         number >>= 7;
     }
     bytes.push(number as u8);
+}
+
+fn take_meta(bytes: &mut &[u8]) -> Meta {
+    Meta {
+        modified: Revision(take_number(bytes)),
+        created: Revision(take_number(bytes)),
+        version: take_number(bytes),
+        lease: LeaseId(take_number(bytes).cast_signed()),
+    }
 }
 
 fn take_number(bytes: &mut &[u8]) -> u64 {
@@ -139,10 +168,10 @@ mod tests {
             created: Revision(128),
             version: 127,
             lease: LeaseId(-1),
-            position: 0,
         };
         for (key, value) in [(&[][..], &[][..]), (&[0x80; 300], &[0xff; 3])] {
-            let record = Record::new(key, value, meta);
+            let record = Record::new(key, value, meta, [300, 200, 0, 0, 0, 0]);
+            assert_eq!(record.links(), [300, 200, 0, 0, 0, 0]);
             assert_eq!(record.parts(), (key, meta, value));
             assert_eq!(record.to_kv().value, value);
         }

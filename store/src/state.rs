@@ -1,8 +1,8 @@
 mod read;
 
 use crate::{
-    Compare, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Op, OpResponse, Put, Result,
-    Revision, StoreStatus, Txn, TxnResponse,
+    Compare, Delete, Error, ErrorKind, Figure, KeyValue, Keys, LeaseId, Op, OpResponse, Put,
+    Result, Revision, StoreStatus, Txn, TxnResponse,
     record::{Meta, OVERHEAD, Record},
     versions::Versions,
 };
@@ -13,7 +13,7 @@ use imbl::{OrdMap, OrdSet};
 ///
 /// It knows no disk, clock or network. A clone is cheap, shares what it can, and stays as it is; that is how a checkpoint is
 /// written while the store goes on. Costs: a write, a few steps down a tree; a read of the present, what it returns; a read of
-/// the past, that and what changed among its keys since; deleting a range, a step for each hundred keys and for each key with a
+/// the past, that and the keys that were created or deleted among them since; deleting a range, a step for each hundred keys and for each key with a
 /// lease; a compaction, nothing at first: memory comes back with
 /// [`prune`](Self::prune), in slices.
 #[derive(Clone, Debug)]
@@ -142,11 +142,14 @@ impl State {
         self.versions.history().bytes()
     }
 
-    /// Where to compact to so that about half of the history goes. `None` while [`prune`](Self::prune) still has something to
+    /// Where to compact to so that about half of the history goes, but never the newest revision. `None` while [`prune`](Self::prune) still has something to
     /// give back: it may be enough.
     pub fn half(&self) -> Option<Revision> {
-        let pruned = self.versions.history().oldest()? > self.compacted;
-        self.versions.history().middle().filter(|_| pruned)
+        let history = self.versions.history();
+        history
+            .oldest()
+            .filter(|oldest| (self.compacted.next()..self.revision).contains(oldest))?;
+        Some(history.middle()?.min(Revision(self.revision.0 - 1)))
     }
 
     /// Gives back memory of compacted history, about `limit` changes of it; whether there is more. Nothing that can be
@@ -201,7 +204,12 @@ impl State {
         if found.peek().is_none() {
             return compare.holds(None);
         }
-        found.all(|record| compare.holds(Some(&record.to_kv())))
+        found.all(|record| {
+            compare.holds(Some(&match compare.with {
+                Figure::Value(_) => record.to_kv(),
+                _ => record.meta().to_kv(Bytes::new()),
+            }))
+        })
     }
 
     /// Refuses what would fail half-way.
@@ -250,39 +258,22 @@ impl State {
 
     /// Returns what was there, if that is asked for.
     fn put(&mut self, put: &Put, at: Revision) -> Option<KeyValue> {
-        let old = self.versions.live().get(&put.key).cloned();
-        let before = old.as_ref().map(Record::meta);
-        let meta = Meta {
+        let value = (!put.ignore_value).then_some(&put.value[..]);
+        let old = self.versions.put(&put.key, value, |old| Meta {
             modified: at,
-            created: before.map_or(at, |m| m.created),
-            version: before.map_or(1, |m| m.version + 1),
-            lease: before
+            created: old.map_or(at, |m| m.created),
+            version: old.map_or(1, |m| m.version + 1),
+            lease: old
                 .filter(|_| put.ignore_lease)
                 .map_or(put.lease, |m| m.lease),
-            position: 0,
-        };
-        let kept = old.as_ref().filter(|_| put.ignore_value);
-        self.write(
-            &put.key,
-            kept.map_or(&put.value[..], Record::value),
-            meta,
-            old.clone(),
-        );
-        old.filter(|_| put.prev).map(|old| old.to_kv())
-    }
-
-    /// Writes a version in place of `old`. One that is no newer than the compaction is from a saved state, and no change.
-    pub(crate) fn write(&mut self, key: &[u8], value: &[u8], meta: Meta, old: Option<Record>) {
-        self.move_lease(
-            key,
-            old.as_ref().map_or(LeaseId::NONE, |o| o.meta().lease),
-            meta.lease,
-        );
-        if meta.modified <= self.compacted {
-            return self.versions.put_compacted(key, value, meta);
+        });
+        let lease = old.map_or(LeaseId::NONE, |old| old.meta().lease);
+        let prev = old.filter(|_| put.prev).map(Record::to_kv);
+        if !put.ignore_lease {
+            self.move_lease(&put.key, lease, put.lease);
         }
-        self.versions.put(key, value, meta, old);
-        self.revision = meta.modified;
+        self.revision = at;
+        prev
     }
 
     pub(crate) fn delete(&mut self, delete: &Delete, at: Revision) -> OpResponse {
@@ -302,7 +293,7 @@ impl State {
         OpResponse::Delete(count, prev)
     }
 
-    fn move_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
+    pub(crate) fn move_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
         if from == to {
             return;
         }

@@ -4,7 +4,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, future::BoxFuture};
 use std::{fmt::Debug, pin::Pin, sync::Arc};
 
 /// An ordered map from bytes to bytes with revisions, transactions and watches: what the Kubernetes API needs of etcd.
@@ -105,8 +105,9 @@ pub type BackupStream = Pin<Box<dyn Stream<Item = Result<Bytes>> + Send>>;
 macro_rules! forward { ($($pointer:ty),*) => { $(
     #[async_trait]
     impl<S: Store + ?Sized> Store for $pointer {
-        async fn range(&self, request: RangeRequest) -> Result<RangeResponse> { (**self).range(request).await }
-        async fn txn(&self, txn: Txn) -> Result<TxnResponse> { (**self).txn(txn).await }
+        // the frequent ones without a second box around the future
+        fn range<'s: 'f, 'f>(&'s self, request: RangeRequest) -> BoxFuture<'f, Result<RangeResponse>> where Self: 'f { (**self).range(request) }
+        fn txn<'s: 'f, 'f>(&'s self, txn: Txn) -> BoxFuture<'f, Result<TxnResponse>> where Self: 'f { (**self).txn(txn) }
         async fn watch(&self, request: WatchRequest) -> Result<WatchStream> { (**self).watch(request).await }
         async fn compact(&self, revision: Revision) -> Result<()> { (**self).compact(revision).await }
         async fn status(&self) -> Result<StoreStatus> { (**self).status().await }

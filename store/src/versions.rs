@@ -2,7 +2,7 @@ use crate::{
     Keys, Revision,
     history::{Change, Chunk, History},
     index::{Index, PAGE, Page},
-    record::{Meta, Record},
+    record::{LEVELS, Meta, Record},
 };
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -60,28 +60,66 @@ impl Versions {
     }
 
     /// The version that a life had at `revision`, if it had begun.
-    fn rewind<'a>(&'a self, mut record: &'a Record, revision: Revision) -> Option<&'a Record> {
-        while record.modified() > revision {
-            let meta = record.meta();
-            if meta.created > revision {
-                return None;
-            }
-            record = self.history.get(meta.position)?.ended().first()?;
+    fn rewind<'a>(&'a self, last: &'a Record, revision: Revision) -> Option<&'a Record> {
+        if last.modified() <= revision {
+            return Some(last);
         }
-        Some(record)
+        if last.meta().created > revision {
+            return None;
+        }
+        let first_after = self.way_back(last, revision).last()?;
+        self.replaced_at(first_after.links()[0])
     }
 
-    /// Writes a version in place of `old`, which is what [`live`](Self::live) has for the key.
-    pub(crate) fn put(&mut self, key: &[u8], value: &[u8], meta: Meta, old: Option<Record>) {
-        let position = old.as_ref().map_or(0, |_| self.history.end());
-        let new = Record::new(key, value, Meta { position, ..meta });
-        self.live.insert(new.clone());
+    /// From a version to the first one after `revision`, by ever shorter links.
+    fn way_back<'a>(
+        &'a self,
+        from: &'a Record,
+        revision: Revision,
+    ) -> impl Iterator<Item = &'a Record> {
+        let mut level = LEVELS - 1;
+        std::iter::successors(Some(from), move |record| {
+            let links = record.links();
+            loop {
+                match self.replaced_at(links[level]) {
+                    Some(earlier) if earlier.modified() > revision => return Some(earlier),
+                    _ => level = level.checked_sub(1)?,
+                }
+            }
+        })
+    }
+
+    fn replaced_at(&self, position: u64) -> Option<&Record> {
+        self.history.get(position)?.ended().first()
+    }
+
+    /// Writes the next version of a key, with the value that it has if none is given. Returns the version that it replaces.
+    pub(crate) fn put(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        meta: impl FnOnce(Option<Meta>) -> Meta,
+    ) -> Option<&Record> {
+        let position = self.history.end();
+        let (new, old) = self.live.upsert(key, |old| {
+            let value = value.or_else(|| old.map(Record::value)).unwrap_or_default();
+            let links = old.map(|old| old.links_of_next(position));
+            Record::new(
+                key,
+                value,
+                meta(old.map(Record::meta)),
+                links.unwrap_or_default(),
+            )
+        });
         self.history.push(Change::Put(new, old));
+        self.replaced_at(position)
     }
 
     /// Adds a version whose change is compacted.
+    #[cfg(feature = "journal")]
     pub(crate) fn put_compacted(&mut self, key: &[u8], value: &[u8], meta: Meta) {
-        self.live.insert(Record::new(key, value, meta));
+        self.live
+            .upsert(key, |_| Record::new(key, value, meta, [0; LEVELS]));
     }
 
     /// Deletes keys, and returns what they were.
@@ -151,4 +189,26 @@ fn merge<'a>(mut runs: Vec<Records<'a>>) -> Records<'a> {
         (Some(_), _) => a.next(),
         (None, _) => b.next(),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Command, Put, Revision, State, Txn};
+
+    #[test]
+    fn every_version_of_a_hot_key_is_a_few_steps_away_after_a_restore_too() {
+        let mut state = State::new();
+        let put = Command::Txn(Txn::new().then(Put::new("k", "")));
+        for _ in 0..10_000 {
+            state.apply(&put).unwrap();
+        }
+        state.apply(&Command::Compact(Revision(4500))).unwrap();
+        for state in [State::load(state.save().map(Ok)).unwrap(), state] {
+            let last = state.versions.live().get(b"k").unwrap();
+            for at in (4500..10_001).map(Revision) {
+                assert_eq!(state.versions.rewind(last, at).unwrap().modified(), at);
+                assert!(state.versions.way_back(last, at).count() < 50);
+            }
+        }
+    }
 }

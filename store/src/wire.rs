@@ -153,14 +153,20 @@ struct WireCompare {
 
 #[derive(Clone, PartialEq, Message)]
 struct WireOp {
-    #[prost(message, optional, tag = "1")]
-    put: Option<WirePut>,
-    #[prost(message, optional, tag = "2")]
-    delete: Option<WireDelete>,
-    #[prost(message, optional, tag = "3")]
-    range: Option<WireRange>,
-    #[prost(message, optional, tag = "4")]
-    txn: Option<WireTxn>,
+    #[prost(oneof = "Action", tags = "1, 2, 3, 4")]
+    action: Option<Action>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+enum Action {
+    #[prost(message, tag = "1")]
+    Put(WirePut),
+    #[prost(message, tag = "2")]
+    Delete(WireDelete),
+    #[prost(message, tag = "3")]
+    Range(WireRange),
+    #[prost(message, tag = "4")]
+    Txn(WireTxn),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -307,44 +313,39 @@ impl WireCompare {
 
 impl From<&Op> for WireOp {
     fn from(op: &Op) -> Self {
-        let mut wire = Self::default();
-        match op {
-            Op::Put(p) => {
-                wire.put = Some(WirePut {
-                    key: p.key.clone(),
-                    value: p.value.clone(),
-                    lease: p.lease.0,
-                    prev: p.prev,
-                    ignore_value: p.ignore_value,
-                    ignore_lease: p.ignore_lease,
-                });
-            }
-            Op::Delete(d) => {
-                wire.delete = Some(WireDelete {
-                    keys: Some((&d.keys).into()),
-                    prev: d.prev,
-                });
-            }
-            Op::Range(r) => {
-                wire.range = Some(WireRange {
-                    keys: Some((&r.keys).into()),
-                    at: r.at.map(|r| r.0),
-                    limit: r.limit as u64,
-                    keys_only: r.keys_only,
-                    count_only: r.count_only,
-                    total: r.total,
-                });
-            }
-            Op::Txn(t) => wire.txn = Some(t.into()),
+        let action = match op {
+            Op::Put(p) => Action::Put(WirePut {
+                key: p.key.clone(),
+                value: p.value.clone(),
+                lease: p.lease.0,
+                prev: p.prev,
+                ignore_value: p.ignore_value,
+                ignore_lease: p.ignore_lease,
+            }),
+            Op::Delete(d) => Action::Delete(WireDelete {
+                keys: Some((&d.keys).into()),
+                prev: d.prev,
+            }),
+            Op::Range(r) => Action::Range(WireRange {
+                keys: Some((&r.keys).into()),
+                at: r.at.map(|r| r.0),
+                limit: r.limit as u64,
+                keys_only: r.keys_only,
+                count_only: r.count_only,
+                total: r.total,
+            }),
+            Op::Txn(t) => Action::Txn(t.into()),
+        };
+        Self {
+            action: Some(action),
         }
-        wire
     }
 }
 
 impl WireOp {
     fn read(self) -> Result<Op> {
-        Ok(match self {
-            Self { put: Some(p), .. } => Op::Put(Put {
+        Ok(match self.action.ok_or_else(|| unknown("operation"))? {
+            Action::Put(p) => Op::Put(Put {
                 key: p.key,
                 value: p.value,
                 lease: LeaseId(p.lease),
@@ -352,13 +353,11 @@ impl WireOp {
                 ignore_value: p.ignore_value,
                 ignore_lease: p.ignore_lease,
             }),
-            Self {
-                delete: Some(d), ..
-            } => Op::Delete(Delete {
+            Action::Delete(d) => Op::Delete(Delete {
                 keys: keys(d.keys)?,
                 prev: d.prev,
             }),
-            Self { range: Some(r), .. } => Op::Range(RangeRequest {
+            Action::Range(r) => Op::Range(RangeRequest {
                 at: r.at.map(Revision),
                 limit: usize::try_from(r.limit).unwrap_or(0),
                 keys_only: r.keys_only,
@@ -366,8 +365,7 @@ impl WireOp {
                 total: r.total,
                 ..RangeRequest::new(keys(r.keys)?)
             }),
-            Self { txn: Some(t), .. } => Op::Txn(t.read()?),
-            _ => return Err(unknown("operation")),
+            Action::Txn(t) => Op::Txn(t.read()?),
         })
     }
 }

@@ -1,10 +1,10 @@
-//! `cargo xtask sweep`: the store's simulator over many seeds, in a release build.
+//! `cargo xtask sweep`: the store's simulator over many seeds, in a fully optimised build.
 
 use crate::Outcome;
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let status = crate::cargo()
-        .args(["run", "--release", "--package", "luthier-store-raft"])
+        .args(["run", "--profile=sweep", "--package", "luthier-store-raft"])
         .args(["--example", "sweep", "--"])
         .args(args)
         .status()

@@ -45,7 +45,7 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
         return Ok(vec![]);
     };
     if data.join("store").join("identity").exists() {
-        return Ok(vec![]); // it has joined
+        return Ok(vec![]); // its store knows the others
     }
     let token = agent::token(&args.token)?
         .ok_or("--server needs a --token, which `luthier member add` prints on a master")?;

@@ -49,9 +49,6 @@
 mod client;
 mod codec;
 mod cork;
-#[cfg(test)]
-#[path = "../../fuzz/mutation.rs"]
-mod mutation;
 pub mod proto;
 mod server;
 pub mod snapshot;

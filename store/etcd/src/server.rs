@@ -42,7 +42,8 @@ pub(crate) const VERSION: &str = "3.7.0";
 ///
 /// # Caveats
 /// Users and roles are not there: whoever the TLS configuration lets in may do everything. A defragmentation is answered at
-/// once, as there is nothing to defragment.
+/// once, as there is nothing to defragment. When 20 or more watches want the same keys, changes that follow each other closely are
+/// sent together, up to 20 ms late.
 #[derive(Clone, Debug)]
 pub struct EtcdServer {
     core: Arc<Core>,
@@ -165,7 +166,7 @@ impl EtcdServer {
             env: env.clone(),
             store,
             flight: Flight::new(options.replies),
-            feeds: Arc::default(),
+            feeds: feeds::Feeds::new(env),
             totals: Totals::default(),
             options,
         });

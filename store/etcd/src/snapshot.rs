@@ -160,7 +160,7 @@ mod tests {
     #[tokio::test]
     async fn fuzz_snapshots() {
         let pieces: [&[u8]; 2] = [b"one", b"two"];
-        crate::mutation::fuzz("snapshot", vec![file(&pieces).await], |bytes| {
+        luthier_fuzz::fuzz("snapshot", vec![file(&pieces).await], |bytes| {
             let found: Result<Vec<_>> = read(bytes).collect();
             let found = found.map_err(|e| format!("{e:?}"))?;
             assert_eq!(found, pieces, "a change went unnoticed");

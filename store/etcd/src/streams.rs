@@ -27,12 +27,10 @@ pub(crate) struct Streams(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
 impl<F> hyper::rt::Executor<F> for Streams
 where
-    F: Future + Send + 'static,
-    F::Output: Send,
+    F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, stream: F) {
-        let stream = Box::pin(async move { drop(stream.await) });
-        self.lock().push(stream);
+        self.lock().push(Box::pin(stream));
     }
 }
 

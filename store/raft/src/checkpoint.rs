@@ -13,6 +13,8 @@ use std::{io, sync::Arc};
 const KIND: [u8; 8] = *b"LUTHSTAT";
 /// Length and checksum before each piece. The last piece is empty, and has the number of pieces in place of the checksum.
 const HEAD: usize = 8;
+/// Bytes between two syncs where no commit waits for the disk.
+const BULK: usize = 4 << 20;
 
 /// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
 /// superseded: so a state that came from another member replaces state and log in one step.
@@ -55,13 +57,17 @@ pub(crate) async fn write_in_background(
     state: State,
 ) -> io::Result<()> {
     let mut writer = Writer::of_own_state(files.disk.clone(), files.cluster, &place, segment)?;
+    writer.burst = BURST;
+    // the lock goes where the file goes: a slice may outlive this task
+    let mut locked = (writer, files);
     let mut pieces = state.stream(&env);
     drop(state);
     while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
-        let add = move || writer.add(&piece).map(|()| writer);
-        writer = env.background(add).await.map_err(io::Error::other)??;
+        locked.1.still_wanted()?;
+        let add = move || locked.0.add(&piece).map(|()| locked);
+        locked = env.background(add).await.map_err(io::Error::other)??;
     }
-    writer.finish()?.publish(segment)
+    locked.0.finish()?.publish(segment)
 }
 
 /// A checkpoint that is being written, piece by piece.
@@ -70,6 +76,8 @@ pub(crate) struct Writer {
     file: Box<dyn DiskFile>,
     half: Half,
     buffer: Vec<u8>,
+    /// Bytes between two syncs.
+    burst: usize,
     at: u64,
     count: u32,
 }
@@ -110,6 +118,7 @@ impl Writer {
             file,
             half,
             buffer: header.encode().to_vec(),
+            burst: BULK,
             at: 0,
             count: 0,
         };
@@ -136,12 +145,12 @@ impl Writer {
         self.buffer.extend(crc32fast::hash(piece).to_le_bytes());
         self.buffer.extend(piece);
         self.count += 1;
-        self.flush(self.buffer.len() / BURST * BURST)
+        self.flush(self.buffer.len() / self.burst * self.burst)
     }
 
     /// Makes the first so many bytes of the buffer last.
     fn flush(&mut self, length: usize) -> io::Result<()> {
-        for burst in self.buffer[..length].chunks(BURST) {
+        for burst in self.buffer[..length].chunks(self.burst) {
             self.file.write(self.at, burst)?;
             self.file.sync()?;
             self.at += burst.len() as u64;
@@ -161,10 +170,13 @@ impl Writer {
 
 impl Half {
     /// Reads the state back in the background, which checks all of it.
-    pub(crate) async fn read(&self, env: &Env) -> Result<State> {
+    pub(crate) async fn read(&self, env: &Env, files: &Files) -> Result<State> {
         let (_, mut pieces) = Pieces::open(&*self.disk, self.cluster, &self.name)?;
         let (mut loader, mut more) = (Loader::default(), true);
         while more {
+            files
+                .still_wanted()
+                .map_err(|e| io_error("open", &self.name, e))?;
             let load = move || -> Result<_> {
                 let added = pieces.piece()?.map(|piece| loader.add(piece)).transpose()?;
                 Ok((pieces, loader, added.is_some()))
@@ -262,6 +274,21 @@ mod tests {
     use super::*;
     use luthier_env::{MemoryDisk, Rng};
     use luthier_store::{Command, Put, Txn};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_checkpoint_that_is_given_up_leaves_neither_file_nor_lock() {
+        let (disk, abandoned) = (MemoryDisk::new(), luthier_env::Cancel::new());
+        let files = Files {
+            disk: Arc::new(disk.clone()),
+            cluster: 5,
+            _lock: Arc::new(disk.lock().unwrap()),
+            abandoned: abandoned.clone(),
+        };
+        disk.observe(move || abandoned.cancel());
+        let write = write_in_background(Env::simulated(1), files, Place::first(1), 1, State::new());
+        assert_eq!(write.await.unwrap_err().to_string(), "the store was closed");
+        assert!(disk.list().unwrap().is_empty() && disk.lock().is_ok());
+    }
 
     #[test]
     fn a_state_is_read_back_or_refused() {

@@ -7,7 +7,7 @@ use crate::{
     place::Place,
     untouched::Untouched,
 };
-use luthier_env::{Disk, RealDisk, Rng};
+use luthier_env::{Cancel, Disk, RealDisk, Rng};
 use luthier_store::{Command, Error, ErrorKind, Machine, Result, Revision, State};
 use prost::Message;
 use std::{io, path::Path, sync::Arc};
@@ -144,6 +144,7 @@ pub(crate) fn load(
         disk,
         cluster: found.cluster,
         _lock: Arc::new(lock),
+        abandoned: Cancel::new(),
     };
     Ok((files, node, log, Machine::new(found.state)))
 }

@@ -52,8 +52,8 @@ pub struct LogEntry {
 pub(crate) const COMMAND: u32 = 0;
 pub(crate) const CHANGE: u32 = 1;
 
-impl From<&Entry> for LogEntry {
-    fn from(e: &Entry) -> Self {
+impl From<Entry> for LogEntry {
+    fn from(e: Entry) -> Self {
         Self {
             index: e.index,
             term: e.term,
@@ -61,8 +61,8 @@ impl From<&Entry> for LogEntry {
                 EntryType::EntryNormal => COMMAND,
                 _ => CHANGE,
             },
-            data: e.data.clone(),
-            turn: e.context.clone(),
+            data: e.data,
+            turn: e.context,
         }
     }
 }
@@ -232,7 +232,8 @@ impl Storage for Entries {
             return Err(StorageError::Unavailable.into());
         }
         let at = |index: u64| (index - self.before.0 - 1) as usize;
-        let (mut room, mut found) = (max_size.into().unwrap_or(u64::MAX), Vec::new());
+        let mut room = max_size.into().unwrap_or(u64::MAX);
+        let mut found = Vec::with_capacity((high - low).min(256) as usize);
         for e in self.entries.range(at(low)..at(high)) {
             let size = e.data.len() as u64 + 32;
             if size > room && !found.is_empty() {

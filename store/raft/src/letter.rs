@@ -26,8 +26,8 @@ pub struct Letter {
     #[prost(message, optional, tag = "4")]
     pub(crate) forward: Option<Forward>,
     /// A part of a state.
-    #[prost(message, optional, tag = "5")]
-    pub(crate) piece: Option<Piece>,
+    #[prost(message, optional, boxed, tag = "5")]
+    pub(crate) piece: Option<Box<Piece>>,
     /// How far a state has come in.
     #[prost(message, optional, tag = "6")]
     pub(crate) received: Option<Received>,
@@ -38,8 +38,8 @@ pub struct Letter {
     #[prost(uint64, tag = "8")]
     pub cluster: u64,
     /// The sender wants to be a member.
-    #[prost(message, optional, tag = "9")]
-    pub(crate) join: Option<Peer>,
+    #[prost(message, optional, boxed, tag = "9")]
+    pub(crate) join: Option<Box<Peer>>,
     /// The members, for one who asked.
     #[prost(message, optional, tag = "10")]
     pub(crate) welcome: Option<Welcome>,
@@ -214,7 +214,7 @@ impl Letter {
             term: m.term,
             log_term: m.log_term,
             index: m.index,
-            entries: m.entries.iter().map(LogEntry::from).collect(),
+            entries: m.entries.into_iter().map(LogEntry::from).collect(),
             commit: m.commit,
             commit_term: m.commit_term,
             reject: m.reject,

@@ -96,9 +96,6 @@ mod header;
 mod letter;
 mod log;
 mod member;
-#[cfg(test)]
-#[path = "../../fuzz/mutation.rs"]
-mod mutation;
 mod node;
 mod place;
 mod proposals;

@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 pub(crate) use driver::{Driver, Parked, STREAK};
 use driver::{Pace, TICK};
-use luthier_env::{Disk, DiskFile, DiskLock, Env, Mono, Task};
+use luthier_env::{Cancel, Disk, DiskFile, DiskLock, Env, Mono, Task};
 use luthier_store::{Answer, ClusterStatus, Command, Error, ErrorKind, Machine, Result, State};
 use prost::Message;
 use std::{
@@ -107,8 +107,6 @@ pub(crate) struct Member {
     incoming: Option<Incoming>,
     /// Reads that state back.
     arrival: Option<Task<()>>,
-    /// Frees compacted history.
-    reclaim: Option<Task<()>>,
     /// A state that is whole, until the node says whether it is wanted.
     arrived: Option<(Half, State)>,
     /// Members that the state does not know yet.
@@ -143,6 +141,18 @@ pub(crate) struct Files {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) cluster: u64,
     pub(crate) _lock: Arc<DiskLock>,
+    /// The member stops, and waits for the directory to be free.
+    pub(crate) abandoned: Cancel,
+}
+
+impl Files {
+    /// Long work asks between two of its slices.
+    pub(crate) fn still_wanted(&self) -> io::Result<()> {
+        match self.abandoned.is_cancelled() {
+            true => Err(io::Error::other("the store was closed")),
+            false => Ok(()),
+        }
+    }
 }
 
 type Beside<T> = Task<io::Result<T>>;
@@ -194,7 +204,6 @@ impl Member {
             incoming: None,
             arrived: None,
             arrival: None,
-            reclaim: None,
             strangers: BTreeMap::new(),
             done: parts.done,
             pace: Pace::default(),
@@ -300,11 +309,11 @@ impl Member {
     }
 
     /// Takes what is for the driver of the node, and gives the node the rest.
-    async fn read(&mut self, letter: Letter, inputs: &mut Vec<Input>) {
+    async fn read(&mut self, mut letter: Box<Letter>, inputs: &mut Vec<Input>) {
         let from = letter.from;
         if let Some(peer) = letter.join {
             let known = letter.welcome.unwrap_or_default().peers;
-            return self.welcome(letter.cluster, peer, &known, inputs);
+            return self.welcome(letter.cluster, *peer, &known, inputs);
         }
         if letter.cluster != self.files.cluster {
             return tracing::warn!(from, "a letter from another cluster");
@@ -312,14 +321,14 @@ impl Member {
         if letter.to != self.node.id() {
             return tracing::debug!(from, "a letter for a former member at this address");
         }
-        if let Some(welcome) = letter.welcome {
+        if let Some(welcome) = letter.welcome.take() {
             self.strangers
                 .extend(welcome.peers.into_iter().map(|p| (p.id, p)));
         }
-        if let Some(piece) = letter.piece {
-            self.piece(from, piece);
+        if let Some(piece) = letter.piece.take() {
+            self.piece(from, *piece);
         }
-        if let Some(received) = letter.received
+        if let Some(received) = letter.received.take()
             && let Some(sending) = self.sending.get(&from)
             && (sending.term, sending.index) == (received.term, received.index)
         {
@@ -333,13 +342,7 @@ impl Member {
         if length > 0 && self.make_room(length + SLACK).await.is_err() {
             return tracing::warn!(from, "no room for proposals of another member");
         }
-        inputs.push(Input::Letter(Box::new(Letter {
-            piece: None,
-            received: None,
-            welcome: None,
-            join: None,
-            ..letter
-        })));
+        inputs.push(Input::Letter(letter));
     }
 
     /// Steps the node until it has nothing more to do.
@@ -428,11 +431,8 @@ impl Member {
             let _ = p.answer.send(self.machine.apply(&p.command));
             return Ok(());
         }
-        let command = Command::decode(command)?;
         // what failed when it was first applied fails again
-        if self.machine.apply(&command).is_ok() && matches!(command, Command::Compact(_)) {
-            self.reclaim();
-        }
+        let _ = self.machine.apply(&Command::decode(command)?);
         Ok(())
     }
 
@@ -489,18 +489,7 @@ impl Member {
                 Ask::Close(answer) => closing.push(answer),
             }
         }
-        if let Some(made) = self.ahead.take() {
-            let _ = made.await;
-        }
-        if let Some(written) = self.checkpoint.take() {
-            let _ = written.await;
-        }
-        if let Some(swept) = self.sweep.take() {
-            let _ = swept.await;
-        }
-        if let Some(read) = self.arrival.take() {
-            let _ = read.await;
-        }
+        self.end_work_beside().await;
         (self.incoming, self.arrived) = (None, None); // their files go before the lock does
         drop(self);
         for closed in closing {

@@ -1,4 +1,5 @@
 mod members;
+mod receive;
 
 use crate::{
     entries::{Batch, CHANGE, COMMAND, Entries, LogEntry},
@@ -12,7 +13,7 @@ use luthier_env::Rng;
 use luthier_store::{Error, ErrorKind, Result};
 use raft::{
     Config, RawNode, SnapshotStatus, StateRole,
-    eraftpb::{Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata},
+    eraftpb::{Entry, EntryType, Message, MessageType},
 };
 use std::collections::BTreeMap;
 
@@ -313,109 +314,6 @@ impl Node {
         }
     }
 
-    fn receive(&mut self, letter: Letter, out: &mut Output) {
-        let (from, to) = (letter.from, letter.to);
-        if to != self.id() {
-            return tracing::debug!(from, to, "a letter for somebody else");
-        }
-        if let Some(term) = letter.removed {
-            out.removed |= term >= self.term();
-        }
-        if let Some(forward) = letter.forward.filter(|_| self.leads()) {
-            for p in forward.proposals {
-                let turn = p.turn(from, forward.life);
-                if p.kind != CHANGE {
-                    self.forwarded.push(entry(p.kind, p.data, turn));
-                } else if let Some(data) = self.review(&p.data) {
-                    self.append(vec![entry(CHANGE, data, turn)]);
-                }
-            }
-        }
-        let Some(raft) = letter.raft else { return };
-        if self.leads() && !self.place.has(from) && self.raft.raft.apply_to_current_term() {
-            out.letters.push(Letter {
-                removed: Some(self.term()),
-                ..Letter::new(to, from)
-            });
-            return;
-        }
-        if self.place.has(from) {
-            self.heard.insert(from, self.ticks);
-        }
-        let Some(mut m) = raft.into_message(from, to) else {
-            return;
-        };
-        if m.msg_type == MessageType::MsgReadIndex {
-            if !self.leads() {
-                return; // late, and the library would pass it on; whoever reads asks again
-            }
-            for question in m.entries.iter_mut() {
-                question.data = self.reads.stamp(&question.data).into();
-            }
-        }
-        if let Err(why) = self.sensible(&m) {
-            return tracing::warn!(from, why, "refused a message of another member");
-        }
-        if let Err(e) = self.raft.step(m) {
-            tracing::debug!(error = %e, from, "raft did not take a message");
-        }
-    }
-
-    /// The raft library panics at a message that contradicts what is committed here. Only a member that lost what it had
-    /// acknowledged, or a liar, sends such.
-    fn sensible(&self, m: &Message) -> Result<(), &'static str> {
-        let raft = &self.raft.raft;
-        if m.term < raft.term && m.term != 0 {
-            return Ok(()); // it is not looked at
-        }
-        let log = &raft.raft_log;
-        let last = log.last_index();
-        match m.msg_type {
-            MessageType::MsgHeartbeat if m.commit > last => {
-                Err("it says that entries are committed which this member does not have")
-            }
-            MessageType::MsgAppend if m.index >= log.committed => {
-                let (_, committed) = log.commit_info();
-                (m.log_term >= committed)
-                    .then_some(())
-                    .ok_or("its term is older than what is committed")
-            }
-            MessageType::MsgAppendResponse
-                if m.term == raft.term && !m.reject && m.index > last =>
-            {
-                Err("it has entries that were never sent")
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn arrived(&mut self, from: u64, term: u64, place: Place) {
-        let metadata = SnapshotMetadata {
-            index: place.index,
-            term: place.term,
-            conf_state: Some(place.conf()).into(),
-            ..SnapshotMetadata::default()
-        };
-        let m = Message {
-            msg_type: MessageType::MsgSnapshot,
-            from,
-            to: self.id(),
-            term,
-            snapshot: Some(Snapshot {
-                metadata: Some(metadata).into(),
-                ..Snapshot::default()
-            })
-            .into(),
-            ..Message::default()
-        };
-        if place.check().is_ok() && place.index > self.place.index {
-            self.tell(m);
-            if self.raft.snap().is_some() {
-                self.place = place;
-            }
-        }
-    }
-
     fn written(&mut self, number: u64) {
         self.raft.on_persist_ready(number);
         if let Some((_, index)) = self.installing.take_if(|(n, _)| *n <= number) {
@@ -529,7 +427,7 @@ impl Node {
         }
         store.append(&entries);
         if sync || !entries.is_empty() {
-            let entries = entries.iter().map(LogEntry::from).collect();
+            let entries = entries.into_iter().map(LogEntry::from).collect();
             let batch = Batch {
                 entries,
                 ..self.hard()

@@ -9,6 +9,7 @@ use crate::{
     transport::{Inbox, Network},
 };
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
     Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, MemberStatus,
@@ -60,7 +61,7 @@ pub struct Options {
     /// A checkpoint is written when the log has so many bytes, and as many as the state. 32 MiB unless changed.
     pub log: u64,
     /// Whether the only writer of the only member may commit on its own thread, which about doubles its rate. That blocks the thread
-    /// for one fdatasync, and happens only after 16 commits within 2 ms of each other. Turn it off for a runtime that must not
+    /// for one fdatasync, and happens only while nearly all commits come within 2 ms of the last. Turn it off for a runtime that must not
     /// stand still when a fast disk suddenly hangs. On unless changed.
     pub commit_in_place: bool,
 }
@@ -328,8 +329,8 @@ impl RaftStore {
         source(&told).unwrap_or(told)
     }
 
-    /// Finishes what has begun and frees the directory; if this member leads, another one does from then on. Later calls get
-    /// [`Unavailable`](ErrorKind::Unavailable).
+    /// Finishes the writes that have begun and frees the directory; if this member leads, another one does from then on. Later calls get
+    /// [`Unavailable`](ErrorKind::Unavailable). A checkpoint that needs more than another second is given up.
     pub async fn close(&self) {
         let (answer, told) = oneshot::channel();
         if self.ask(Ask::Close(answer), "close").await.is_ok() {
@@ -363,7 +364,7 @@ struct Ordered {
     /// Whether this member leads; `None`: it has no network.
     leads: Option<Arc<AtomicBool>>,
     /// As long as it is there, letters are taken.
-    _letters: mpsc::Sender<Letter>,
+    _letters: mpsc::Sender<Box<Letter>>,
 }
 
 impl Ordered {
@@ -410,6 +411,8 @@ impl Sequencer for Ordered {
         let encoded = command.encode();
         let size = encoded.len().clamp(1, ROOM) as u32;
         let room = self.room.clone().acquire_many_owned(size).await;
+        let serial = self.is_serial(size).await;
+        let queue = self.asks.reserve().await.map_err(|_| closed("write"))?;
         let (answer, told) = oneshot::channel();
         let proposal = Proposal {
             command,
@@ -417,13 +420,14 @@ impl Sequencer for Ordered {
             answer,
             room: room.map_err(|_| closed("write"))?,
         };
-        let proposal = match self.is_serial(size).await {
-            true => self.parked.commit(proposal),
-            false => Some(proposal),
+        let left = if serial {
+            self.parked.commit(proposal)
+        } else {
+            Some(proposal)
         };
-        if let Some(proposal) = proposal {
-            let sent = self.asks.send(Ask::Submit(proposal)).await;
-            sent.map_err(|_| closed("write"))?;
+        match left {
+            Some(proposal) => queue.send(Ask::Submit(proposal)),
+            None => drop(queue),
         }
         told.await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Indeterminate, "write")))
@@ -444,11 +448,18 @@ impl Sequencer for Ordered {
 
 #[async_trait]
 impl Store for RaftStore {
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
-        self.store.range(request).await
+    // the frequent ones without a second box around the future
+    fn range<'s: 'f, 'f>(&'s self, request: RangeRequest) -> BoxFuture<'f, Result<RangeResponse>>
+    where
+        Self: 'f,
+    {
+        self.store.range(request)
     }
-    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
-        self.store.txn(txn).await
+    fn txn<'s: 'f, 'f>(&'s self, txn: Txn) -> BoxFuture<'f, Result<TxnResponse>>
+    where
+        Self: 'f,
+    {
+        self.store.txn(txn)
     }
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
         self.store.watch(request).await

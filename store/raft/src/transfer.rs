@@ -59,7 +59,7 @@ impl Parcel {
             };
             let letter = Letter {
                 cluster: self.cluster,
-                piece: Some(piece),
+                piece: Some(piece.into()),
                 ..Letter::new(self.from, self.to.id)
             };
             match self.deliver(&env, letter, number, &mut answers).await {
@@ -171,10 +171,10 @@ impl Incoming {
 }
 
 /// Has a whole state last, and reads it back.
-pub(crate) async fn finish(env: &Env, writer: Writer) -> Result<(Half, State)> {
+pub(crate) async fn finish(env: &Env, files: &Files, writer: Writer) -> Result<(Half, State)> {
     let half = writer
         .finish()
         .map_err(|e| crate::header::io_error("write", "a state", e))?;
-    let state = half.read(env).await?;
+    let state = half.read(env, files).await?;
     Ok((half, state))
 }

@@ -16,13 +16,13 @@ pub trait Transport: Debug + Send + Sync + 'static {
 
 /// Where a member's letters go.
 #[derive(Clone, Debug)]
-pub struct Inbox(pub(crate) mpsc::WeakSender<Letter>);
+pub struct Inbox(pub(crate) mpsc::WeakSender<Box<Letter>>);
 
 impl Inbox {
     /// Hands over a letter; whether it was taken. One who does not keep up loses some, which raft is made for.
     pub fn deliver(&self, letter: Letter) -> bool {
         let inbox = self.0.upgrade();
-        inbox.is_some_and(|inbox| inbox.try_send(letter).is_ok())
+        inbox.is_some_and(|inbox| inbox.try_send(letter.into()).is_ok())
     }
 
     /// Whether the member is gone.
@@ -115,9 +115,18 @@ impl Network {
         }
     }
 
-    /// Sends a letter to whoever is at each address of [`join`](Self::join).
-    pub(crate) fn knock(&self, letter: &Letter) {
-        for address in self.join.iter().filter(|a| **a != self.address) {
+    /// Sends a letter to whoever is at each address of [`join`](Self::join), and at those of `known`.
+    pub(crate) fn knock(&self, letter: &Letter, known: &[Peer]) {
+        let known = known
+            .iter()
+            .map(|p| &p.address)
+            .filter(|a| !self.join.contains(a));
+        for address in self
+            .join
+            .iter()
+            .chain(known)
+            .filter(|a| **a != self.address)
+        {
             let at = Peer {
                 address: address.clone(),
                 ..Peer::default()

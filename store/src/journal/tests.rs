@@ -84,10 +84,8 @@ async fn strange_records_are_refused() {
 
 #[test]
 fn fuzz_journals() {
-    use crate::{
-        Put, Txn,
-        mutation::{fuzz, in_virtual_time, join, split},
-    };
+    use crate::{Put, Txn};
+    use luthier_fuzz::{fuzz, in_virtual_time, join, split};
     let put = Command::Txn(Txn::new().then(Put::new("k", "v")));
     let mut state = State::new();
     state.apply(&put).unwrap();

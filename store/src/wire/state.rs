@@ -162,14 +162,15 @@ impl Loader {
 
     fn restore(&mut self, kv: Kv) -> Result<()> {
         let (state, at) = (&mut self.state, Revision(kv.modified));
-        let old = state.versions.live().get(&kv.key).cloned();
+        let old = state.versions.live().get(&kv.key).map(Record::meta);
         // first each key as of the compaction, once; then the changes since, in order
         let fits = if at <= state.compacted {
             state.revision == state.compacted && old.is_none() && kv.version > 0
         } else if kv.version == 0 {
             at >= state.revision && old.is_some() && kv.lease == 0
         } else {
-            at >= state.revision && kv.created == old.as_ref().map_or(at, |o| o.meta().created).0
+            let next = old.map_or((at.0, 1), |o| (o.created.0, o.version.saturating_add(1)));
+            at >= state.revision && (kv.created, kv.version) == next
         };
         if !fits || kv.version > kv.modified {
             return Err(unknown("state, whose history contradicts itself"));
@@ -184,9 +185,14 @@ impl Loader {
             created: Revision(kv.created),
             version: kv.version,
             lease: LeaseId(kv.lease),
-            position: 0,
         };
-        state.write(&kv.key, &kv.value, meta, old);
+        state.move_lease(&kv.key, old.map_or(LeaseId::NONE, |o| o.lease), meta.lease);
+        if at <= state.compacted {
+            state.versions.put_compacted(&kv.key, &kv.value, meta);
+        } else {
+            state.versions.put(&kv.key, Some(&kv.value), |_| meta);
+            state.revision = at;
+        }
         Ok(())
     }
 }

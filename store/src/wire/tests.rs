@@ -1,5 +1,6 @@
 use super::*;
-use crate::{Answer, State, mutation::fuzz};
+use crate::{Answer, State};
+use luthier_fuzz::fuzz;
 
 fn every_command() -> Vec<Command> {
     let txn = Txn::new()

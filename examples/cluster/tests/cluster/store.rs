@@ -192,8 +192,7 @@ fn a_master_beyond_its_quota_restarts_reads_and_deletes() {
     p.sh(
         r#"kubectl get configmap c0; kubectl delete configmap c0 c1 c2
         ctl() { etcdctl-3.5 --endpoints unix://$PWD/data/admin/etcd.sock "$@"; }
-        # the bound on history may have done it already
-        said=$(ctl compact $(ctl endpoint status -w fields | sed -n 's/"Revision" : //p') 2>&1) || grep 'has been compacted' <<< "$said"
+        ctl compact $(ctl endpoint status -w fields | sed -n 's/"Revision" : //p')
         ctl alarm disarm; kubectl create configmap again --from-file large"#,
     );
 }

@@ -27,6 +27,8 @@ const SHARE: f64 = 0.8;
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    // as in any real program: without a subscriber, each span of h2 is offered to the `log` crate
+    let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
     let env = Env::real();
     let done = match &args[..] {
         ["--serve", what @ ..] => servers::serve(&env, what).await,

@@ -214,11 +214,8 @@ impl Watch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        ClientOptions,
-        mutation::{fuzz, join, split},
-        proto::ResponseHeader,
-    };
+    use crate::{ClientOptions, proto::ResponseHeader};
+    use luthier_fuzz::{fuzz, join, split};
     use luthier_store::KeyValue;
     use prost::Message;
 

@@ -2,19 +2,25 @@
 //!
 //! A feed keeps what its first reader has taken until the last one has it. A reader that falls too far behind is dropped from the
 //! feed and told where it stands; it goes on from the store's history, and holds up nobody.
+//!
+//! A response costs both ends as much as many events do. So a feed with many readers pauses after it has caught up with the store, and
+//! what happens meanwhile goes out together. The first change after a quiet time waits for nothing.
 
 use crate::proto::Event;
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
+use luthier_env::Env;
 use luthier_store::{Error, ErrorKind, EventKind, Revision, WatchStream};
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
+    time::Duration,
 };
 
 /// The field of `WatchResponse.events`.
@@ -23,6 +29,10 @@ const EVENTS: u32 = 11;
 const GATHER: (usize, usize) = (128 << 10, 1000);
 /// Bytes that wait for slow readers: in one feed, in all.
 const KEPT: (usize, usize) = (4 << 20, 64 << 20);
+/// The pause for each reader of a feed,
+const PAUSE: Duration = Duration::from_micros(100);
+/// and the least and the most readers that count: 2 to 20 ms.
+const CROWD: (usize, usize) = (20, 200);
 
 /// All in which two watches can differ but where they begin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +45,9 @@ pub(super) struct Topic {
 }
 
 /// The feeds of a server.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Feeds {
+    env: Env,
     /// The one of each topic that began last.
     open: Mutex<BTreeMap<Topic, Weak<Mutex<Feed>>>>,
     bytes: AtomicUsize,
@@ -52,7 +63,7 @@ pub(super) struct Reader {
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     /// Whole revisions up to this one, encoded as fields of a `WatchResponse`.
-    Events(Revision, Vec<u8>),
+    Events(Revision, Bytes),
     /// Nothing up to here is still to come.
     Progress(Revision),
     /// The last item: the reader has all up to here, and has to ask the store for the rest.
@@ -76,6 +87,9 @@ struct Feed {
     dropped: BTreeMap<u64, Revision>,
     next_reader: u64,
     waiting: Arc<Waiting>,
+    pause: Option<BoxFuture<'static, ()>>,
+    /// The entries that were put together last, by their numbers: the next reader mostly wants the same.
+    joined: (Range<usize>, Bytes),
 }
 
 struct Entry {
@@ -110,6 +124,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Feeds {
+    pub(super) fn new(env: &Env) -> Arc<Self> {
+        Arc::new(Self {
+            env: env.clone(),
+            open: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+        })
+    }
+
     /// Reads the changes after a revision: from a feed that still has them, or else from `own`, a watch that begins there.
     pub(super) fn read(
         self: &Arc<Self>,
@@ -133,6 +155,8 @@ impl Feeds {
                     dropped: BTreeMap::new(),
                     next_reader: 0,
                     waiting: Arc::default(),
+                    pause: None,
+                    joined: Default::default(),
                 }));
                 let reader = Reader::join(feed, after).expect("it begins there");
                 lock(&self.open).insert(topic.clone(), Arc::downgrade(&reader.feed));
@@ -197,6 +221,14 @@ impl Feed {
     /// Takes what the store has ready, up to a limit.
     fn pull(&mut self) {
         let all = Waker::from(self.waiting.clone());
+        if let Some(pause) = &mut self.pause
+            && pause
+                .poll_unpin(&mut Context::from_waker(&all))
+                .is_pending()
+        {
+            return;
+        }
+        self.pause = None;
         let (full, entries) = (self.bytes + GATHER.0, self.entries.len());
         for _ in 0..GATHER.1 {
             let Ok(changes) = &mut self.changes else {
@@ -209,7 +241,12 @@ impl Feed {
                     self.changes = Err(Error::new(ErrorKind::Unavailable, "watch"));
                 }
                 Poll::Pending if entries == self.entries.len() => return,
-                Poll::Pending => break,
+                Poll::Pending => {
+                    let readers = self.places.len().min(CROWD.1);
+                    self.pause =
+                        (readers >= CROWD.0).then(|| self.feeds.env.sleep(PAUSE * readers as u32));
+                    break;
+                }
             }
             if self.bytes >= full {
                 break;
@@ -242,7 +279,7 @@ impl Feed {
 
     /// What comes next for a reader; `None`: it has passed all entries.
     fn take(&mut self, place: &mut Place) -> Option<Item> {
-        let (mut parts, mut bytes, mut last) = (vec![], 0, None);
+        let (mut count, mut bytes, mut last) = (0, 0, None);
         for entry in self.entries.range_mut(place.entry - self.first..) {
             let progress = entry.events.is_empty();
             if bytes >= GATHER.0 || progress && last.is_some() {
@@ -256,10 +293,24 @@ impl Feed {
             if entry.revision > place.after {
                 bytes += entry.events.len();
                 last = Some(entry.revision);
-                parts.push(&entry.events[..]);
+                count += 1;
             }
         }
-        Some(Item::Events(last?, parts.concat()))
+        Some(Item::Events(
+            last?,
+            self.join(place.entry - count..place.entry),
+        ))
+    }
+
+    fn join(&mut self, numbers: Range<usize>) -> Bytes {
+        if self.joined.0 != numbers {
+            let entries = self
+                .entries
+                .range(numbers.start - self.first..numbers.end - self.first);
+            let parts: Vec<_> = entries.map(|entry| &entry.events[..]).collect();
+            self.joined = (numbers, parts.concat().into());
+        }
+        self.joined.1.clone()
     }
 
     /// The last item of a reader that has passed all entries, if the feed has ended.
@@ -305,6 +356,7 @@ impl Feed {
                 }
             }
             self.entries.pop_front();
+            self.joined = Default::default();
             self.first += 1;
             self.floor = self.floor.max(revision);
             self.bytes -= size;

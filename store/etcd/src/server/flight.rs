@@ -2,10 +2,9 @@
 
 use crate::status::TOO_MANY_REQUESTS;
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::{Status, body::Body};
+use tonic::Status;
 
 /// Small replies are not counted: what a connection's windows let through bounds them.
 const SMALL: usize = 64 << 10;
@@ -43,26 +42,29 @@ impl Flight {
     }
 }
 
-/// A piece of a reply that keeps its part of the account.
-struct Piece(
-    Bytes,
-    #[expect(dead_code, reason = "dropped with the piece")] Held,
+/// A reply that keeps its part of the account.
+struct Counted(
+    Vec<u8>,
+    #[expect(dead_code, reason = "dropped with the reply")] Held,
 );
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
 impl Held {
-    /// Gives the part back when the body's last piece is gone, wherever the transport keeps it meanwhile.
-    pub(crate) fn until_sent(self, body: Body) -> Body {
-        if self.0.is_none() {
-            return body;
+    /// Whether the reply is large enough to be counted.
+    pub(crate) fn counts(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Gives the part back when the last byte of `reply` is gone, wherever the transport keeps it meanwhile.
+    pub(crate) fn until_sent(self, reply: Vec<u8>) -> Bytes {
+        match self.counts() {
+            true => Bytes::from_owner(Counted(reply, self)),
+            false => reply.into(),
         }
-        Body::new(body.map_frame(move |frame| {
-            frame.map_data(|data| Bytes::from_owner(Piece(data, self.clone())))
-        }))
     }
 }

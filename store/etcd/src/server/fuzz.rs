@@ -4,12 +4,10 @@ use super::{
     Core, EtcdServer, ServerOptions, auth::AuthService, cluster::ClusterService, kv::KvService,
     lease::LeaseService, maintenance::MaintenanceService, watch,
 };
-use crate::{
-    mutation::{fuzz, in_virtual_time, join, split},
-    proto::{self, watch_request::RequestUnion},
-};
+use crate::proto::{self, watch_request::RequestUnion};
 use http_body_util::{BodyExt, Full};
 use luthier_env::Env;
+use luthier_fuzz::{fuzz, in_virtual_time, join, split};
 use luthier_store::{LeaseId, Leases, MemoryStore, Put, Revision, Store, StoreExt, Txn};
 use prost::Message;
 use std::{sync::Arc, time::Duration};

@@ -1,16 +1,17 @@
 //! The server on a socket: TLS, HTTP/2 for gRPC, and the few HTTP/1.1 paths by which etcd is probed.
 
 use super::{
-    Core, auth::AuthService, cluster::ClusterService, flight::Held, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
+    Core, auth::AuthService, cluster::ClusterService, kv::KvService, lease::LeaseService,
+    maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
 };
 use crate::{
     cork::{Corked, Socket},
     proto::{self, DESCRIPTORS, kv_server::Kv},
     streams::Streams,
 };
+use futures::future::BoxFuture;
 use http::{HeaderValue, header::CONTENT_TYPE};
-use hyper::{body::Incoming, service::service_fn};
+use hyper::body::Incoming;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
@@ -37,7 +38,7 @@ const STREAMS: u32 = 10_000;
 /// What a client may send before it is read: of one stream, of a connection.
 const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
 /// Beyond a request's own limit, so that it is refused in the right words and not by the transport.
-const SLACK: usize = 512 << 10;
+pub(super) const SLACK: usize = 512 << 10;
 
 pub(super) async fn serve<S: Socket>(
     core: Arc<Core>,
@@ -100,21 +101,13 @@ async fn converse(env: &Env, services: Arc<Services>, stream: impl Socket, closi
     builder
         .http2()
         .timer(TokioTimer::new())
+        .auto_date_header(false)
         .max_concurrent_streams(STREAMS)
         .initial_stream_window_size(WINDOWS.0)
         .initial_connection_window_size(WINDOWS.1)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
-    let service = service_fn(move |request| {
-        let services = services.clone();
-        Box::pin(async move {
-            let answer = services
-                .core
-                .require_leader(request, |r| services.answer(r));
-            Ok::<_, Infallible>(answer.await)
-        })
-    });
-    let connection = builder.serve_connection(TokioIo::new(socket.clone()), service);
+    let connection = builder.serve_connection(TokioIo::new(socket.clone()), Router(services));
     let mut together = streams.of(connection, socket);
     let done = luthier_env::select! {
         done = &mut together => done,
@@ -129,6 +122,36 @@ async fn converse(env: &Env, services: Arc<Services>, stream: impl Socket, closi
 }
 
 type Answer = http::Response<Body>;
+pub(super) type Answering = BoxFuture<'static, Result<Answer, Infallible>>;
+
+/// Finds what answers a request.
+struct Router(Arc<Services>);
+
+impl hyper::service::Service<http::Request<Incoming>> for Router {
+    type Response = Answer;
+    type Error = Infallible;
+    type Future = Answering;
+
+    /// Each kind of call has a future of its own size: one for all would be kilobytes to allocate and copy.
+    fn call(&self, request: http::Request<Incoming>) -> Answering {
+        let core = self.0.core.clone();
+        let grpc = request.headers().get(CONTENT_TYPE);
+        if !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc")) {
+            return Box::pin(async move { Ok(core.probe(request.uri().path()).await) });
+        }
+        match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
+            Some("Range") => unary(core, request, |kv, r| kv.range(r)),
+            Some("Put") => unary(core, request, |kv, r| kv.put(r)),
+            Some("Txn") => unary(core, request, |kv, r| kv.txn(r)),
+            _ => {
+                let services = self.0.clone();
+                Box::pin(
+                    async move { Ok(core.require_leader(request, |r| services.dispatch(r)).await) },
+                )
+            }
+        }
+    }
+}
 
 /// Everything that can be called, by the name of its service.
 struct Services {
@@ -172,28 +195,6 @@ impl Services {
                 ),
             ),
             core,
-        }
-    }
-
-    async fn answer(&self, request: http::Request<Incoming>) -> Answer {
-        let grpc = request.headers().get(CONTENT_TYPE);
-        if !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc")) {
-            return Box::pin(self.core.probe(request.uri().path())).await;
-        }
-        let (kv, most) = (
-            KvService(self.core.clone()),
-            self.core.options.request + SLACK,
-        );
-        let answered = match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
-            Some("Range") => unary(request.into_body(), most, |r| kv.range(r)).await,
-            Some("Put") => unary(request.into_body(), most, |r| kv.put(r)).await,
-            Some("Txn") => unary(request.into_body(), most, |r| kv.txn(r)).await,
-            _ => Ok(Box::pin(self.dispatch(request)).await),
-        };
-        let mut answer = answered.unwrap_or_else(Status::into_http);
-        match answer.extensions_mut().remove::<Held>() {
-            Some(held) => answer.map(|body| held.until_sent(body)),
-            None => answer,
         }
     }
 

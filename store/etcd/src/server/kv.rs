@@ -35,7 +35,9 @@ pub(super) struct KvService(pub(super) Arc<Core>);
 /// An answer, with its part of what may be on the way.
 fn reply<T>(answer: T, held: Held) -> Response<T> {
     let mut response = Response::new(answer);
-    response.extensions_mut().insert(held);
+    if held.counts() {
+        response.extensions_mut().insert(held);
+    }
     response
 }
 
@@ -101,7 +103,7 @@ impl Kv for KvService {
         self.0.fits(&r)?;
         let (txn, shapes) = txn::read(r, self.0.options.txn_ops)?;
         if !txn.writes() {
-            return self.look(txn, &shapes).await;
+            return Box::pin(self.look(txn, &shapes)).await;
         }
         let done = self.0.write(txn).await?;
         let header = self.0.header(done.revision);

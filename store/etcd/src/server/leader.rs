@@ -3,7 +3,7 @@
 use super::Core;
 use crate::status::NO_LEADER;
 use futures::{StreamExt, stream};
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, HeaderName, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame};
 use std::{sync::Arc, time::Duration};
@@ -20,11 +20,7 @@ impl Core {
         request: Request<B>,
         answer: impl FnOnce(Request<B>) -> F,
     ) -> Response<Body> {
-        let required = request
-            .headers()
-            .get("hasleader")
-            .is_some_and(|v| v == "true")
-            && self.store.membership().is_some();
+        let required = self.needs_leader(request.headers());
         if required && !self.has_leader().await {
             return Status::from(NO_LEADER).into_http();
         }
@@ -64,7 +60,12 @@ impl Core {
         }
     }
 
-    async fn has_leader(&self) -> bool {
+    pub(super) fn needs_leader(&self, metadata: &HeaderMap) -> bool {
+        static NAME: HeaderName = HeaderName::from_static("hasleader");
+        metadata.get(&NAME).is_some_and(|v| v == "true") && self.store.membership().is_some()
+    }
+
+    pub(super) async fn has_leader(&self) -> bool {
         self.cluster().await.is_ok_and(|c| c.leader().is_some())
     }
 }

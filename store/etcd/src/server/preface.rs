@@ -285,7 +285,7 @@ mod tests {
     fn fuzz_prefaces() {
         let request = frame(1, 4, b"\x83\x40\x01x\x01y\x41\x04host\x86");
         let seed = [PREFACE, &frame(4, 0, &[0; 6]), &request].concat();
-        crate::mutation::fuzz("preface", vec![seed], |bytes| -> io::Result<_> {
+        luthier_fuzz::fuzz("preface", vec![seed], |bytes| -> io::Result<_> {
             let (mut begun, mut got) = (Begun::new(bytes), vec![]);
             futures::FutureExt::now_or_never(begun.read_to_end(&mut got)).expect("all is there")?;
             assert!(

@@ -210,7 +210,8 @@ pub(crate) fn delete_answer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{client::requests, mutation::fuzz, status::refuse};
+    use crate::{client::requests, status::refuse};
+    use luthier_fuzz::fuzz;
     use luthier_store::{Answer, Command, Keys, RangeRequest, State};
     use prost::Message;
 

@@ -1,28 +1,48 @@
 //! The calls that every read and write of an object is, without the machinery that tonic has for streams.
 
+use super::{
+    Core,
+    flight::Held,
+    http::{Answering, SLACK},
+    kv::KvService,
+};
+use crate::status::NO_LEADER;
 use bytes::{Buf, Bytes, BytesMut};
+use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
+use hyper::body::{Frame, Incoming};
 use prost::Message;
+use std::sync::Arc;
 use tonic::{Request, Response, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// Before each message: whether it is compressed, and its length.
 const PREFIX: usize = 5;
 
-/// Reads one message of at most `limit` bytes, and answers with what `call` makes of it.
-pub(super) async fn unary<
-    T: Message + Default,
-    U: Message,
-    F: Future<Output = Result<Response<U>, Status>>,
->(
-    body: hyper::body::Incoming,
-    limit: usize,
-    call: impl FnOnce(Request<T>) -> F,
-) -> Result<http::Response<Body>, Status> {
-    let request =
-        T::decode(read(body, limit).await?).map_err(|e| Status::internal(e.to_string()))?;
-    let (_, answer, extensions) = call(Request::new(request)).await?.into_parts();
+/// A method of the KV service.
+type Method<T, U> = fn(&KvService, Request<T>) -> BoxFuture<'_, Result<Response<U>, Status>>;
+
+/// Reads one message, and answers with what `method` makes of it.
+pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
+    core: Arc<Core>,
+    request: http::Request<Incoming>,
+    method: Method<T, U>,
+) -> Answering {
+    let needs_leader = core.needs_leader(request.headers());
+    let (kv, body) = (KvService(core), request.into_body());
+    let answer = async move {
+        if needs_leader && !Box::pin(kv.0.has_leader()).await {
+            return Err(NO_LEADER.into());
+        }
+        let message = read(body, kv.0.options.request + SLACK).await?;
+        let call = T::decode(message).map(|request| method(&kv, Request::new(request)));
+        reply(call.map_err(|e| Status::internal(e.to_string()))?.await?)
+    };
+    Box::pin(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))))
+}
+
+fn reply(answer: Response<impl Message>) -> Result<http::Response<Body>, Status> {
+    let (_, answer, mut extensions) = answer.into_parts();
     let length = answer.encoded_len();
     let announced =
         u32::try_from(length).map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
@@ -31,13 +51,13 @@ pub(super) async fn unary<
     data.extend(announced.to_be_bytes());
     answer.encode_raw(&mut data);
     let ok = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let frames = [Frame::data(Bytes::from(data)), Frame::trailers(ok)];
+    let held: Held = extensions.remove().unwrap_or_default();
+    let frames = [Frame::data(held.until_sent(data)), Frame::trailers(ok)];
     let frames = futures::stream::iter(frames.into_iter().map(Ok::<_, std::convert::Infallible>));
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    *response.extensions_mut() = extensions;
     Ok(response)
 }
 
@@ -84,7 +104,6 @@ fn announced(bytes: &[u8], limit: usize) -> Result<Option<usize>, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::FutureExt;
 
     fn read_in_frames_of(size: usize, bytes: &[u8]) -> Result<Bytes, String> {
         let frames = bytes
@@ -98,7 +117,7 @@ mod tests {
 
     #[test]
     fn fuzz_framing() {
-        crate::mutation::fuzz("framing", vec![b"\0\0\0\0\x03abc".to_vec()], |bytes| {
+        luthier_fuzz::fuzz("framing", vec![b"\0\0\0\0\x03abc".to_vec()], |bytes| {
             let whole = read_in_frames_of(usize::MAX, bytes);
             assert_eq!(whole, read_in_frames_of(2, bytes));
             assert_eq!(whole?, bytes[PREFIX..]);

@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming, body::Body, codec::EncodeBuf, 
 const ALL: i64 = -1;
 
 /// A response, and events of it that are encoded already.
-struct Reply(WatchResponse, Vec<u8>);
+struct Reply(WatchResponse, Bytes);
 
 impl Encode for Reply {
     fn write(&self, into: &mut EncodeBuf<'_>) {
@@ -277,7 +277,7 @@ impl Talk {
     }
 
     fn send(&mut self, response: WatchResponse) {
-        self.ready.push_back(Reply(response, vec![]));
+        self.ready.push_back(Reply(response, Bytes::new()));
     }
 
     fn follow(&mut self, id: i64, reader: Reader) -> AbortHandle {
@@ -302,7 +302,7 @@ impl Talk {
         }
     }
 
-    fn tell(&mut self, id: i64, revision: Revision, events: Vec<u8>) {
+    fn tell(&mut self, id: i64, revision: Revision, events: Bytes) {
         let (mut response, limit) = (self.response(id, revision), self.core.options.request);
         let Some(known) = self.known.get_mut(&id) else {
             return; // canceled meanwhile
@@ -313,7 +313,7 @@ impl Talk {
             return self.ready.push_back(Reply(response, events));
         }
         response
-            .merge(Bytes::from(events))
+            .merge(events)
             .expect("this server has encoded them");
         for fragment in fragments(response, limit) {
             self.send(fragment);

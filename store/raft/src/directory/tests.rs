@@ -2,10 +2,10 @@ use super::*;
 use crate::{
     LogEntry, Peer,
     entries::{CHANGE, COMMAND},
-    mutation::fuzz,
     place::Change,
 };
 use luthier_env::MemoryDisk;
+use luthier_fuzz::fuzz;
 use luthier_store::{Put, Txn};
 
 fn record() -> Vec<u8> {

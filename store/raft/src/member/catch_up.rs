@@ -41,8 +41,7 @@ impl Member {
     fn finish(&mut self, writer: checkpoint::Writer) {
         let (env, files) = (self.env.clone(), self.files.clone());
         let work = async move {
-            let _locked = files;
-            Done::Arrived(transfer::finish(&env, writer).await.map(Box::new))
+            Done::Arrived(transfer::finish(&env, &files, writer).await.map(Box::new))
         };
         self.arrival = Some(self.report("arrival", work, |e| Done::Arrived(Err(e))));
     }

@@ -6,7 +6,7 @@
 
 use super::{Ask, Done, Member, Proposal, SLACK};
 use crate::{Input, Letter};
-use futures::FutureExt;
+use futures::{FutureExt, future::FusedFuture};
 use luthier_env::Mono;
 use luthier_store::{Error, ErrorKind, Result};
 use std::{
@@ -21,7 +21,7 @@ const BATCH: usize = 1024;
 pub(super) const TICK: Duration = Duration::from_millis(50);
 /// Records that last within this time of each other show a fast disk and a writer in a hurry,
 const QUICK: Duration = Duration::from_millis(2);
-/// if there are so many in a row.
+/// if there are so many of them. A slow one undoes half as many.
 pub(crate) const STREAK: u32 = 16;
 
 type Slot = Mutex<Option<Box<Member>>>;
@@ -29,7 +29,7 @@ type Slot = Mutex<Option<Box<Member>>>;
 /// Waits for what a member has to act on.
 pub(crate) struct Driver {
     asks: mpsc::Receiver<Ask>,
-    letters: mpsc::Receiver<Letter>,
+    letters: mpsc::Receiver<Box<Letter>>,
     done: mpsc::UnboundedReceiver<Done>,
     /// Has the member during the wait.
     slot: Arc<Slot>,
@@ -43,7 +43,11 @@ pub(crate) struct Parked(Weak<Slot>);
 #[derive(Default)]
 struct Arrivals {
     asks: Vec<Ask>,
-    letters: Vec<Letter>,
+    #[expect(
+        clippy::vec_box,
+        reason = "a letter keeps its box from the inbox to the node"
+    )]
+    letters: Vec<Box<Letter>>,
     done: Option<Done>,
 }
 
@@ -56,23 +60,22 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn record(&mut self, now: Mono) {
-        self.streak = self.streak_at(now).saturating_add(1);
+        self.streak = match now < self.last + QUICK {
+            true => (self.streak + 1).min(STREAK + STREAK / 2),
+            false => self.streak.saturating_sub(STREAK / 2),
+        };
         self.last = now;
     }
 
-    fn streak_at(&self, now: Mono) -> u32 {
-        if now < self.last + QUICK {
-            self.streak
-        } else {
-            0
-        }
+    fn is_quick(&self, now: Mono) -> bool {
+        self.streak >= STREAK && now < self.last + QUICK
     }
 }
 
 impl Driver {
     pub(crate) fn new(
         asks: mpsc::Receiver<Ask>,
-        letters: mpsc::Receiver<Letter>,
+        letters: mpsc::Receiver<Box<Letter>>,
         done: mpsc::UnboundedReceiver<Done>,
     ) -> Self {
         Self {
@@ -91,10 +94,18 @@ impl Driver {
     pub(crate) async fn run(mut self, mut member: Box<Member>) {
         let mut arrivals = Arrivals::default();
         let mut outcome = member.start().await;
+        let mut timer = (
+            member.next_tick,
+            member.env.sleep_until(member.next_tick).fuse(),
+        );
         while outcome.is_ok() && (member.closing.is_empty() || member.stays()) {
-            let tick = member
-                .ticks()
-                .then(|| member.env.sleep_until(member.next_tick));
+            if timer.0 != member.next_tick || timer.1.is_terminated() {
+                timer = (
+                    member.next_tick,
+                    member.env.sleep_until(member.next_tick).fuse(),
+                );
+            }
+            let tick = member.ticks().then_some(&mut timer.1);
             self.swap(Some(member));
             let wanted = self.wait(tick, &mut arrivals).await;
             member = self.swap(None).expect("it was put there");
@@ -217,6 +228,6 @@ impl Member {
             && !self.ticks()
             && self.has_room(length)
             && !self.needs_ahead(length)
-            && self.pace.streak_at(self.env.now()) >= STREAK
+            && self.pace.is_quick(self.env.now())
     }
 }

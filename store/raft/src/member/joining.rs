@@ -17,13 +17,15 @@ impl Member {
         self.strangers.extend(peers);
         let known = place.peer(id).cloned().unwrap_or_default();
         if place.voters.is_empty() {
-            network.knock(&Letter {
-                join: Some(known),
+            let peers: Vec<_> = self.strangers.values().cloned().collect();
+            let request = Letter {
+                join: Some(known.into()),
                 welcome: Some(Welcome {
-                    peers: self.strangers.values().cloned().collect(),
+                    peers: peers.clone(),
                 }),
                 ..self.letter(0)
-            });
+            };
+            network.knock(&request, &peers);
             return None;
         }
         let peer = network.describe(Peer {
@@ -56,7 +58,7 @@ impl Member {
             let leader = self.node.leader().and_then(|id| place.peer(id));
             if let (Some(network), Some(leader)) = (&self.network, leader) {
                 let mut question = Letter::new(peer.id, 0);
-                question.join = Some(peer);
+                question.join = Some(peer.into());
                 network.transport.send(leader, question);
             }
             return;

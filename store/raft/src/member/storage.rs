@@ -2,13 +2,15 @@
 
 use super::{Beside, Done, Member};
 use crate::{checkpoint, header::io_error, log::Log};
-use futures::FutureExt;
+use futures::future::OptionFuture;
 use luthier_env::{DiskFile, Task};
 use luthier_store::{Error, ErrorKind, Result};
-use std::io;
+use std::{io, time::Duration};
 
 /// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
 const RESERVE: u64 = 16;
+/// How long a member that stops lets a checkpoint go on.
+const GRACE: Duration = Duration::from_secs(1);
 
 impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
@@ -44,11 +46,15 @@ impl Member {
     }
 
     fn make_ahead(&mut self) {
-        self.ahead = Some(self.beside("segment", self.log.next(self.options.segment, 0)));
+        self.ahead = Some(self.begin_segment(0));
+    }
+
+    fn begin_segment(&self, length: usize) -> Beside<Box<dyn DiskFile>> {
+        let make = self.log.next(self.options.segment, length);
+        self.beside("segment", async { make() })
     }
 
     pub(super) async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
-        let size = self.options.segment;
         let next = match self.ahead.take() {
             // a failure is old news: the disk may have room by now
             Some(made) => made.await.ok().and_then(io::Result::ok),
@@ -57,22 +63,19 @@ impl Member {
         match next {
             Some(next) if next.len()? >= Log::needs(length) => Ok(next),
             // none was made ahead, or it is too small for a record beyond the usual size
-            _ => self
-                .beside("segment", self.log.next(size, length))
-                .await
-                .map_err(io::Error::other)?,
+            _ => self.begin_segment(length).await.map_err(io::Error::other)?,
         }
     }
 
     fn beside<T: Send + 'static>(
         &self,
         name: &str,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+        work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> Beside<T> {
         let files = self.files.clone();
         self.env.thread(format!("store {name}"), async move {
             let _locked = files;
-            work()
+            work.await
         })
     }
 
@@ -93,26 +96,26 @@ impl Member {
         })
     }
 
-    /// Frees compacted history, unless that is under way: it goes on until none is left.
-    pub(super) fn reclaim(&mut self) {
-        if self
-            .reclaim
-            .as_mut()
-            .is_some_and(|task| task.now_or_never().is_none())
+    /// Waits until nothing but the member has the directory.
+    pub(super) async fn end_work_beside(&mut self) {
+        if let Some(written) = &mut self.checkpoint
+            && self.env.timeout(GRACE, written).await.is_ok()
         {
-            return;
+            self.checkpoint = None;
         }
-        let (env, machine) = (self.env.clone(), self.machine.clone());
-        self.reclaim = Some(
-            self.env
-                .thread("store reclaim", async move { machine.reclaim(&env).await }),
-        );
+        self.files.abandoned.cancel();
+        OptionFuture::from(self.checkpoint.take()).await;
+        OptionFuture::from(self.arrival.take()).await;
+        OptionFuture::from(self.ahead.take()).await;
+        OptionFuture::from(self.sweep.take()).await;
     }
 
     /// Begins a checkpoint when the log has grown beyond what the state is worth, or somebody wants one.
     pub(super) fn begin_checkpoint(&mut self) {
-        let worth = self.options.log.max(self.machine.status().bytes);
-        let due = self.node.place().index > self.checkpointed && self.log.length() >= worth;
+        let length = self.log.length();
+        let due = self.node.place().index > self.checkpointed
+            && length >= self.options.log
+            && length >= self.machine.status().bytes;
         if self.checkpoint.is_some() || !due && self.want_checkpoint.is_empty() {
             return;
         }
@@ -146,7 +149,9 @@ impl Member {
     /// Removes what a checkpoint at `index` covers.
     pub(super) fn sweep(&mut self, index: u64) {
         let (disk, gone) = (self.files.disk.clone(), self.log.forget(index));
-        let remove = move || {
+        let earlier = OptionFuture::from(self.sweep.take());
+        let remove = async move {
+            earlier.await;
             let mut old = checkpoint::list(&*disk)?;
             old.retain(|n| *n < checkpoint::name(index, 0));
             gone.iter().chain(&old).try_for_each(|name| {
@@ -154,13 +159,6 @@ impl Member {
                 disk.sync() // the oldest first, for a crash too: a gap would look like damage
             })
         };
-        let (earlier, files) = (self.sweep.take(), self.files.clone());
-        self.sweep = Some(self.env.thread("store sweep", async move {
-            let _locked = files;
-            if let Some(earlier) = earlier {
-                let _ = earlier.await;
-            }
-            remove()
-        }));
+        self.sweep = Some(self.beside("sweep", remove));
     }
 }

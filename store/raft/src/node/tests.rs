@@ -208,7 +208,7 @@ fn fuzz_letters() {
         m.step(1, Input::Propose(4, "y".into()));
         (m, sent)
     };
-    crate::mutation::fuzz("letter", busy().1, |bytes| -> Result<_> {
+    luthier_fuzz::fuzz("letter", busy().1, |bytes| -> Result<_> {
         let letter = Letter::decode(Bytes::copy_from_slice(bytes))?;
         let (mut m, kind) = (busy().0, letter.raft.as_ref().and_then(|r| r.kind()));
         m.step(letter.to.clamp(1, 3), Input::Letter(Box::new(letter)));

@@ -104,7 +104,7 @@ impl RaftStore {
 pub(super) async fn join(
     env: &Env,
     network: &Network,
-    post: &mut mpsc::Receiver<Letter>,
+    post: &mut mpsc::Receiver<Box<Letter>>,
 ) -> Result<Option<New>> {
     let me = network.describe(Peer {
         id: new_number(env, "member"),
@@ -112,14 +112,14 @@ pub(super) async fn join(
         ..Peer::default()
     });
     let question = Letter {
-        join: Some(me.clone()),
+        join: Some(me.clone().into()),
         ..Letter::new(me.id, 0)
     };
     let begins = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
     let mut may_have_data: BTreeSet<_> = network.join.iter().cloned().collect();
     may_have_data.remove(&me.address);
     loop {
-        network.knock(&question);
+        network.knock(&question, &[]);
         let answer = async {
             while !(begins && may_have_data.is_empty()) {
                 let letter = post.recv().await.ok_or_else(|| closed("open"))?;

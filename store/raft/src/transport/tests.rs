@@ -4,10 +4,10 @@ use super::*;
 use crate::{
     Options, Place, RaftStore,
     letter::{Piece, Received, Welcome},
-    mutation::{fuzz, in_virtual_time},
     tcp,
 };
 use luthier_env::{Env, MemoryDisk};
+use luthier_fuzz::{fuzz, in_virtual_time};
 use luthier_store::{Command, Put, State, StoreExt, Txn};
 use std::{
     sync::{Mutex, OnceLock},
@@ -71,7 +71,7 @@ fn letter(to: u64) -> Letter {
 
 fn question(from: u64) -> Letter {
     Letter {
-        join: Some(peer(from)),
+        join: Some(peer(from).into()),
         ..Letter::new(from, 0)
     }
 }
@@ -90,12 +90,15 @@ fn snapshot(to: u64) -> Vec<Letter> {
         ..Place::default()
     };
     let piece = |(number, data)| Letter {
-        piece: Some(Piece {
-            term: 5,
-            place: Some(place.clone()),
-            number,
-            data,
-        }),
+        piece: Some(
+            Piece {
+                term: 5,
+                place: Some(place.clone()),
+                number,
+                data,
+            }
+            .into(),
+        ),
         ..letter(to)
     };
     (0..)
@@ -120,7 +123,7 @@ async fn a_snapshot_for_a_former_member_at_this_address_is_dropped() {
 async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
     let join = |id, peers| Letter {
         cluster: CLUSTER,
-        join: Some(Peer { id, ..peer(2) }),
+        join: Some(Peer { id, ..peer(2) }.into()),
         welcome: Some(Welcome { peers }),
         ..question(id)
     };

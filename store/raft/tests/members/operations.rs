@@ -224,3 +224,25 @@ async fn a_store_without_a_network_takes_no_members() {
     let e = store.add_member("b", false).await.expect_err("no network");
     assert_eq!(e.kind(), &ErrorKind::Unsupported);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_died_while_joining_finds_the_cluster_by_itself() {
+    let world = World::new();
+    let a = world.open(&world.disks[0], world.at("a")).await;
+    let (wires, disk) = (world.wires.clone(), world.disks[1].clone());
+    // it has been welcomed when it first writes, and its request to be added is lost
+    let mut cut = Some(move || wires.cut("b", "a"));
+    disk.observe(move || cut.take().into_iter().for_each(|cut| cut()));
+    let (first, network) = (
+        world.env.node("first life", None),
+        world.at("b").with_join(["a"]),
+    );
+    let opens = RaftStore::open_member(&first, Arc::new(disk), super::small(), network);
+    world.env.timeout(LONG, opens).await.expect_err("cut off");
+    first.kill();
+    assert_eq!(a.members().await.expect("runs").len(), 1);
+
+    world.wires.mend("b", "a");
+    let _b = world.open(&world.disks[1], world.at("b")).await;
+    until(&world.env, "both vote", async || voters(&a).await == 2).await;
+}

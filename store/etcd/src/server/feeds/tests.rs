@@ -5,13 +5,19 @@ use luthier_env::Rng;
 use luthier_store::{Command, Machine, Put, Txn, WatchRequest};
 use prost::Message;
 
-#[derive(Default)]
 struct Server {
     machine: Machine,
     feeds: Arc<Feeds>,
 }
 
 impl Server {
+    fn new() -> Self {
+        Self {
+            machine: Machine::default(),
+            feeds: Feeds::new(&Env::simulated(1)),
+        }
+    }
+
     fn put(&self, size: usize) -> Revision {
         let put = Txn::new().then(Put::new("k", vec![0; size]));
         self.machine.apply(&Command::Txn(put)).unwrap();
@@ -52,7 +58,7 @@ impl Server {
 fn readers_of_any_pace_see_each_revision_once_and_leave_nothing_behind() {
     let mut dropped = 0;
     for seed in 0..10 {
-        let (server, mut rng) = (Server::default(), Rng::new(seed));
+        let (server, mut rng) = (Server::new(), Rng::new(seed));
         let mut now = server.put(1);
         let mut readers: Vec<_> = (0..8).map(|_| (server.read(now), now)).collect();
         for _ in 0..2000 {
@@ -83,7 +89,7 @@ fn readers_of_any_pace_see_each_revision_once_and_leave_nothing_behind() {
 
 #[test]
 fn a_compaction_ends_only_the_readers_that_it_overtook() {
-    let server = Server::default();
+    let server = Server::new();
     let mut old = server.read(server.put(1));
     let now = server.put(1);
     server.machine.apply(&Command::Compact(now)).unwrap();
@@ -96,4 +102,19 @@ fn a_compaction_ends_only_the_readers_that_it_overtook() {
         old.next().now_or_never(),
         Some(Some(Item::Failed(_)))
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_crowd_waits_and_only_for_changes_that_follow_closely() {
+    for (count, millis) in [(19, 0), (100, 10), (1000, 20)] {
+        let server = Server::new();
+        let mut readers: Vec<_> = (0..count).map(|_| server.read(Revision(1))).collect();
+        for waited in [0, millis] {
+            let revision = server.put(1);
+            for reader in &mut readers {
+                assert!(matches!(reader.next().await, Some(Item::Events(at, _)) if at == revision));
+            }
+            assert_eq!(server.feeds.env.now().0, Duration::from_millis(waited));
+        }
+    }
 }
