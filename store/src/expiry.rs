@@ -23,6 +23,7 @@ impl Expiry {
 
     /// The lease ends at `end`, unless it is renewed more often than this.
     pub(crate) fn set(&mut self, id: LeaseId, end: Mono, renewed: u64) {
+        self.forget(id);
         self.ends.insert(id, (end, renewed));
         self.order.insert((end, id));
     }
@@ -30,17 +31,24 @@ impl Expiry {
     /// Takes over what the state machine knows: leases that are new or were renewed have their whole time, those that it does not
     /// know are none.
     pub(crate) fn follow(&mut self, leases: &OrdMap<LeaseId, (u64, u64)>, now: Mono) {
-        for (id, (seconds, renewed)) in leases {
-            if self.ends.get(id).is_none_or(|(_, known)| known != renewed) {
-                self.forget(*id);
-                self.set(*id, now + Duration::from_secs(*seconds), *renewed);
-            }
+        for (id, lease) in leases {
+            self.follow_one(*id, *lease, now);
         }
         if self.ends.len() > leases.len() {
             let gone = self.ends.keys().filter(|id| !leases.contains_key(*id));
             for id in gone.copied().collect::<Vec<_>>() {
                 self.forget(id);
             }
+        }
+    }
+
+    pub(crate) fn follow_one(&mut self, id: LeaseId, (seconds, renewed): (u64, u64), now: Mono) {
+        if self
+            .ends
+            .get(&id)
+            .is_none_or(|(_, known)| *known != renewed)
+        {
+            self.set(id, now + Duration::from_secs(seconds), renewed);
         }
     }
 

@@ -37,7 +37,7 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
 
 /// A [`Store`] from a [`Machine`] and a [`Sequencer`].
 ///
-/// Leases run by the clock of its [`Env`]; a lease found in the state at the start has its whole time again. History beyond
+/// Leases run by the clock of its [`Env`]; a lease found in the state at the start, or by a new leader, has its whole time again. History beyond
 /// [`Limits::history`] is compacted by itself.
 #[derive(Debug)]
 pub struct LocalStore<S>(Arc<Inner<S>>);
@@ -55,6 +55,8 @@ struct Inner<S> {
     /// History is being compacted because it was full.
     compacting: AtomicBool,
     reclaimer: Task<()>,
+    /// It led when it last looked for leases to end.
+    led: AtomicBool,
 }
 
 /// What a store takes at most.
@@ -119,6 +121,7 @@ impl<S: Sequencer> LocalStore<S> {
             changed: changed.clone(),
             ids: Mutex::new(env.rng("leases")),
             compacting: AtomicBool::new(false),
+            led: AtomicBool::new(false),
         });
         let (env, weak) = (env.clone(), Arc::downgrade(&inner));
         let ends = async move {
@@ -186,11 +189,16 @@ impl<S: Sequencer> Inner<S> {
     }
 
     /// Ends the leases whose time is over; when to look again.
-    async fn end_leases(&self) -> Option<luthier_env::Mono> {
+    async fn end_leases(&self) -> Option<Mono> {
         let now = self.env.now();
         let leads = self.sequencer.leads();
-        if leads.is_some() {
-            self.follow_leases(now);
+        if let Some(leads) = leads {
+            let leases = self.machine.read(|state| state.leases.clone());
+            let mut expiry = self.expiry();
+            if !self.led.swap(leads, Ordering::Relaxed) && leads {
+                *expiry = Expiry::default(); // without a leader nobody could keep a lease alive
+            }
+            expiry.follow(&leases, now);
         }
         let look_again = leads.map(|_| now + AGAIN);
         if leads == Some(false) {
@@ -206,12 +214,6 @@ impl<S: Sequencer> Inner<S> {
             }
         }
         self.expiry().next().into_iter().chain(look_again).min()
-    }
-
-    /// Learns of leases that others granted, renewed and ended.
-    fn follow_leases(&self, now: Mono) {
-        let leases = self.machine.read(|state| state.leases.clone());
-        self.expiry().follow(&leases, now);
     }
 
     /// A name that no lease has. A member that starts again may draw the same names as before.
@@ -246,7 +248,13 @@ impl<S: Sequencer> Inner<S> {
     fn of(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
         let there = |state: &State| Some((*state.leases.get(&id)?, state.leased_keys(id)));
         let there = self.machine.read(there);
-        match (there, self.expiry().remaining(id, self.env.now())) {
+        let (mut expiry, now) = (self.expiry(), self.env.now());
+        if let Some((lease, _)) = &there
+            && self.sequencer.leads().is_some()
+        {
+            expiry.follow_one(id, *lease, now); // it may have been granted or renewed through another member
+        }
+        match (there, expiry.remaining(id, now)) {
             (Some(((ttl, _), keys)), Some(remaining)) => {
                 Ok(Lease::new(id, Duration::from_secs(ttl), remaining, keys))
             }
@@ -361,7 +369,6 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease> {
         if self.0.sequencer.leads().is_some() {
             self.0.sequencer.submit(Command::Renew(id)).await?;
-            self.0.follow_leases(self.0.env.now());
             let lease = self.0.of(id, "keep_alive")?;
             return Ok(Lease {
                 remaining: lease.ttl,
@@ -385,9 +392,6 @@ impl<S: Sequencer> Leases for LocalStore<S> {
 
     async fn lease(&self, id: LeaseId) -> Result<Lease> {
         self.0.sequencer.barrier().await?;
-        if self.0.sequencer.leads().is_some() {
-            self.0.follow_leases(self.0.env.now());
-        }
         self.0.of(id, "lease")
     }
 

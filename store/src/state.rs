@@ -1,3 +1,4 @@
+mod budget;
 mod read;
 
 use crate::{
@@ -174,6 +175,7 @@ impl State {
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
         txn.check()?;
+        self.within_budget(txn)?;
         let mut plan = Vec::new();
         self.decide(txn, &mut plan);
         self.possible(txn, &mut plan.iter().copied())?;

@@ -113,6 +113,10 @@ pub enum Figure {
 }
 
 impl Txn {
+    /// How many keys a [`State`](crate::State) lets the compares and both sides read together, previous values of deletions included.
+    /// More is [`TooLarge`](ErrorKind::TooLarge): read them with [`Store::range`](crate::Store::range).
+    pub const MAX_KEYS_READ: usize = 250_000;
+
     /// Without conditions and operations.
     pub fn new() -> Self {
         Self::default()

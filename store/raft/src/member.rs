@@ -97,8 +97,12 @@ pub(crate) struct Member {
     checkpoint: Option<Task<()>>,
     /// Those who wait for the next one.
     want_checkpoint: Vec<oneshot::Sender<Result<()>>>,
-    /// Where the last one stood, or would have stood: another makes sense only after it.
+    /// Where the last one stood: another makes sense only after it.
     checkpointed: u64,
+    /// The last one failed: when to try again, and the bytes that the state had.
+    setback: Option<(Mono, u64)>,
+    /// The disk had no room for the next segment.
+    disk_full: bool,
     /// The removal of what a checkpoint made superfluous.
     sweep: Option<Beside<()>>,
     /// Members that are being sent the state.
@@ -127,8 +131,8 @@ pub(crate) struct Member {
 
 /// What a task of the member came to.
 pub(crate) enum Done {
-    /// With the index at which it stands.
-    Checkpoint(Result<u64>),
+    /// With the index at which it stands, and the bytes of its state.
+    Checkpoint(Result<u64>, u64),
     /// See [`Member::failure`].
     Failed,
     Sent(u64, bool),
@@ -199,6 +203,8 @@ impl Member {
             ahead: None,
             checkpoint: None,
             checkpointed: 0,
+            setback: None,
+            disk_full: false,
             sweep: None,
             sending: BTreeMap::new(),
             incoming: None,
@@ -340,7 +346,10 @@ impl Member {
         let proposals = letter.forward.iter().flat_map(|f| &f.proposals);
         let length: usize = proposals.map(|p| p.data.len() + SLACK).sum();
         if length > 0 && self.make_room(length + SLACK).await.is_err() {
-            return tracing::warn!(from, "no room for proposals of another member");
+            tracing::warn!(from, "no room for the puts of another member");
+            if let Some(forward) = &mut letter.forward {
+                self.keep_deletions(&mut forward.proposals);
+            }
         }
         inputs.push(Input::Letter(letter));
     }

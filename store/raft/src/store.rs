@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
     Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, MemberStatus,
-    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
+    Membership, Op, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
     StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
@@ -397,6 +397,12 @@ fn source(e: &Error) -> Option<Error> {
     std::error::Error::source(e)?.downcast_ref().cloned()
 }
 
+/// As with etcd: it reads, and each of its reads says so.
+fn may_be_stale(txn: &Txn) -> bool {
+    let mut ops = txn.then.iter().chain(&txn.otherwise).peekable();
+    ops.peek().is_some() && ops.all(|op| matches!(op, Op::Range(read) if read.stale))
+}
+
 fn closed(op: &'static str) -> Error {
     Error::new(ErrorKind::Unavailable, op).with_subject("the store has stopped")
 }
@@ -404,8 +410,12 @@ fn closed(op: &'static str) -> Error {
 #[async_trait]
 impl Sequencer for Ordered {
     async fn submit(&self, command: Command) -> Result<Answer> {
-        if matches!(&command, Command::Txn(t) if !t.writes()) {
-            self.barrier().await?;
+        if let Command::Txn(txn) = &command
+            && !txn.writes()
+        {
+            if !may_be_stale(txn) {
+                self.barrier().await?;
+            }
             return self.machine.apply(&command); // nothing to keep
         }
         let encoded = command.encode();

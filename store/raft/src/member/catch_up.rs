@@ -49,8 +49,8 @@ impl Member {
     pub(super) fn done(&mut self, done: Done) -> Vec<Input> {
         match done {
             Done::Failed => vec![],
-            Done::Checkpoint(written) => {
-                self.checkpointed(written);
+            Done::Checkpoint(written, bytes) => {
+                self.checkpointed(written, bytes);
                 vec![]
             }
             Done::Sent(to, whole) => {

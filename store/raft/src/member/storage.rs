@@ -1,16 +1,18 @@
 //! Work on the disk that runs beside the commits: new segments, checkpoints, and removing what they cover.
 
-use super::{Beside, Done, Member};
-use crate::{checkpoint, header::io_error, log::Log};
+use super::{Beside, Done, Member, SLACK};
+use crate::{checkpoint, entries::CHANGE, header::io_error, letter::Proposal, log::Log};
 use futures::future::OptionFuture;
 use luthier_env::{DiskFile, Task};
-use luthier_store::{Error, ErrorKind, Result};
+use luthier_store::{Command, Error, ErrorKind, Result};
 use std::{io, time::Duration};
 
 /// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
 const RESERVE: u64 = 16;
 /// How long a member that stops lets a checkpoint go on.
 const GRACE: Duration = Duration::from_secs(1);
+/// A checkpoint that failed is not tried again for so long, unless the state shrinks to half.
+const BACKOFF: Duration = Duration::from_secs(5);
 
 impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
@@ -23,6 +25,18 @@ impl Member {
         }
         let made = self.next_segment(self.with_reserve(length)).await;
         made.map_err(|e| io_error("write", "the next segment of the log", e))
+    }
+
+    /// Keeps those that may use the reserve. The others come again.
+    pub(super) fn keep_deletions(&self, proposals: &mut Vec<Proposal>) {
+        proposals.retain(|p| {
+            p.kind == CHANGE || Command::decode(p.data.clone()).is_ok_and(|c| c.growth() == 0)
+        });
+        let length: usize = proposals.iter().map(|p| p.data.len() + SLACK).sum();
+        // half of the reserve is for what else comes before the next record
+        if !self.log.fits(length + self.with_reserve(0) / 2) {
+            proposals.clear();
+        }
     }
 
     pub(super) fn has_room(&self, length: usize) -> bool {
@@ -39,8 +53,9 @@ impl Member {
     }
 
     pub(super) async fn next_segment(&mut self, length: usize) -> io::Result<()> {
-        let next = self.make_segment(length).await?;
-        self.log.advance(next)?;
+        let next = self.make_segment(length).await;
+        self.disk_full = next.is_err();
+        self.log.advance(next?)?;
         self.make_ahead();
         Ok(())
     }
@@ -110,18 +125,27 @@ impl Member {
         OptionFuture::from(self.sweep.take()).await;
     }
 
-    /// Begins a checkpoint when the log has grown beyond what the state is worth, or somebody wants one.
+    /// Whether the log has grown beyond what the state is worth, or has old segments whose room is needed.
+    fn checkpoint_is_due(&self) -> bool {
+        let (length, bytes) = (self.log.length(), || self.machine.status().bytes);
+        let cramped = self.disk_full && self.log.oldest() < self.log.newest();
+        self.node.place().index > self.checkpointed
+            && (cramped || length >= self.options.log)
+            && length >= bytes()
+            && self
+                .setback
+                .is_none_or(|(until, then)| self.env.now() >= until || bytes() < then / 2)
+    }
+
+    /// Begins a checkpoint when one is due or wanted.
     pub(super) fn begin_checkpoint(&mut self) {
-        let length = self.log.length();
-        let due = self.node.place().index > self.checkpointed
-            && length >= self.options.log
-            && length >= self.machine.status().bytes;
-        if self.checkpoint.is_some() || !due && self.want_checkpoint.is_empty() {
+        if self.checkpoint.is_some() || self.want_checkpoint.is_empty() && !self.checkpoint_is_due()
+        {
             return;
         }
         let (place, segment) = (self.node.place().clone(), self.log.oldest());
         let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
-        self.checkpointed = index;
+        let bytes = state.status().bytes;
         let write = checkpoint::write_in_background(self.env.clone(), files, place, segment, state);
         let waiting = std::mem::take(&mut self.want_checkpoint);
         let work = async move {
@@ -131,17 +155,22 @@ impl Member {
             for answer in waiting {
                 let _ = answer.send(written.clone());
             }
-            Done::Checkpoint(written.map(|()| index))
+            Done::Checkpoint(written.map(|()| index), bytes)
         };
-        self.checkpoint = Some(self.report("checkpoint", work, |e| Done::Checkpoint(Err(e))));
+        self.checkpoint =
+            Some(self.report("checkpoint", work, move |e| Done::Checkpoint(Err(e), bytes)));
     }
 
     /// With a checkpoint in place, what it covers can go.
-    pub(super) fn checkpointed(&mut self, written: Result<u64>) {
+    pub(super) fn checkpointed(&mut self, written: Result<u64>, bytes: u64) {
+        self.setback = written.is_err().then(|| (self.env.now() + BACKOFF, bytes));
         self.checkpoint = None;
         match written {
-            Ok(index) => self.sweep(index),
-            // the log has everything, and the next one is tried after the next write
+            Ok(index) => {
+                self.checkpointed = index;
+                self.sweep(index);
+            }
+            // the log has everything
             Err(e) => tracing::warn!(error = %e, "no checkpoint could be written"),
         }
     }

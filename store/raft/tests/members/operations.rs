@@ -2,9 +2,12 @@
 
 use super::{LONG, until, voters};
 use luthier_env::{Env, MemoryDisk};
-use luthier_store::{ErrorKind, Limits, MemberRefusal, Membership, Result, State, Store, StoreExt};
+use luthier_store::{
+    ErrorKind, Limits, MemberRefusal, Membership, Put, RangeRequest, Result, State, Store,
+    StoreExt, Txn,
+};
 use luthier_store_raft::{Network, Options, RaftStore, testing::SimulatedNetwork};
-use std::{fmt::Debug, sync::Arc};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const QUOTA: u64 = 200_000;
@@ -245,4 +248,38 @@ async fn a_member_that_died_while_joining_finds_the_cluster_by_itself() {
     world.wires.mend("b", "a");
     let _b = world.open(&world.disks[1], world.at("b")).await;
     until(&world.env, "both vote", async || voters(&a).await == 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_majority_leases_wait_and_stale_reads_go_on() {
+    let (world, ttl) = (World::new(), Duration::from_secs(10));
+    let [a, _b, _c] = world.three().await;
+    let lease = a.leases().unwrap().grant(ttl, None).await.unwrap();
+    a.txn(Txn::new().then(Put::new("lock", "").with_lease(lease.id)))
+        .await
+        .unwrap();
+    let links = || NAMES.iter().flat_map(|from| NAMES.map(|to| (*from, to)));
+    links().for_each(|(from, to)| world.wires.cut(from, to));
+    world.env.sleep(3 * ttl).await;
+    let read = RangeRequest::new("lock");
+    a.txn(Txn::new().then(read.clone())).await.unwrap_err();
+    a.txn(Txn::new().then(read.with_stale())).await.unwrap();
+
+    links().for_each(|(from, to)| world.wires.mend(from, to));
+    world.env.sleep(ttl).await;
+    assert!(a.get("lock").await.unwrap().is_some());
+    world.env.sleep(ttl).await;
+    assert!(a.get("lock").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_full_disk_takes_deletions_through_a_follower() {
+    let world = World::new();
+    let [a, b, _c] = world.three().await;
+    world.disks[0].full(true);
+    while let Ok(at) = a.put("k", "v").await {
+        a.compact(at).await.unwrap(); // or the quota would be what is full
+    }
+    assert!(b.delete("k").await.unwrap());
+    assert_eq!(b.cluster_status().await.unwrap().leader(), Some(a.member()));
 }
