@@ -55,7 +55,8 @@ pub(crate) struct Core {
     env: Env,
     store: Arc<dyn Store>,
     options: ServerOptions,
-    flight: Flight,
+    requests: Flight,
+    replies: Flight,
     feeds: Arc<feeds::Feeds>,
     totals: Totals,
 }
@@ -72,7 +73,8 @@ pub struct ServerOptions {
     pub request: usize,
     /// Operations of one transaction, on each side: 128 unless changed, as with etcd.
     pub txn_ops: usize,
-    /// Bytes of large replies that clients have yet to read, of all connections together: 512 MiB unless changed.
+    /// Bytes of large replies that clients have yet to read, of all connections together: 512 MiB unless changed. Large requests
+    /// that are still arriving have as much again.
     pub replies: usize,
     /// How often a watch that asked for it hears that nothing happened: every 10 minutes unless changed, as with etcd.
     pub progress: Duration,
@@ -165,7 +167,8 @@ impl EtcdServer {
         let core = Arc::new(Core {
             env: env.clone(),
             store,
-            flight: Flight::new(options.replies),
+            requests: Flight::new(options.replies),
+            replies: Flight::new(options.replies),
             feeds: feeds::Feeds::new(env),
             totals: Totals::default(),
             options,

@@ -40,6 +40,7 @@ refusals! {
     TOO_FEW_STARTED FailedPrecondition "re-configuration failed due to not enough started members"
     TOO_LARGE InvalidArgument "request is too large"
     TOO_MANY_REQUESTS ResourceExhausted "too many requests"
+    ANSWER_DROPPED ResourceExhausted "the write was applied, but there is no room for its response"
     AUTH_OFF FailedPrecondition "authentication is not enabled"
     AUTH_FAILED InvalidArgument "authentication failed, invalid user ID or password"
     AUTH_TOKEN Unauthenticated "invalid auth token"
@@ -59,6 +60,9 @@ pub(crate) fn refuse(error: &Error) -> Status {
         ErrorKind::Unavailable => NO_LEADER,
         ErrorKind::Indeterminate => TIMED_OUT,
         ErrorKind::NoSpace => NO_SPACE,
+        ErrorKind::TooLarge if error.op() == "read" => {
+            return Status::resource_exhausted(error.to_string());
+        }
         ErrorKind::TooLarge => TOO_LARGE,
         ErrorKind::Invalid if error.op() == "grant" => LEASE_EXISTS,
         ErrorKind::Invalid => KEY_TWICE,
@@ -87,6 +91,7 @@ pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Erro
         Code::OutOfRange if said(COMPACTED) => ErrorKind::Compacted { oldest },
         Code::OutOfRange if said(FUTURE) => ErrorKind::Future { current: oldest },
         Code::ResourceExhausted if said(NO_SPACE) => ErrorKind::NoSpace,
+        Code::ResourceExhausted if said(ANSWER_DROPPED) => ErrorKind::Indeterminate,
         // refused before it was tried
         Code::ResourceExhausted if said(TOO_MANY_REQUESTS) => ErrorKind::Unavailable,
         Code::Unavailable if said(NO_LEADER) => ErrorKind::Unavailable,

@@ -4,12 +4,13 @@ mod served;
 
 use futures::StreamExt;
 use luthier_env::Rng;
-use luthier_store::{Put, Store, StoreExt, Txn};
+use luthier_store::{ErrorKind, Keys, Put, Store, StoreExt, Txn};
 use luthier_store_etcd::{
     ClientOptions, EtcdStore, ServerOptions,
     proto::{
         PutRequest, RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-        WatchResponse, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+        WatchResponse, kv_client::KvClient, range_request::SortOrder, watch_client::WatchClient,
+        watch_request::RequestUnion,
     },
 };
 use prost::Message;
@@ -330,4 +331,37 @@ async fn a_range_over_a_million_keys_is_refused_beyond_the_bound_and_the_rest_go
         .expect("the room was given back")
         .into_inner();
     assert_eq!((page.kvs.len(), page.count), (10_000, 1_000_000));
+
+    let last = RangeRequest {
+        key: "0".into(),
+        range_end: ":".into(),
+        limit: 2,
+        sort_order: SortOrder::Descend.into(),
+        ..RangeRequest::default()
+    };
+    let last = KvClient::new(s.channel())
+        .range(last)
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(last.more && last.kvs.iter().map(|kv| &kv.key).eq(["999999", "999998"]));
+
+    let write_and_read = async |prefix: &'static str, times| {
+        let reads = std::iter::repeat_n(
+            luthier_store::RangeRequest::new(Keys::prefix(prefix)),
+            times,
+        );
+        let txn = reads.fold(Txn::new().then(Put::new("written", "")), Txn::then);
+        let refused = client.txn(txn).await.map(drop).unwrap_err();
+        (
+            refused.kind().clone(),
+            client.get("written").await.unwrap().is_some(),
+        )
+    };
+    assert_eq!(write_and_read("1", 127).await, (ErrorKind::TooLarge, false));
+    s.store.put("large", vec![0; 1 << 20]).await.unwrap();
+    assert_eq!(
+        write_and_read("large", 127).await,
+        (ErrorKind::Indeterminate, true)
+    );
 }

@@ -22,6 +22,7 @@ use std::{
     task::{Context, Poll, Wake, Waker},
     time::Duration,
 };
+use tokio::sync::Notify;
 
 /// The field of `WatchResponse.events`.
 const EVENTS: u32 = 11;
@@ -51,6 +52,7 @@ pub(super) struct Feeds {
     /// The one of each topic that began last.
     open: Mutex<BTreeMap<Topic, Weak<Mutex<Feed>>>>,
     bytes: AtomicUsize,
+    hurry: Arc<Notify>,
 }
 
 /// One watch's place in a feed.
@@ -129,6 +131,20 @@ impl Feeds {
             env: env.clone(),
             open: Mutex::default(),
             bytes: AtomicUsize::new(0),
+            hurry: Arc::default(),
+        })
+    }
+
+    /// Ends all pauses: a report of progress that comes late is of no use.
+    pub(super) fn hurry(&self) {
+        self.hurry.notify_waiters();
+    }
+
+    fn pause(&self, readers: usize) -> Option<BoxFuture<'static, ()>> {
+        (readers >= CROWD.0).then(|| {
+            let over = self.env.sleep(PAUSE * readers.min(CROWD.1) as u32);
+            let hurry = Box::pin(self.hurry.clone().notified_owned());
+            futures::future::select(over, hurry).map(drop).boxed()
         })
     }
 
@@ -242,9 +258,7 @@ impl Feed {
                 }
                 Poll::Pending if entries == self.entries.len() => return,
                 Poll::Pending => {
-                    let readers = self.places.len().min(CROWD.1);
-                    self.pause =
-                        (readers >= CROWD.0).then(|| self.feeds.env.sleep(PAUSE * readers as u32));
+                    self.pause = self.feeds.pause(self.places.len());
                     break;
                 }
             }

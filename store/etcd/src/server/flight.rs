@@ -1,4 +1,4 @@
-//! Replies on their way: how many bytes may wait for clients to read them.
+//! Messages on their way: how many bytes may wait for clients to read them, or to send their rest.
 
 use crate::status::TOO_MANY_REQUESTS;
 use bytes::Bytes;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// Small replies are not counted: what a connection's windows let through bounds them.
-const SMALL: usize = 64 << 10;
+/// Small ones are not counted, so that they pass when others have taken all room.
+pub(super) const SMALL: usize = 64 << 10;
 /// The unit of the account, so that it fits its type.
 const UNIT: usize = 1 << 10;
 
-/// The account of all large replies.
+/// The account of all large messages in one direction.
 #[derive(Clone, Debug)]
 pub(crate) struct Flight(Arc<Semaphore>);
 

@@ -1,8 +1,8 @@
 //! The server on a socket: TLS, HTTP/2 for gRPC, and the few HTTP/1.1 paths by which etcd is probed.
 
 use super::{
-    Core, auth::AuthService, cluster::ClusterService, kv::KvService, lease::LeaseService,
-    maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
+    Core, auth::AuthService, cluster::ClusterService, flight::SMALL, kv::KvService,
+    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
 };
 use crate::{
     cork::{Corked, Socket},
@@ -142,6 +142,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
         match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
             Some("Range") => unary(core, request, |kv, r| kv.range(r)),
             Some("Put") => unary(core, request, |kv, r| kv.put(r)),
+            Some("DeleteRange") => unary(core, request, |kv, r| kv.delete_range(r)),
             Some("Txn") => unary(core, request, |kv, r| kv.txn(r)),
             _ => {
                 let services = self.0.clone();
@@ -178,17 +179,20 @@ fn named<S: NamedService>(_: &S) -> &'static str {
 
 impl Services {
     fn new(core: Arc<Core>) -> Self {
-        let most = core.options.request + SLACK;
         Self {
             kv: proto::kv_server::KvServer::new(KvService(core.clone()))
-                .max_decoding_message_size(most)
+                .max_decoding_message_size(SMALL)
                 .max_encoding_message_size(usize::MAX),
-            lease: proto::lease_server::LeaseServer::new(LeaseService(core.clone())),
+            lease: proto::lease_server::LeaseServer::new(LeaseService(core.clone()))
+                .max_decoding_message_size(SMALL),
             maintenance: proto::maintenance_server::MaintenanceServer::new(MaintenanceService(
                 core.clone(),
-            )),
-            cluster: proto::cluster_server::ClusterServer::new(ClusterService(core.clone())),
-            auth: proto::auth_server::AuthServer::new(AuthService(core.clone())),
+            ))
+            .max_decoding_message_size(SMALL),
+            cluster: proto::cluster_server::ClusterServer::new(ClusterService(core.clone()))
+                .max_decoding_message_size(SMALL),
+            auth: proto::auth_server::AuthServer::new(AuthService(core.clone()))
+                .max_decoding_message_size(SMALL),
             health: tonic_health::pb::health_server::HealthServer::new(
                 tonic_health::server::HealthService::from_health_reporter(
                     tonic_health::server::HealthReporter::new(),

@@ -2,7 +2,7 @@ use super::{
     Core,
     flight::Held,
     range::{self, Shape},
-    txn::{self, Shapes},
+    txn,
 };
 use crate::{
     proto::{
@@ -10,12 +10,12 @@ use crate::{
         PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
         kv_server::Kv,
     },
-    status::{COMPACTED, TOO_LARGE, TOO_MANY_REQUESTS, refuse},
+    status::{ANSWER_DROPPED, COMPACTED, TOO_LARGE, TOO_MANY_REQUESTS, refuse},
     wire,
 };
 use futures::stream::{self, BoxStream, StreamExt};
 use luthier_store::{
-    self as store, ErrorKind, OpResponse, Revision, Store, Txn, TxnResponse as Done,
+    self as store, ErrorKind, Op, OpResponse, Revision, Store, Txn, TxnResponse as Done,
 };
 use prost::Message;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl Kv for KvService {
         let parts = Parts {
             core: self.0.clone(),
             next: Some(request),
-            sent: 0,
+            _held: self.0.replies.hold(PART)?,
             whole: None,
         };
         let parts = stream::try_unfold(parts, Parts::next);
@@ -74,13 +74,13 @@ impl Kv for KvService {
     async fn put(&self, r: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let r = r.into_inner();
         self.0.fits(&r)?;
-        let done = self.0.write(Txn::new().then(txn::put(r)?)).await?;
+        let (done, held) = self.0.transact(Txn::new().then(txn::put(r)?)).await?;
         let prev = match done.responses.into_iter().next() {
             Some(OpResponse::Put(prev)) => prev,
             _ => None,
         };
         let header = self.0.header(done.revision);
-        Ok(Response::new(txn::put_answer(header, prev)))
+        Ok(reply(txn::put_answer(header, prev), held))
     }
 
     async fn delete_range(
@@ -89,25 +89,22 @@ impl Kv for KvService {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let r = r.into_inner();
         self.0.fits(&r)?;
-        let done = self.0.write(Txn::new().then(txn::delete(r)?)).await?;
+        let (done, held) = self.0.transact(Txn::new().then(txn::delete(r)?)).await?;
         let (deleted, prev) = match done.responses.into_iter().next() {
             Some(OpResponse::Delete(deleted, prev)) => (deleted, prev),
             _ => (0, vec![]),
         };
         let header = self.0.header(done.revision);
-        Ok(Response::new(txn::delete_answer(header, deleted, prev)))
+        Ok(reply(txn::delete_answer(header, deleted, prev), held))
     }
 
     async fn txn(&self, r: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let r = r.into_inner();
         self.0.fits(&r)?;
         let (txn, shapes) = txn::read(r, self.0.options.txn_ops)?;
-        if !txn.writes() {
-            return Box::pin(self.look(txn, &shapes)).await;
-        }
-        let done = self.0.write(txn).await?;
+        let (done, held) = self.0.transact(txn).await?;
         let header = self.0.header(done.revision);
-        Ok(Response::new(txn::txn_answer(header, done, &shapes)))
+        Ok(reply(txn::txn_answer(header, done, &shapes), held))
     }
 
     async fn compact(
@@ -125,20 +122,12 @@ impl Kv for KvService {
     }
 }
 
-impl KvService {
-    /// A transaction that only reads can be refused when its answer is too much.
-    async fn look(&self, txn: Txn, shapes: &Shapes) -> Result<Response<TxnResponse>, Status> {
-        let done = self.0.write(txn).await?;
-        let held = self.0.flight.hold(size(&done))?;
-        let header = self.0.header(done.revision);
-        Ok(reply(txn::txn_answer(header, done, shapes), held))
-    }
-}
-
 fn size(done: &Done) -> usize {
     let of = |r: &OpResponse| match r {
         OpResponse::Range(r) => range::size(&r.kvs),
         OpResponse::Txn(t) => size(t),
+        OpResponse::Delete(_, prev) => range::size(prev),
+        OpResponse::Put(prev) => range::size(prev.as_slice()),
         _ => 0,
     };
     done.responses.iter().map(of).sum()
@@ -152,8 +141,17 @@ impl Core {
         Ok(())
     }
 
-    async fn write(&self, txn: Txn) -> Result<Done, Status> {
-        self.store.txn(txn).await.map_err(|e| refuse(&e))
+    async fn transact(&self, txn: Txn) -> Result<(Done, Held), Status> {
+        let sides = [&txn.otherwise, &txn.then];
+        let only_reads = sides.map(|ops| ops.iter().all(|op| matches!(op, Op::Range(_))));
+        let writes = txn.writes();
+        let done = self.store.txn(txn).await.map_err(|e| refuse(&e))?;
+        match self.replies.hold(size(&done)) {
+            Err(_) if writes && !only_reads[usize::from(done.succeeded)] => {
+                Err(ANSWER_DROPPED.into())
+            }
+            held => Ok((done, held?)),
+        }
     }
 
     /// Reads in pages, so that an answer too large to be on the way is noticed before it is made.
@@ -193,10 +191,14 @@ impl Core {
         found.count = known.unwrap_or(found.count);
         let mut bytes = range::size(&found.kvs);
         while found.more && found.kvs.len() < wanted {
-            if let Err(full) = self.flight.hold(bytes) {
+            if let Err(full) = self.replies.hold(bytes) {
                 return Ok(Err(full));
             }
             page = rest(&page, &found).with_limit((wanted - found.kvs.len()).min(PAGE));
+            if let Some(shape) = shape.filter(|shape| shape.can_thin(&found.kvs)) {
+                shape.thin(&mut found.kvs);
+                bytes = range::size(&found.kvs);
+            }
             let next = self.store.range(page.clone()).await?;
             bytes += range::size(&next.kvs);
             found.kvs.extend(next.kvs);
@@ -207,7 +209,7 @@ impl Core {
             shape.apply(&mut found);
             bytes = range::size(&found.kvs);
         }
-        Ok(self.flight.hold(bytes).map(|held| (found, held)))
+        Ok(self.replies.hold(bytes).map(|held| (found, held)))
     }
 }
 
@@ -226,7 +228,8 @@ fn rest(page: &store::RangeRequest, found: &store::RangeResponse) -> store::Rang
 struct Parts {
     core: Arc<Core>,
     next: Option<store::RangeRequest>,
-    sent: usize,
+    /// For the part that waits to be read.
+    _held: Held,
     /// Revision and count, known from the first page.
     whole: Option<(Revision, u64)>,
 }
@@ -258,7 +261,6 @@ impl Parts {
             found.kvs.truncate(fit);
             found.more = true;
         }
-        self.sent += found.kvs.len();
         let (revision, count) = *self.whole.get_or_insert((found.revision, found.count));
         let left = wanted - found.kvs.len();
         let last = !found.more || left == 0;

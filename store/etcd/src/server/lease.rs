@@ -8,13 +8,15 @@ use crate::{
     status::{LEASE_TOO_LONG, refuse},
     wire,
 };
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use luthier_store::{self as store, ErrorKind, LeaseId, Leases, Revision, Store};
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status, Streaming};
 
 /// The longest lease in seconds, as with etcd.
 const LONGEST: i64 = 9_000_000_000;
+/// Renewals of one stream that are under way together: each waits for a commit.
+const RENEWALS: usize = 64;
 
 /// Keys that end by themselves.
 #[derive(Clone, Debug)]
@@ -76,14 +78,24 @@ impl Lease for LeaseService {
         &self,
         r: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let talk = (self.0.clone(), r.into_inner());
-        let answers = stream::try_unfold(talk, |(core, mut requests)| async move {
-            let Some(r) = requests.message().await? else {
-                return Ok(None);
-            };
-            let answer = core.renew(r.id).await?;
-            Ok(Some((answer, (core, requests))))
+        let core = self.0.clone();
+        let renew = move |r: LeaseKeepAliveRequest| {
+            // a task, so that a stream which nobody reads keeps no place in the store's queue
+            let own = core.clone();
+            let renewed = core
+                .env
+                .spawn("etcd/renewal", async move { own.renew(r.id).await });
+            async {
+                renewed
+                    .await
+                    .map_err(|e| Status::unavailable(e.to_string()))?
+            }
+        };
+        // ends at the first error, which tonic's own stream repeats for ever
+        let requests = stream::try_unfold(r.into_inner(), async |mut requests| {
+            Ok(requests.message().await?.map(|r| (r, requests)))
         });
+        let answers = requests.map_ok(renew).try_buffered(RENEWALS);
         Ok(Response::new(answers.boxed()))
     }
 

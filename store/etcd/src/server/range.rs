@@ -64,9 +64,13 @@ impl Shape {
         self.by != SortTarget::Key || self.descending || self.modified != all || self.created != all
     }
 
-    /// Sorts, leaves out and cuts. Keys that are equal in what they are sorted by stay in their own order.
-    pub(crate) fn apply(&self, answer: &mut RangeResponse) {
-        let kvs = &mut answer.kvs;
+    /// Whether it pays to [`thin`](Self::thin) what was read so far.
+    pub(crate) fn can_thin(&self, kvs: &[KeyValue]) -> bool {
+        (1..kvs.len() / 2).contains(&self.limit)
+    }
+
+    /// Sorts, leaves out, and keeps one more than the limit. Keys that are equal in what they are sorted by stay in their own order.
+    pub(crate) fn thin(&self, kvs: &mut Vec<KeyValue>) {
         kvs.retain(|kv| {
             self.modified.contains(&kv.modified.0) && self.created.contains(&kv.created.0)
         });
@@ -82,6 +86,15 @@ impl Shape {
         } else if self.by != SortTarget::Key {
             kvs.sort_by(order);
         }
+        if self.limit > 0 {
+            kvs.truncate(self.limit + 1);
+        }
+    }
+
+    /// Makes the answer of all that was read.
+    pub(crate) fn apply(&self, answer: &mut RangeResponse) {
+        let kvs = &mut answer.kvs;
+        self.thin(kvs);
         answer.more = self.limit > 0 && kvs.len() > self.limit;
         if answer.more {
             kvs.truncate(self.limit);

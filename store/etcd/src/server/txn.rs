@@ -110,9 +110,10 @@ fn compare(c: proto::Compare) -> Result<Compare, Status> {
         ) => *n,
         _ => 0,
     };
-    // No figure is negative, and none is the largest there is: so the one can be said with the other.
+    // No figure but a lease is negative, and none is the largest there is: so the one can be said with the other.
     let (is, count) = match (u64::try_from(number), is) {
         (Ok(n), is) => (is, n),
+        (Err(_), is) if target == CompareTarget::Lease => (is, 0),
         (Err(_), Is::Greater | Is::NotEqual) => (Is::NotEqual, u64::MAX),
         (Err(_), Is::Less | Is::Equal) => (Is::Equal, u64::MAX),
     };

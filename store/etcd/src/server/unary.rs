@@ -2,22 +2,27 @@
 
 use super::{
     Core,
-    flight::Held,
+    flight::{Held, SMALL},
     http::{Answering, SLACK},
     kv::KvService,
 };
 use crate::status::NO_LEADER;
 use bytes::{Buf, Bytes, BytesMut};
-use futures::{FutureExt, future::BoxFuture};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use prost::Message;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// Before each message: whether it is compressed, and its length.
 const PREFIX: usize = 5;
+/// How long a large request may take to arrive.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A method of the KV service.
 type Method<T, U> = fn(&KvService, Request<T>) -> BoxFuture<'_, Result<Response<U>, Status>>;
@@ -34,7 +39,7 @@ pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
         if needs_leader && !Box::pin(kv.0.has_leader()).await {
             return Err(NO_LEADER.into());
         }
-        let message = read(body, kv.0.options.request + SLACK).await?;
+        let message = read(&kv.0, body).await?;
         let call = T::decode(message).map(|request| method(&kv, Request::new(request)));
         reply(call.map_err(|e| Status::internal(e.to_string()))?.await?)
     };
@@ -62,15 +67,28 @@ fn reply(answer: Response<impl Message>) -> Result<http::Response<Body>, Status>
 }
 
 async fn read(
+    core: &Core,
     mut body: impl hyper::body::Body<Data = Bytes, Error: ToString> + Unpin,
-    limit: usize,
 ) -> Result<Bytes, Status> {
-    let mut all = BytesMut::new();
-    while let Some(frame) = body.frame().await {
+    let (limit, mut all) = (core.options.request + SLACK, BytesMut::new());
+    let mut large: Option<(Held, BoxFuture<'static, ()>)> = None;
+    loop {
+        let deadline = OptionFuture::from(large.as_mut().map(|(_, deadline)| deadline));
+        let frame = luthier_env::select! {
+            frame = body.frame() => frame,
+            Some(()) = deadline => return Err(Status::deadline_exceeded("grpc: the rest of the request did not come")),
+        };
+        let Some(frame) = frame else { break };
         let frame = frame.map_err(|e| Status::cancelled(e.to_string()))?;
         all.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-        if announced(&all, limit)?.is_some_and(|length| all.len() > PREFIX + length) {
+        let Some(length) = announced(&all, limit)? else {
+            continue;
+        };
+        if all.len() > PREFIX + length {
             break;
+        }
+        if all.len() >= SMALL && large.is_none() {
+            large = Some((core.requests.hold(length)?, core.env.sleep(PATIENCE)));
         }
     }
     if announced(&all, limit)?.is_none_or(|length| all.len() != PREFIX + length) {
@@ -105,11 +123,41 @@ fn announced(bytes: &[u8], limit: usize) -> Result<Option<usize>, Status> {
 mod tests {
     use super::*;
 
-    fn read_in_frames_of(size: usize, bytes: &[u8]) -> Result<Bytes, String> {
+    fn core() -> Arc<Core> {
+        let env = luthier_env::Env::simulated(1);
+        let store = Arc::new(luthier_store::MemoryStore::new(&env));
+        let options = crate::ServerOptions::default().with_replies(2 << 20);
+        crate::EtcdServer::new(&env, store, options).core
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_never_end_take_bounded_room_for_a_bounded_time() {
+        use futures::{StreamExt, stream};
+        use tonic::Code::{DeadlineExceeded, ResourceExhausted};
+        let core = core();
+        let half_a_mebibyte = async || {
+            let half = Bytes::from([&[0, 0, 16, 0, 0][..], &vec![0; 1 << 19]].concat());
+            let frames =
+                stream::iter([Ok::<_, String>(Frame::data(half))]).chain(stream::pending());
+            read(&core, StreamBody::new(frames))
+                .await
+                .unwrap_err()
+                .code()
+        };
+        for _ in 0..2 {
+            let codes = futures::future::join_all((0..3).map(|_| half_a_mebibyte())).await;
+            assert_eq!(
+                codes,
+                [DeadlineExceeded, DeadlineExceeded, ResourceExhausted]
+            );
+        }
+    }
+
+    fn read_in_frames_of(core: &Core, size: usize, bytes: &[u8]) -> Result<Bytes, String> {
         let frames = bytes
             .chunks(size)
             .map(|part| Ok::<_, String>(Frame::data(Bytes::copy_from_slice(part))));
-        let read = read(StreamBody::new(futures::stream::iter(frames)), 100);
+        let read = read(core, StreamBody::new(futures::stream::iter(frames)));
         read.now_or_never()
             .unwrap()
             .map_err(|e| e.message().to_owned())
@@ -117,9 +165,10 @@ mod tests {
 
     #[test]
     fn fuzz_framing() {
+        let core = luthier_fuzz::in_virtual_time(async { core() });
         luthier_fuzz::fuzz("framing", vec![b"\0\0\0\0\x03abc".to_vec()], |bytes| {
-            let whole = read_in_frames_of(usize::MAX, bytes);
-            assert_eq!(whole, read_in_frames_of(2, bytes));
+            let whole = read_in_frames_of(&core, usize::MAX, bytes);
+            assert_eq!(whole, read_in_frames_of(&core, 2, bytes));
             assert_eq!(whole?, bytes[PREFIX..]);
             Ok::<_, String>("read".to_owned())
         });

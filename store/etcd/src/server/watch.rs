@@ -1,6 +1,9 @@
+mod progress;
+
 use super::{
     Core,
     feeds::{Item, Reader, Topic},
+    flight::SMALL,
 };
 use crate::{
     codec::{Codec, Encode},
@@ -44,6 +47,7 @@ pub(super) async fn serve(core: Arc<Core>, request: http::Request<Body>) -> http
         let talk = Talk {
             requests: r.into_inner(),
             more: true,
+            broken: None,
             watches: SelectAll::new(),
             known: BTreeMap::new(),
             next: 0,
@@ -60,6 +64,7 @@ pub(super) async fn serve(core: Arc<Core>, request: http::Request<Body>) -> http
         std::future::ready(Ok(Response::new(responses.boxed())))
     });
     Grpc::new(Codec::default())
+        .max_decoding_message_size(SMALL)
         .streaming(service, request)
         .await
 }
@@ -70,6 +75,8 @@ struct Talk {
     requests: Streaming<WatchRequest>,
     /// The client may still send.
     more: bool,
+    /// Why the stream ends once what is ready has been sent.
+    broken: Option<Status>,
     watches: SelectAll<BoxStream<'static, (i64, Item)>>,
     known: BTreeMap<i64, Known>,
     /// The next id to give.
@@ -149,6 +156,7 @@ impl Talk {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(Some((response, self)));
             }
+            self.broken.take().map_or(Ok(()), Err)?;
             let asking = async {
                 match &mut self.asking {
                     Some(asking) => asking.await,
@@ -214,6 +222,9 @@ impl Talk {
             Ok(now) => (now, core.open_watch(&topic, begins_after(&r, now)).await),
             Err(e) => (Revision(0), Err(e)),
         };
+        if opened.as_ref().is_err_and(|e| self.breaks(e)) {
+            return;
+        }
         let id = match &opened {
             Err(e) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
             _ => self
@@ -320,7 +331,18 @@ impl Talk {
         }
     }
 
+    /// Ends the stream if another member may do better. Clients resume after that, but take a canceled watch or "no leader" as final.
+    fn breaks(&mut self, why: &store::Error) -> bool {
+        if *why.kind() == ErrorKind::Unavailable {
+            self.broken = Some(Status::unavailable(why.to_string()));
+        }
+        self.broken.is_some()
+    }
+
     fn fail(&mut self, id: i64, why: &store::Error) {
+        if self.breaks(why) {
+            return;
+        }
         self.forget(id);
         self.send(self.ended(id, Revision(0), why));
         self.answer_progress();
@@ -341,94 +363,6 @@ impl Talk {
         let known = self.known.remove(&id)?;
         self.waiting -= usize::from(known.report == Report::Stream);
         Some(known)
-    }
-
-    // ---- progress
-
-    /// Has the store's watches say how far they have seen.
-    fn ask(&mut self) {
-        if self.asking.is_some() {
-            self.again = true;
-            return;
-        }
-        let core = self.core.clone();
-        self.asking = Some(Box::pin(async move { core.store.progress().await }));
-    }
-
-    fn ask_all(&mut self) {
-        for known in self.known.values_mut() {
-            known.report = Report::Stream;
-        }
-        (self.waiting, self.seen_by_all) = (self.known.len(), None);
-        self.ask();
-    }
-
-    async fn all_have_begun(&mut self) -> bool {
-        if let Some(last) = self.known.values().filter_map(|k| k.ahead).max() {
-            if !self.core.status().await.is_ok_and(|s| s.revision >= last) {
-                return false;
-            }
-            self.known.values_mut().for_each(|k| k.ahead = None);
-        }
-        true
-    }
-
-    fn give_up_progress(&mut self) {
-        let all = self.known.values_mut();
-        all.for_each(|k| k.report = Report::Nothing);
-        (self.waiting, self.seen_by_all) = (0, None);
-    }
-
-    fn asked(&mut self, asked: store::Result<()>) {
-        self.asking = None;
-        if let Err(error) = asked {
-            // the client asks again, or does without
-            tracing::debug!(%error, "the store does not report progress");
-            self.give_up_progress();
-        } else if std::mem::take(&mut self.again) {
-            self.ask();
-        }
-    }
-
-    /// A watch has seen everything up to `at`.
-    fn progressed(&mut self, id: i64, at: Revision) {
-        let Some(known) = self.known.get_mut(&id) else {
-            return;
-        };
-        match std::mem::replace(&mut known.report, Report::Nothing) {
-            Report::Nothing => {} // somebody else wanted to know
-            Report::Quiet => self.send(self.response(id, at)),
-            Report::Stream => {
-                self.waiting -= 1;
-                self.seen_by_all = Some(self.seen_by_all.map_or(at, |all| all.min(at)));
-                self.answer_progress();
-            }
-        }
-    }
-
-    fn answer_progress(&mut self) {
-        if self.waiting == 0
-            && let Some(at) = self.seen_by_all.take()
-        {
-            match at < self.furthest {
-                true => self.ask_all(),
-                false => self.send(self.response(ALL, at)),
-            }
-        }
-    }
-
-    /// Lets those hear from us for which nothing has happened.
-    fn remind(&mut self) {
-        let mut any = false;
-        for known in self.known.values_mut().filter(|k| k.notify) {
-            if !std::mem::take(&mut known.told) && known.report == Report::Nothing {
-                known.report = Report::Quiet;
-                any = true;
-            }
-        }
-        if any {
-            self.ask();
-        }
     }
 }
 

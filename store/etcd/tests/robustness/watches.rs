@@ -294,3 +294,17 @@ async fn a_member_that_is_cut_off_ends_the_watches_that_require_a_leader() -> Ou
     );
     Ok(())
 }
+
+/// Clients go on at another member when the stream breaks, and give up when the watch is canceled.
+#[tokio::test]
+async fn a_member_that_stops_breaks_the_stream_and_cancels_no_watch() -> Outcome {
+    let cluster = Cluster::new().await?;
+    let served = cluster.serve(2).await;
+    let mut stream = Stream::open(&served).await?;
+    stream.watch(b'k', 1).await?;
+    cluster.store(2).close().await;
+    let status = stream.responses.message().await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable);
+    assert!(status.message().contains("closed"), "{status}");
+    Ok(())
+}

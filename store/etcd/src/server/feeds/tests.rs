@@ -116,5 +116,11 @@ async fn only_a_crowd_waits_and_only_for_changes_that_follow_closely() {
             }
             assert_eq!(server.feeds.env.now().0, Duration::from_millis(waited));
         }
+        server.machine.progress();
+        server.feeds.hurry();
+        assert!(matches!(
+            readers[0].next().now_or_never(),
+            Some(Some(Item::Progress(_)))
+        ));
     }
 }
