@@ -36,7 +36,7 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         given => given.to_vec(),
     };
     let data = DataDir::open(&args.data.data_dir)?;
-    let limits = args.quota.limits();
+    let limits = args.quota.limits().with_history(args.max_history_bytes);
     let network = peers::network(&env, &args.name, &args.peers).await?;
     let network = network.map(|n| n.with_client_urls(urls.clone()));
     if let Some(Network { address, .. }) = &network {

@@ -33,11 +33,14 @@ pub(crate) struct Etcd {
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub(crate) trusted_ca_file: Option<PathBuf>,
     /// Ask clients for a certificate, as --trusted-ca-file alone does
-    #[arg(long, requires = "trusted_ca_file")]
-    pub(crate) client_cert_auth: bool,
+    #[arg(long, requires_if("true", "trusted_ca_file"), value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) client_cert_auth: Option<bool>,
     /// Bytes of a request
     #[arg(long, value_name = "BYTES", default_value_t = 1_572_864)]
     pub(crate) max_request_bytes: usize,
+    /// Bytes of history beyond which its older half is compacted
+    #[arg(long, value_name = "BYTES", default_value_t = Limits::default().history)]
+    pub(crate) max_history_bytes: u64,
     /// Operations of a transaction
     #[arg(long, value_name = "N", default_value_t = 128)]
     pub(crate) max_txn_ops: usize,
@@ -89,6 +92,9 @@ pub(crate) struct EtcdPeers {
         requires = "listen_peer_urls"
     )]
     pub(crate) initial_cluster: Vec<String>,
+    /// Has no effect: every new cluster draws an id of its own
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) initial_cluster_token: Option<String>,
     /// Whether those members have a cluster already
     #[arg(long, value_enum, value_name = "STATE", default_value_t = ClusterState::New, requires = "initial_cluster")]
     pub(crate) initial_cluster_state: ClusterState,
@@ -108,8 +114,8 @@ pub(crate) struct EtcdPeers {
     #[arg(long, value_name = "FILE")]
     pub(crate) peer_trusted_ca_file: Option<PathBuf>,
     /// Ask other members for a certificate, which is always done
-    #[arg(long, requires = "peer_trusted_ca_file")]
-    pub(crate) peer_client_cert_auth: bool,
+    #[arg(long, requires_if("true", "peer_trusted_ca_file"), value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) peer_client_cert_auth: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

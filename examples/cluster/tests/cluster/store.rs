@@ -47,6 +47,7 @@ fn among(n: u8, all: u8, state: &str) -> String {
     format!(
         "--listen-peer-urls https://$IP:238{n} --initial-cluster {} --initial-cluster-state {state}
          --peer-cert-file server.pem --peer-key-file server.key --peer-trusted-ca-file ca.pem
+         --initial-cluster-token ours --peer-client-cert-auth=true --client-cert-auth=false
          --peer-client-cert-file client.pem --peer-client-key-file client.key",
         cluster.join(",")
     )
@@ -224,7 +225,14 @@ fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
         exec 3< <(exec $etcd); read -u 3
         [ $(ctl 1 get --prefix k --keys-only | grep -c k) = $((n - 1)) ]
         mount --options-mode ignore -o remount,size=64m disk
-        ctl 1 put again < large";
+        ctl 1 put again < large
+        kill -9 $!; wait $! || true
+
+        # on a disk smaller than the log may grow, a small state makes its own room
+        mount -t tmpfs -o size=24m none disk
+        exec 3< <(exec $etcd --max-history-bytes 1); read -u 3
+        n=0; SECONDS=0
+        while [ $n -lt 40 ]; do [ $SECONDS -lt 120 ]; if ctl 1 put k < large; then n=$((n + 1)); fi; done";
     p.file("script", format!("{CTL}{script}"));
     p.sh(&format!("{UNSHARE} bash -euxo pipefail script"));
 }
