@@ -1,4 +1,4 @@
-use crate::LeaseId;
+use crate::{LeaseId, state::Granted};
 use imbl::OrdMap;
 use luthier_env::Mono;
 use std::{
@@ -9,28 +9,29 @@ use std::{
 /// When leases end, by the clock of whoever gives out commands. The state machine has no clock and knows only for how long.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    /// With how often the lease had been renewed by a command.
-    ends: BTreeMap<LeaseId, (Mono, u64)>,
+    /// With the lease as it was when its time began.
+    ends: BTreeMap<LeaseId, (Mono, Granted)>,
     order: BTreeSet<(Mono, LeaseId)>,
 }
 
 impl Expiry {
-    /// The lease runs for `ttl` from `now`.
-    pub(crate) fn begin(&mut self, id: LeaseId, ttl: Duration, now: Mono) {
-        let renewed = self.forget(id).unwrap_or(0);
-        self.set(id, now + ttl, renewed);
+    /// A lease that is known has its whole time from `now`.
+    pub(crate) fn renew(&mut self, id: LeaseId, now: Mono) {
+        if let Some(lease) = self.forget(id) {
+            self.follow_one(id, lease, now);
+        }
     }
 
-    /// The lease ends at `end`, unless it is renewed more often than this.
-    pub(crate) fn set(&mut self, id: LeaseId, end: Mono, renewed: u64) {
+    /// The lease ends at `end`, unless it changes before.
+    pub(crate) fn set(&mut self, id: LeaseId, end: Mono, lease: Granted) {
         self.forget(id);
-        self.ends.insert(id, (end, renewed));
+        self.ends.insert(id, (end, lease));
         self.order.insert((end, id));
     }
 
     /// Takes over what the state machine knows: leases that are new or were renewed have their whole time, those that it does not
     /// know are none.
-    pub(crate) fn follow(&mut self, leases: &OrdMap<LeaseId, (u64, u64)>, now: Mono) {
+    pub(crate) fn follow(&mut self, leases: &OrdMap<LeaseId, Granted>, now: Mono) {
         for (id, lease) in leases {
             self.follow_one(*id, *lease, now);
         }
@@ -42,34 +43,29 @@ impl Expiry {
         }
     }
 
-    pub(crate) fn follow_one(&mut self, id: LeaseId, (seconds, renewed): (u64, u64), now: Mono) {
-        if self
-            .ends
-            .get(&id)
-            .is_none_or(|(_, known)| *known != renewed)
-        {
-            self.set(id, now + Duration::from_secs(seconds), renewed);
+    pub(crate) fn follow_one(&mut self, id: LeaseId, lease: Granted, now: Mono) {
+        if self.ends.get(&id).is_none_or(|(_, known)| *known != lease) {
+            self.set(id, now + Duration::from_secs(lease.seconds), lease);
         }
     }
 
-    /// Forgets a lease; how often it had been renewed.
-    pub(crate) fn forget(&mut self, id: LeaseId) -> Option<u64> {
-        let (end, renewed) = self.ends.remove(&id)?;
+    pub(crate) fn forget(&mut self, id: LeaseId) -> Option<Granted> {
+        let (end, lease) = self.ends.remove(&id)?;
         self.order.remove(&(end, id));
-        Some(renewed)
+        Some(lease)
     }
 
     pub(crate) fn remaining(&self, id: LeaseId, now: Mono) -> Option<Duration> {
         Some(self.ends.get(&id)?.0 - now)
     }
 
-    /// Takes out those that have ended, with how often they had been renewed.
-    pub(crate) fn take(&mut self, now: Mono) -> Vec<(LeaseId, u64)> {
+    /// Takes out those that have ended.
+    pub(crate) fn take(&mut self, now: Mono) -> Vec<(LeaseId, Granted)> {
         let mut due = Vec::new();
         while let Some((end, id)) = self.order.first().copied()
             && end <= now
         {
-            due.extend(self.forget(id).map(|renewed| (id, renewed)));
+            due.extend(self.forget(id).map(|lease| (id, lease)));
         }
         due
     }

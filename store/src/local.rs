@@ -205,12 +205,13 @@ impl<S: Sequencer> Inner<S> {
             return look_again;
         }
         let due = self.expiry().take(now);
+        let expire = Command::Expire(due.iter().map(|(id, l)| (*id, l.renewed)).collect());
         if !due.is_empty()
-            && let Err(e) = self.sequencer.submit(Command::Expire(due.clone())).await
+            && let Err(e) = self.sequencer.submit(expire).await
         {
             tracing::warn!(error = %e, "leases could not be ended, trying again in a second");
-            for (id, renewed) in due {
-                self.expiry().set(id, now + AGAIN, renewed);
+            for (id, lease) in due {
+                self.expiry().set(id, now + AGAIN, lease);
             }
         }
         self.expiry().next().into_iter().chain(look_again).min()
@@ -255,9 +256,12 @@ impl<S: Sequencer> Inner<S> {
             expiry.follow_one(id, *lease, now); // it may have been granted or renewed through another member
         }
         match (there, expiry.remaining(id, now)) {
-            (Some(((ttl, _), keys)), Some(remaining)) => {
-                Ok(Lease::new(id, Duration::from_secs(ttl), remaining, keys))
-            }
+            (Some((lease, keys)), Some(remaining)) => Ok(Lease::new(
+                id,
+                Duration::from_secs(lease.seconds),
+                remaining,
+                keys,
+            )),
             _ => Err(Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))),
         }
     }
@@ -361,7 +365,9 @@ impl<S: Sequencer> Leases for LocalStore<S> {
         self.0.check_quota(command.growth()).await?;
         self.0.sequencer.submit(command).await?;
         let ttl = Duration::from_secs(seconds);
-        self.0.expiry().begin(id, ttl, self.0.env.now());
+        if let Some(lease) = self.0.machine.read(|state| state.leases.get(&id).copied()) {
+            self.0.expiry().follow_one(id, lease, self.0.env.now());
+        }
         self.0.changed.notify_one();
         Ok(Lease::new(id, ttl, ttl, vec![]))
     }
@@ -377,7 +383,7 @@ impl<S: Sequencer> Leases for LocalStore<S> {
         }
         // one that is being ended has no time remaining, and cannot be kept
         let lease = self.0.of(id, "keep_alive")?;
-        self.0.expiry().begin(id, lease.ttl, self.0.env.now());
+        self.0.expiry().renew(id, self.0.env.now());
         Ok(Lease {
             remaining: lease.ttl,
             ..lease

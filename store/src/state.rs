@@ -22,10 +22,21 @@ pub struct State {
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
     pub(crate) versions: Versions,
-    /// Seconds each lease was granted for, and how often it was renewed by a command.
-    pub(crate) leases: OrdMap<LeaseId, (u64, u64)>,
+    pub(crate) leases: OrdMap<LeaseId, Granted>,
+    /// The last [`Granted::serial`].
+    grants: u64,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
     pub(crate) no_space: bool,
+}
+
+/// What is known of a lease without a clock.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Granted {
+    pub(crate) seconds: u64,
+    /// How often a command has renewed it.
+    pub(crate) renewed: u64,
+    /// Tells it from an earlier lease of the same name. It is not saved, and differs between members.
+    pub(crate) serial: u64,
 }
 
 /// Everything that changes a [`State`].
@@ -94,6 +105,7 @@ impl State {
             compacted: Revision(0),
             versions: Versions::default(),
             leases: OrdMap::new(),
+            grants: 0,
             leased: OrdSet::new(),
             no_space: false,
         }
@@ -117,12 +129,12 @@ impl State {
             Command::Revoke(id) => Ok(self.end(&[*id])),
             Command::Renew(id) => {
                 let lease = self.leases.get_mut(id);
-                lease.ok_or_else(|| no_lease(*id, "keep_alive"))?.1 += 1;
+                lease.ok_or_else(|| no_lease(*id, "keep_alive"))?.renewed += 1;
                 Ok(Answer::Done(self.revision))
             }
             Command::Expire(due) => {
                 let over = |(id, renewed): &&(LeaseId, u64)| {
-                    self.leases.get(id).is_some_and(|l| l.1 == *renewed)
+                    self.leases.get(id).is_some_and(|l| l.renewed == *renewed)
                 };
                 let ids: Vec<_> = due.iter().filter(over).map(|(id, _)| *id).collect();
                 Ok(self.end(&ids))
@@ -319,7 +331,15 @@ impl State {
         if id == LeaseId::NONE || self.leases.contains_key(&id) {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
         }
-        self.leases.insert(id, (seconds, 0));
+        self.grants += 1;
+        self.leases.insert(
+            id,
+            Granted {
+                seconds,
+                renewed: 0,
+                serial: self.grants,
+            },
+        );
         Ok(Answer::Done(self.revision))
     }
 

@@ -163,6 +163,8 @@ pub struct Remains {
     pub last: (u64, u64),
     /// So many of its last entries may have been acknowledged or not: it was not told.
     pub uncertain: u64,
+    /// The file and the byte at which the log ends in a record that is not all there, as a crash leaves it. A start drops it.
+    pub torn: Option<(String, u64)>,
     /// The state with all that is in the log.
     pub state: State,
 }
@@ -223,6 +225,7 @@ impl Remains {
             } else {
                 last.saturating_sub(known)
             },
+            torn: found.log.torn,
             state: found.state,
         };
         Ok((this, place, newest))

@@ -19,6 +19,8 @@ pub(crate) struct Log {
     last_index: u64,
     /// Of the last record.
     revision: Revision,
+    /// The file and the byte at which an unfinished record was dropped when the log was opened.
+    pub(crate) torn: Option<(String, u64)>,
 }
 
 /// The segment that is written to.
@@ -220,7 +222,8 @@ impl Log {
             });
         }
         let mut now = now.expect("there is a segment");
-        if now.torn > 0 {
+        let torn = (now.torn > 0).then(|| (name(now.number), now.at));
+        if torn.is_some() {
             // They must not be taken for the rest of a later record.
             tracing::info!(
                 segment = now.number,
@@ -242,6 +245,7 @@ impl Log {
             now,
             last_index,
             revision: newest,
+            torn,
         })
     }
 

@@ -247,7 +247,7 @@ impl Member {
         for ask in batch.drain(..) {
             match ask {
                 Ask::Submit(p) => match &room {
-                    Err(e) if p.command.growth() > 0 || !self.log.fits(length) => {
+                    Err(e) if !storage::may_use_reserve(&p.command) || !self.log.fits(length) => {
                         drop(p.answer.send(Err(e.clone())));
                     }
                     _ => inputs.push(self.propose(p)),

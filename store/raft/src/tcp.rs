@@ -5,7 +5,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fmt, io,
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
@@ -15,7 +15,7 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     runtime::Handle,
-    sync::mpsc,
+    sync::{mpsc, oneshot},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -86,6 +86,8 @@ const BUFFER: usize = 256 << 10;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Before a member that could not be reached is tried again.
 const PAUSE: Duration = Duration::from_millis(200);
+/// Handshakes at a time. The oldest makes way, so that strangers neither use up the file descriptors nor keep members waiting.
+const HANDSHAKES: usize = 128;
 
 impl TcpTransport {
     /// Listens at `address`; port 0 takes one that is free. Call it inside a tokio runtime that has its network enabled.
@@ -129,6 +131,7 @@ impl Transport for TcpTransport {
         };
         let (env, tls, stop) = (self.env.clone(), self.tls.clone(), self.stop.clone());
         let accept = async move {
+            let mut newest = VecDeque::new();
             while !inbox.is_closed() {
                 let stream = luthier_env::select! {
                     () = stop.cancelled() => return,
@@ -142,7 +145,10 @@ impl Transport for TcpTransport {
                         continue;
                     }
                 };
-                let hear = hear(env.clone(), tls.clone(), stream, inbox.clone());
+                let (place, evicted) = oneshot::channel();
+                newest.push_front(place);
+                newest.truncate(HANDSHAKES);
+                let hear = hear(env.clone(), tls.clone(), stream, inbox.clone(), evicted);
                 let stop = stop.clone();
                 let work = async move {
                     luthier_env::select! {
@@ -195,10 +201,19 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Reads letters until the connection ends.
-async fn hear(env: Env, tls: Tls, stream: TcpStream, inbox: Inbox) -> io::Result<()> {
+async fn hear(
+    env: Env,
+    tls: Tls,
+    stream: TcpStream,
+    inbox: Inbox,
+    evicted: oneshot::Receiver<()>,
+) -> io::Result<()> {
     configure(&stream)?;
     let accept = TlsAcceptor::from(tls.server.clone()).accept(stream);
-    let mut stream = in_time(&env, accept).await?;
+    let mut stream = luthier_env::select! {
+        accepted = in_time(&env, accept) => accepted?,
+        _ = evicted => return Err(io::Error::other("too many handshakes")),
+    };
     let shown = stream.get_ref().1.peer_certificates();
     let member = shown.and_then(|c| c.first()).is_some_and(tls.is_member);
     if !member {
@@ -241,7 +256,7 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
 
 /// Writes letters to an address, over one connection after the other.
 async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<Letter>) {
-    let mut batch = Vec::new();
+    let (mut batch, mut warned) = (Vec::new(), false);
     loop {
         // a connection is made when there is something to say
         if letters.recv_many(&mut batch, QUEUE).await == 0 {
@@ -250,6 +265,11 @@ async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<
         let spoken = converse(&env, &tls, &address, &mut batch, &mut letters).await;
         match spoken {
             Ok(()) => return,
+            // how rustls reports a certificate that either side refuses
+            Err(e) if e.kind() == io::ErrorKind::InvalidData && !warned => {
+                warned = true;
+                tracing::warn!(error = %e, address, "TLS with another member fails");
+            }
             Err(e) => tracing::debug!(error = %e, address, "another member cannot be reached"),
         }
         batch.clear();
@@ -293,7 +313,7 @@ async fn converse(
         buffer.clear();
         // Followers write to each other only in elections: a connection that ended unnoticed would swallow the next votes
         let count = luthier_env::select! {
-            _ = stream.read_u8() => return Err(io::ErrorKind::ConnectionReset.into()),
+            read = stream.read_u8() => return read.and(Err(io::ErrorKind::ConnectionReset.into())),
             count = letters.recv_many(batch, QUEUE) => count,
         };
         if count == 0 {

@@ -6,6 +6,8 @@ use crate::{Error, ErrorKind, Keys, Op, RangeRequest, Result, Txn};
 
 /// So many keys of the present are counted for the price of one that is read.
 const COUNTED: usize = 64;
+/// The least that a range of the past costs: it also passes deleted keys, of which members keep different numbers.
+const PAST: usize = Txn::MAX_KEYS_READ / 16;
 
 impl State {
     /// Invariant: the verdict depends on nothing that differs between members, such as pages or what is pruned.
@@ -45,7 +47,7 @@ impl State {
         if let Some(at) = range.at {
             // keys that were created since are looked at too
             let then = self.versions.at(&range.keys, at).take(enough).count();
-            return then.max(self.count(&range.keys));
+            return then.max(self.count(&range.keys)).max(PAST);
         }
         let returned = match range.limit {
             _ if range.count_only => 0,
@@ -92,7 +94,7 @@ mod tests {
                     .with_count_only()
                     .with_revision(before.revision)
                     .into(),
-                100,
+                16,
             ),
             (Delete::new(keys.clone()).with_prev().into(), 100),
             (Txn::new().when(compare).into(), 100),

@@ -5,6 +5,7 @@ use crate::{
     BackupStream, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Result, Revision, State,
     history::Change,
     record::{Meta, Record},
+    state::Granted,
 };
 use bytes::Bytes;
 use luthier_env::Env;
@@ -70,10 +71,10 @@ impl State {
             Change::Put(..) => change.ended().len(),
             deletion => 2 * deletion.ended().len(),
         });
-        let grant = |(id, &(seconds, renewed)): (&LeaseId, _)| Grant {
+        let grant = |(id, lease): (&LeaseId, &Granted)| Grant {
             id: id.0,
-            seconds,
-            renewed,
+            seconds: lease.seconds,
+            renewed: lease.renewed,
         };
         Head {
             revision: self.revision.0,
@@ -149,10 +150,13 @@ impl Loader {
         if head.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
             return Err(unknown("lease"));
         }
+        let granted = |g: &Grant| Granted {
+            seconds: g.seconds,
+            renewed: g.renewed,
+            serial: 0,
+        };
         let leases = head.leases.iter();
-        self.state.leases = leases
-            .map(|g| (LeaseId(g.id), (g.seconds, g.renewed)))
-            .collect();
+        self.state.leases = leases.map(|g| (LeaseId(g.id), granted(g))).collect();
         self.state.compacted = Revision(head.compacted);
         self.state.revision = self.state.compacted;
         self.state.no_space = head.no_space;

@@ -14,6 +14,11 @@ const GRACE: Duration = Duration::from_secs(1);
 /// A checkpoint that failed is not tried again for so long, unless the state shrinks to half.
 const BACKOFF: Duration = Duration::from_secs(5);
 
+/// Renewals add nothing to the state, but would leave no room for those who make some.
+pub(super) fn may_use_reserve(command: &Command) -> bool {
+    command.growth() == 0 && !matches!(command, Command::Renew(_))
+}
+
 impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
@@ -30,7 +35,7 @@ impl Member {
     /// Keeps those that may use the reserve. The others come again.
     pub(super) fn keep_deletions(&self, proposals: &mut Vec<Proposal>) {
         proposals.retain(|p| {
-            p.kind == CHANGE || Command::decode(p.data.clone()).is_ok_and(|c| c.growth() == 0)
+            p.kind == CHANGE || Command::decode(p.data.clone()).is_ok_and(|c| may_use_reserve(&c))
         });
         let length: usize = proposals.iter().map(|p| p.data.len() + SLACK).sum();
         // half of the reserve is for what else comes before the next record

@@ -283,3 +283,16 @@ async fn a_leader_with_a_full_disk_takes_deletions_through_a_follower() {
     assert!(b.delete("k").await.unwrap());
     assert_eq!(b.cluster_status().await.unwrap().leader(), Some(a.member()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_does_not_inherit_the_end_of_a_former_one_of_its_name() {
+    let (world, ttl) = (World::new(), Duration::from_secs(10));
+    let [_a, b, _c] = world.three().await;
+    let leases = b.leases().unwrap();
+    let id = leases.grant(ttl, None).await.unwrap().id;
+    world.env.sleep(ttl * 3 / 4).await;
+    leases.revoke(id).await.unwrap();
+    leases.grant(ttl, Some(id)).await.unwrap();
+    world.env.sleep(ttl * 3 / 4).await;
+    leases.lease(id).await.unwrap();
+}
