@@ -41,12 +41,14 @@ const ANEW: usize = 3;
 ///
 /// # Guarantees
 /// - A read that fails because of a server or a connection is tried at the other endpoints. A write is tried again only if
-///   nothing of it was sent; otherwise its outcome is told as [`Indeterminate`](ErrorKind::Indeterminate).
+///   nothing of it was sent; otherwise its outcome is told as [`Indeterminate`](ErrorKind::Indeterminate), and the next one goes
+///   to another endpoint.
 /// - A watch goes on where it was when its connection is lost, at another endpoint if need be.
 ///
 /// # Caveats
 /// [`Store::progress`] needs an etcd that answers it truly: 3.4.31, 3.5.13 or later. [`Leases::keep_alive`] does not say which
-/// keys a lease has. A backup is in etcd's own format.
+/// keys a lease has. A backup is in etcd's own format. [`Store::status`] and progress need a user who may read all keys. A watch
+/// that is not read holds up to 2 MiB.
 #[derive(Clone, Debug)]
 pub struct EtcdStore(Arc<Shared>);
 
@@ -198,33 +200,43 @@ impl Shared {
     where
         F: Future<Output = Answered<T>>,
     {
-        let mut logged_in = false;
-        let mut left = self.options.endpoints.len();
+        let (mut left, mut logged_in) = (self.options.endpoints.len(), false);
         loop {
+            let connection = self.channel.connection_number();
             let sent = send(self.channel.clone(), request.clone());
-            let sent = self.env.timeout(self.options.timeout, sent).await;
-            let late = || Err(Status::deadline_exceeded("no answer in time"));
-            let status = match sent.unwrap_or_else(|_| late()) {
+            let mut status = match self.in_time(sent).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
+            let turned_away = wants_login(&status);
             if let Some((name, password)) = &self.options.user
-                && wants_login(&status)
-                && !std::mem::replace(&mut logged_in, true)
+                && turned_away
+                && !logged_in
             {
-                let login = self.channel.login(name, password).await;
-                login.map_err(|e| understand(e, op, false))?;
-                continue;
+                let Err(failed) = self.in_time(self.channel.login(name, password)).await else {
+                    logged_in = true;
+                    continue;
+                };
+                status = failed;
             }
             let unsent = status.source().is_some_and(|s| s.is::<channel::NotSent>());
-            let error = understand(status, op, writes && !unsent);
-            let elsewhere = *error.kind() == ErrorKind::Unavailable && !unsent;
+            let error = understand(status, op, writes && !unsent && !turned_away);
+            if matches!(
+                error.kind(),
+                ErrorKind::Unavailable | ErrorKind::Indeterminate
+            ) {
+                self.channel.leave(connection);
+            }
             left -= 1;
-            if !elsewhere || left == 0 {
+            if *error.kind() != ErrorKind::Unavailable || unsent || left == 0 {
                 return Err(error);
             }
-            self.channel.elsewhere();
         }
+    }
+
+    async fn in_time<T>(&self, call: impl Future<Output = Answered<T>>) -> Answered<T> {
+        let answered = self.env.timeout(self.options.timeout, Box::pin(call)).await;
+        answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
@@ -284,7 +296,7 @@ impl Shared {
             return Ok(Revision(known));
         }
         let (mut gone_at, mut there) = (known.max(1), self.revision().await?.0);
-        while there - gone_at > 1 {
+        while there > gone_at + 1 {
             let middle = gone_at + (there - gone_at) / 2;
             if self.gone(middle).await? {
                 gone_at = middle;

@@ -44,6 +44,7 @@ refusals! {
     AUTH_OFF FailedPrecondition "authentication is not enabled"
     AUTH_FAILED InvalidArgument "authentication failed, invalid user ID or password"
     AUTH_TOKEN Unauthenticated "invalid auth token"
+    AUTH_NO_USER InvalidArgument "user name is empty"
     AUTH_OLD InvalidArgument "revision of auth store is old"
     NO_LEADER Unavailable "no leader"
     TIMED_OUT Unavailable "request timed out"
@@ -117,7 +118,7 @@ pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Erro
 
 /// Whether the token that came with the request is not good any more, and a new one may help.
 pub(crate) fn wants_login(status: &Status) -> bool {
-    [AUTH_TOKEN, AUTH_OLD]
+    [AUTH_TOKEN, AUTH_OLD, AUTH_NO_USER]
         .iter()
         .any(|r| (status.code(), status.message()) == (r.0, r.1))
 }

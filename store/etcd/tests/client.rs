@@ -247,7 +247,7 @@ async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
         command.args(["--endpoints", &etcd.url]).args(args);
         assert!(command.output().expect("runs").status.success(), "{args:?}");
     }
-    let options = || ClientOptions::new([etcd.url.clone()]).with_timeout(Duration::from_secs(3));
+    let options = || ClientOptions::new([etcd.url.clone()]).with_timeout(Duration::from_secs(10));
     let refused = EtcdStore::connect(&env, options().with_user("root", "wrong")).await;
     assert_eq!(
         refused.expect_err("a wrong password").kind(),
@@ -258,17 +258,74 @@ async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
         !format!("{options:?}").contains("secret"),
         "no password in logs"
     );
-    let store = EtcdStore::connect(&env, options)
+    let store = EtcdStore::connect(&env, options.clone())
         .await
         .expect("it is let in");
     store.put("k", "v").await.expect("writes");
+    let other = EtcdStore::connect(&env, options)
+        .await
+        .expect("it is let in");
     etcd.restart();
     etcd.answers().await;
     // not its value: a single etcd 3.5.1 that is killed can lose its last write
-    store.get("k").await.expect("logs in again");
+    let together = (0..3).map(|_| store.get("k"));
+    futures::future::try_join_all(together)
+        .await
+        .expect("log in again");
+    let watch = other.watch(WatchRequest::new("k").with_after(Revision(1)));
+    drop(watch.await.expect("a watch logs in again too"));
     store.put("k", "w").await.expect("writes");
     assert_eq!(
         store.get("k").await.expect("reads").expect("there").value,
         "w"
+    );
+}
+
+#[tokio::test]
+async fn writes_that_get_no_answer_together_lead_to_the_next_endpoint() {
+    let good = serve(ServerOptions::default()).await;
+    let silent = Silent(MemoryStore::new(&good.env));
+    let silent = serve_with(&good.env, silent, ServerOptions::default(), None).await;
+    let options =
+        ClientOptions::new([silent.url(), good.url()]).with_timeout(Duration::from_secs(2));
+    let client = EtcdStore::connect(&good.env, options).await.unwrap();
+    for lost in futures::future::join_all([client.put("a", ""), client.put("b", "")]).await {
+        assert_eq!(lost.unwrap_err().kind(), &ErrorKind::Indeterminate);
+    }
+    assert_eq!(client.put("c", "").await.unwrap(), Revision(2));
+}
+
+#[tokio::test]
+async fn watches_that_nobody_reads_hold_up_no_other_call() {
+    let served = serve(ServerOptions::default()).await;
+    let client = served.connect().await;
+    let watches = (0..12).map(|_| client.watch(WatchRequest::new("k")));
+    let _unread = futures::future::try_join_all(watches).await.unwrap();
+    for _ in 0..20 {
+        client.put("k", vec![0; 256 << 10]).await.unwrap();
+        client.get("k").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_watch_is_refused_where_etcd_would_skip_a_compacted_deletion() {
+    let Some(program) = etcd::program("etcd-3.5") else {
+        return;
+    };
+    let etcd = Etcd::start(&program);
+    etcd.answers().await;
+    let store = EtcdStore::connect(&Env::real(), ClientOptions::new([&etcd.url]))
+        .await
+        .unwrap();
+    let written = store.put("k", "v").await.unwrap();
+    store.delete("k").await.unwrap();
+    let oldest = written.next();
+    store.compact(oldest).await.unwrap();
+    let watch = store
+        .watch(WatchRequest::new("k").with_after(written))
+        .await;
+    assert_eq!(
+        watch.map(drop).unwrap_err().kind(),
+        &ErrorKind::Compacted { oldest }
     );
 }

@@ -22,10 +22,11 @@ use tonic::{Status, body::Body};
 
 /// How long a connection may take to be there.
 const CONNECT: Duration = Duration::from_secs(5);
-/// A peer that says nothing for so long is asked whether it is alive, and has as long to answer.
-const ALIVE: Duration = Duration::from_secs(5);
-/// What a server may send before it is read: on one stream, on the connection.
-const WINDOWS: (u32, u32) = (4 << 20, 16 << 20);
+/// A server that says nothing during a call for so long is pinged, and has half as long to answer. etcd hangs up on clients that ping
+/// within 5 s, or without a call.
+const ALIVE: Duration = Duration::from_secs(6);
+/// What a server may send before it is read: on one stream, on the connection. Watches that nobody reads must not use up the second.
+const WINDOWS: (u32, u32) = (2 << 20, i32::MAX as u32);
 
 /// A connection to one of several endpoints, for the clients in [`proto`](crate::proto). Clones share it.
 ///
@@ -165,16 +166,25 @@ impl Channel {
         })))
     }
 
-    /// Begins again with the next endpoint: this one answers, but not as it should.
-    pub(crate) fn elsewhere(&self) {
+    /// The number of the connection that the next request takes.
+    pub(crate) fn connection_number(&self) -> u64 {
+        let state = self.0.state();
+        state.count + u64::from(state.connection.is_none())
+    }
+
+    /// Goes on with the endpoint after that of connection `number`, however many requests have failed there.
+    pub(crate) fn leave(&self, number: u64) {
         let mut state = self.0.state();
-        state.connection = None;
-        state.endpoint += 1;
+        if state.count == number
+            && let Some(connection) = state.connection.take()
+        {
+            let connected = connection.peek().and_then(|c| c.as_ref().ok());
+            state.endpoint = connected.map_or(state.endpoint, |c| c.endpoint) + 1;
+        }
     }
 
     /// Shows who we are from now on.
     pub(crate) async fn login(&self, user: &str, password: &str) -> Result<(), Status> {
-        self.0.state().token = None;
         let request = AuthenticateRequest {
             name: user.to_owned(),
             password: password.to_owned(),
@@ -262,8 +272,7 @@ impl Inner {
             .initial_stream_window_size(WINDOWS.0)
             .initial_connection_window_size(WINDOWS.1)
             .keep_alive_interval(ALIVE)
-            .keep_alive_timeout(ALIVE)
-            .keep_alive_while_idle(true)
+            .keep_alive_timeout(ALIVE / 2)
             .handshake(TokioIo::new(socket.clone()))
             .await?;
         let work = async move {
@@ -279,7 +288,9 @@ impl Inner {
         self: Arc<Self>,
         mut request: http::Request<Body>,
     ) -> Result<http::Response<Incoming>, Status> {
-        if let Some(token) = self.state().token.clone() {
+        if let Some(token) = self.state().token.clone()
+            && request.uri().path() != "/etcdserverpb.Auth/Authenticate"
+        {
             request.headers_mut().insert("token", token);
         }
         let path = request.uri().path_and_query().cloned();

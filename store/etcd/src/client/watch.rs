@@ -9,7 +9,8 @@ use crate::{
 };
 use futures::{future::BoxFuture, stream};
 use luthier_store::{
-    Changes, Error, ErrorKind, Event, Result, Revision, WatchRequest, WatchStream,
+    Changes, Error, ErrorKind, Event, Keys, RangeRequest, Result, Revision, WatchRequest,
+    WatchStream,
 };
 use std::{
     collections::VecDeque,
@@ -63,7 +64,7 @@ pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<
     // The revision is ours from the beginning, so that a connection lost before the first change loses none.
     let after = match request.after {
         Some(after) => after,
-        None => shared.revision().await?,
+        None => shared.range(probe(&request)).await?.revision,
     };
     let mut watch = Watch::new(shared, request, after);
     watch.connect().await?;
@@ -80,6 +81,13 @@ pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<
     Ok(Box::pin(items))
 }
 
+/// A read that costs nothing, and that whoever may watch is allowed.
+fn probe(watch: &WatchRequest) -> RangeRequest {
+    let (first, _) = wire::range_of(watch.keys.clone());
+    let key = if first.is_empty() { "\0".into() } else { first };
+    RangeRequest::new(Keys::One(key)).with_count_only()
+}
+
 /// Opens a watch at a server. It is registered when this returns.
 async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Status> {
     let (asks, mut taken) = mpsc::channel(4);
@@ -94,7 +102,8 @@ async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Stat
     request.metadata_mut().insert("hasleader", leader);
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(request).await?.into_inner();
-    let created = responses.message().await?.unwrap_or_default();
+    let created = responses.message().await?;
+    let created = created.ok_or_else(|| Status::unavailable("the server closed the stream"))?;
     if created.canceled || !created.created {
         return Err(Status::invalid_argument(created.cancel_reason));
     }
@@ -116,6 +125,13 @@ impl Watch {
 
     /// Opens it at any server, after what was seen.
     async fn connect(&mut self) -> Result<()> {
+        // etcd lets a watch begin at the compacted revision, without its deletions (etcd#18089) or previous values. This read also
+        // renews a token that has expired, which a watch is not told in a way to rely on.
+        let probe = probe(&self.request).with_revision(self.seen).with_stale();
+        match self.shared.range(probe).await {
+            Err(e) if !matches!(e.kind(), ErrorKind::Future { .. }) => return Err(e),
+            _ => {}
+        }
         let (key, range_end) = wire::range_of(self.request.keys.clone());
         let create = WatchCreateRequest {
             key,
@@ -175,7 +191,15 @@ impl Watch {
     }
 
     fn take(&mut self, response: WatchResponse, wanted: Revision) -> Result<()> {
-        if response.compact_revision > 0 {
+        let lacks_prev = |e: &crate::proto::Event| {
+            e.prev_kv.is_none()
+                && e.kv
+                    .as_ref()
+                    .is_some_and(|kv| kv.create_revision != kv.mod_revision)
+        };
+        if response.compact_revision > 0
+            || self.request.prev && response.events.iter().any(lacks_prev)
+        {
             let oldest = Revision::default();
             return Err(Error::new(ErrorKind::Compacted { oldest }, "watch")
                 .with_key(self.request.keys.start()));

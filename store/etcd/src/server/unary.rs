@@ -71,12 +71,12 @@ async fn read(
     mut body: impl hyper::body::Body<Data = Bytes, Error: ToString> + Unpin,
 ) -> Result<Bytes, Status> {
     let (limit, mut all) = (core.options.request + SLACK, BytesMut::new());
-    let mut large: Option<(Held, BoxFuture<'static, ()>)> = None;
+    let (mut held, mut deadline) = (vec![], None);
     loop {
-        let deadline = OptionFuture::from(large.as_mut().map(|(_, deadline)| deadline));
+        let late = OptionFuture::from(deadline.as_mut());
         let frame = luthier_env::select! {
             frame = body.frame() => frame,
-            Some(()) = deadline => return Err(Status::deadline_exceeded("grpc: the rest of the request did not come")),
+            Some(()) = late => return Err(Status::deadline_exceeded("grpc: the rest of the request did not come")),
         };
         let Some(frame) = frame else { break };
         let frame = frame.map_err(|e| Status::cancelled(e.to_string()))?;
@@ -87,8 +87,9 @@ async fn read(
         if all.len() > PREFIX + length {
             break;
         }
-        if all.len() >= SMALL && large.is_none() {
-            large = Some((core.requests.hold(length)?, core.env.sleep(PATIENCE)));
+        while held.len() < all.len() / SMALL {
+            held.push(core.requests.hold(SMALL)?);
+            deadline.get_or_insert_with(|| core.env.sleep(PATIENCE));
         }
     }
     if announced(&all, limit)?.is_none_or(|length| all.len() != PREFIX + length) {
@@ -126,7 +127,7 @@ mod tests {
     fn core() -> Arc<Core> {
         let env = luthier_env::Env::simulated(1);
         let store = Arc::new(luthier_store::MemoryStore::new(&env));
-        let options = crate::ServerOptions::default().with_replies(2 << 20);
+        let options = crate::ServerOptions::default().with_replies(1 << 20);
         crate::EtcdServer::new(&env, store, options).core
     }
 
