@@ -415,6 +415,9 @@ pub(crate) enum Member {
     },
     /// Make this master, which must not run, the only one: for when most of the others are lost for good
     Recover {
+        /// Say what would be kept and lost, and change nothing
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         data: DataDir,
     },

@@ -36,7 +36,7 @@ pub(crate) async fn run(command: Member) -> Outcome {
         Member::List { api } => list(&api).await,
         Member::Remove { api, id } => remove(&api, &id).await,
         Member::Promote { api, id } => promote(&api, &id).await,
-        Member::Recover { data } => recover(&data.data_dir).await,
+        Member::Recover { data, dry_run } => recover(&data.data_dir, dry_run).await,
     }
 }
 
@@ -201,13 +201,17 @@ pub(crate) fn store(dir: &Path) -> Outcome<PathBuf> {
     }
 }
 
-async fn recover(dir: &Path) -> Outcome {
+async fn recover(dir: &Path, dry_run: bool) -> Outcome {
+    check(dir).await?;
+    println!(
+        "A recovery keeps all of that, removes the other masters, and loses every later revision that they have."
+    );
+    if dry_run {
+        return Ok(());
+    }
     let left = RaftStore::recover(&Env::real(), store(dir)?).await;
     let left = left.map_err(|e| e.to_string())?;
-    println!(
-        "{} is the only master now, with all that it ever had. What the others had beyond that is lost.",
-        dir.display()
-    );
+    println!("{} is the only master now.", dir.display());
     println!(
         "Clients list everything again, as the next revision is {}. Start it, and add others with `luthier member add`.",
         left.state.status().revision.next()
@@ -220,6 +224,11 @@ pub(crate) async fn check(dir: &Path) -> Outcome {
     let found = found.map_err(|e| e.to_string())?;
     let status = found.state.status();
     println!("{} is whole", dir.display());
+    if let Some((file, at)) = &found.torn {
+        println!(
+            "  but for an unfinished last record in {file} at byte {at}, as a crash leaves one: a start drops it"
+        );
+    }
     println!(
         "  master {:x}, revision {}, {} keys",
         found.member, status.revision, status.keys

@@ -96,8 +96,14 @@ async fn restore(args: &Restore) -> Outcome {
     let objects = RangeRequest::new(Keys::prefix("/registry/core/")).with_limit(1);
     let of_a_master = state.range(&objects).is_ok_and(|found| found.count > 0);
     let summary = summary(&state);
-    let restored = RaftStore::restore(&Env::real(), store, Options::default(), state).await;
+    // a server would take half a store for a new one
+    let half = data.join("store.restoring");
+    let _ = std::fs::remove_dir_all(&half);
+    let restored = RaftStore::restore(&Env::real(), &half, Options::default(), state).await;
     restored.map_err(|e| e.to_string())?;
+    let moved =
+        std::fs::rename(&half, &store).and_then(|()| File::open(&args.data.data_dir)?.sync_all());
+    moved.map_err(|e| explain(&store, &e))?;
     println!(
         "{} is the only member of a new cluster: {summary}",
         args.data.data_dir.display()

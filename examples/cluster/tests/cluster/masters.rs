@@ -25,6 +25,9 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     assert!(alone.ended());
     let whole = a.sh("luthier check data");
     assert!(whole.contains("is whole"), "{whole}");
+    let plan = a.sh("luthier member recover --dry-run --data-dir data");
+    assert!(plan.contains("loses every later revision"), "{plan}");
+    assert_eq!(a.sh("luthier check data"), whole);
 
     let first = a.master(&["--cluster-init"]);
     let worker = a.sh("luthier token create");
