@@ -55,3 +55,17 @@ async fn garbage_at_the_peer_port_disturbs_nobody() {
     b.close().await;
     a.close().await;
 }
+
+#[tokio::test]
+async fn silent_strangers_make_way_before_their_time_is_up() {
+    let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
+    let tls = tls(&env, &Authority::create(&env, "luthier").unwrap(), MASTERS);
+    let (a, address) = open(&env, dir.path(), tls, &[]).await;
+    let (began, mut strangers) = (env.now(), vec![]);
+    for _ in 0..130 {
+        strangers.push(TcpStream::connect(&address).await.unwrap());
+    }
+    strangers[0].read_u8().await.unwrap_err();
+    assert!((env.now() - began).as_secs() < 5, "it has only timed out");
+    a.close().await;
+}
