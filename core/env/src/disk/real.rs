@@ -76,10 +76,20 @@ impl Disk for RealDisk {
     fn lock(&self) -> io::Result<DiskLock> {
         let file = self.file(LOCK, OpenOptions::new().create(true))?;
         match file.try_lock() {
-            Ok(()) => Ok(DiskLock::new(file)),
+            Ok(()) => Ok(DiskLock::new(Locked(file))),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(e)) => Err(e),
         }
+    }
+}
+
+/// Closing the file would not free the lock while a child process, between fork and exec, has a copy of the descriptor.
+#[derive(Debug)]
+struct Locked(File);
+
+impl Drop for Locked {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
     }
 }
 

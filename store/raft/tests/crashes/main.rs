@@ -481,3 +481,19 @@ async fn no_damage_loses_anything_without_a_word() {
     }
     assert!(noticed > 100, "{noticed}");
 }
+
+#[test]
+fn a_directory_is_free_at_once_while_other_threads_start_processes() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = luthier_env::RealDisk::new(dir.path()).unwrap();
+    std::thread::scope(|scope| {
+        let forks = scope.spawn(|| {
+            for _ in 0..100 {
+                std::process::Command::new("true").status().unwrap();
+            }
+        });
+        while !forks.is_finished() {
+            luthier_env::Disk::lock(&disk).unwrap();
+        }
+    });
+}
