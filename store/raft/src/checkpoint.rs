@@ -13,8 +13,8 @@ use std::{io, sync::Arc};
 const KIND: [u8; 8] = *b"LUTHSTAT";
 /// Length and checksum before each piece. The last piece is empty, and has the number of pieces in place of the checksum.
 const HEAD: usize = 8;
-/// Bytes between two syncs where no commit waits for the disk.
-const BULK: usize = 4 << 20;
+/// Bytes between two syncs where no commit of this member waits for the disk.
+const BULK: usize = 512 << 10;
 
 /// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
 /// superseded: so a state that came from another member replaces state and log in one step.
