@@ -45,9 +45,15 @@ fn reply<T>(answer: T, held: Held) -> Response<T> {
 impl Kv for KvService {
     async fn range(&self, r: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (request, shape) = range::read(r.into_inner())?;
-        let (found, held) = self.0.read(request, shape).await?;
+        let (mut found, held) = self.0.read(request, shape.as_ref()).await?;
         let header = self.0.header(found.revision);
-        Ok(reply(txn::range_answer(header, found), held))
+        let finish = move || {
+            if let Some(shape) = shape {
+                shape.apply(&mut found);
+            }
+            txn::range_answer(header, found)
+        };
+        Ok(reply(held.work(&self.0.env, finish).await?, held))
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -104,7 +110,8 @@ impl Kv for KvService {
         let (txn, shapes) = txn::read(r, self.0.options.txn_ops)?;
         let (done, held) = self.0.transact(txn).await?;
         let header = self.0.header(done.revision);
-        Ok(reply(txn::txn_answer(header, done, &shapes), held))
+        let finish = move || txn::txn_answer(header, done, &shapes);
+        Ok(reply(held.work(&self.0.env, finish).await?, held))
     }
 
     async fn compact(
@@ -154,14 +161,14 @@ impl Core {
         }
     }
 
-    /// Reads in pages, so that an answer too large to be on the way is noticed before it is made.
+    /// Reads in pages, so that an answer too large to be on the way is noticed before it is made, and others have their turn.
     async fn read(
         &self,
         request: store::RangeRequest,
-        shape: Option<Shape>,
+        shape: Option<&Shape>,
     ) -> Result<(store::RangeResponse, Held), Status> {
         for _ in 0..ANEW {
-            match self.read_once(request.clone(), shape.as_ref()).await {
+            match self.read_once(request.clone(), shape).await {
                 Ok(read) => return read,
                 Err(e) if request.at.is_some() => return Err(refuse(&e)),
                 Err(e) if matches!(e.kind(), ErrorKind::Compacted { .. }) => {}
@@ -191,9 +198,11 @@ impl Core {
         found.count = known.unwrap_or(found.count);
         let mut bytes = range::size(&found.kvs);
         while found.more && found.kvs.len() < wanted {
-            if let Err(full) = self.replies.hold(bytes) {
-                return Ok(Err(full));
-            }
+            let _held = match self.replies.hold(bytes) {
+                Ok(held) => held,
+                Err(full) => return Ok(Err(full)),
+            };
+            tokio::task::yield_now().await;
             page = rest(&page, &found).with_limit((wanted - found.kvs.len()).min(PAGE));
             if let Some(shape) = shape.filter(|shape| shape.can_thin(&found.kvs)) {
                 shape.thin(&mut found.kvs);
@@ -205,8 +214,8 @@ impl Core {
             found.more = next.more;
         }
         self.totals.note(&request, &found);
-        if let Some(shape) = shape {
-            shape.apply(&mut found);
+        if let Some(shape) = shape.filter(|shape| shape.can_thin(&found.kvs)) {
+            shape.thin(&mut found.kvs);
             bytes = range::size(&found.kvs);
         }
         Ok(self.replies.hold(bytes).map(|held| (found, held)))
@@ -277,5 +286,27 @@ impl Parts {
         }
         let range_response = Some(part);
         Ok(Some((RangeStreamResponse { range_response }, self)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EtcdServer, ServerOptions};
+    use futures::FutureExt;
+    use luthier_store::{Keys, MemoryStore, StoreExt};
+
+    #[tokio::test]
+    async fn a_long_read_lets_a_write_in_between_and_does_not_see_it() {
+        let env = luthier_env::Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        for n in 0..=PAGE {
+            store.put(n.to_string(), "").await.unwrap();
+        }
+        let core = EtcdServer::new(&env, store.clone(), ServerOptions::default()).core;
+        let mut read = Box::pin(core.read(store::RangeRequest::new(Keys::all()), None));
+        assert!(read.as_mut().now_or_never().is_none());
+        store.put("later", "").await.unwrap();
+        assert_eq!(read.await.unwrap().0.kvs.len(), PAGE + 1);
     }
 }

@@ -42,6 +42,7 @@ impl Core {
             match page.kvs.last() {
                 Some(last) if page.more => {
                     keys = Keys::all().after(&last.key);
+                    tokio::task::yield_now().await;
                 }
                 _ => return Ok(hasher.finalize()),
             }

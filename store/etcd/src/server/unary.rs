@@ -41,13 +41,16 @@ pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
         }
         let message = read(&kv.0, body).await?;
         let call = T::decode(message).map(|request| method(&kv, Request::new(request)));
-        reply(call.map_err(|e| Status::internal(e.to_string()))?.await?)
+        let answer = call.map_err(|e| Status::internal(e.to_string()))?.await?;
+        let held: Held = answer.extensions().get().cloned().unwrap_or_default();
+        let message = answer.into_inner();
+        let data = held.work(&kv.0.env, move || encode(&message)).await??;
+        Ok(reply(held.until_sent(data)))
     };
     Box::pin(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))))
 }
 
-fn reply(answer: Response<impl Message>) -> Result<http::Response<Body>, Status> {
-    let (_, answer, mut extensions) = answer.into_parts();
+fn encode(answer: &impl Message) -> Result<Vec<u8>, Status> {
     let length = answer.encoded_len();
     let announced =
         u32::try_from(length).map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
@@ -55,15 +58,18 @@ fn reply(answer: Response<impl Message>) -> Result<http::Response<Body>, Status>
     data.push(0);
     data.extend(announced.to_be_bytes());
     answer.encode_raw(&mut data);
+    Ok(data)
+}
+
+fn reply(data: Bytes) -> http::Response<Body> {
     let ok = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let held: Held = extensions.remove().unwrap_or_default();
-    let frames = [Frame::data(held.until_sent(data)), Frame::trailers(ok)];
+    let frames = [Frame::data(data), Frame::trailers(ok)];
     let frames = futures::stream::iter(frames.into_iter().map(Ok::<_, std::convert::Infallible>));
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    Ok(response)
+    response
 }
 
 async fn read(
