@@ -29,7 +29,11 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     let tls = tls(&args)?;
     let mut listeners = vec![];
     for url in &args.listen_client_urls {
-        listeners.push(listen(url.trim(), tls.as_ref()).await?);
+        listeners.push(listen("--listen-client-urls", url.trim(), tls.as_ref()).await?);
+    }
+    let mut probed = vec![];
+    for url in &args.listen_metrics_urls {
+        probed.push(listen("--listen-metrics-urls", url.trim(), tls.as_ref()).await?);
     }
     let urls = match &args.advertise_client_urls[..] {
         [] => listeners.iter().map(|l| l.url.clone()).collect(),
@@ -55,6 +59,12 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         .with_progress(args.watch_progress_notify_interval);
     let server = EtcdServer::new(&env, store.clone(), options);
     let mut serving = vec![];
+    for Listening { url, listener, tls } in probed {
+        let (server, stop) = (server.clone(), stop.clone());
+        let serve = async move { server.serve_probes(listener, tls, stop).await };
+        serving.push(env.spawn("etcd/probes", serve));
+        println!("metrics and health are served at {url}");
+    }
     for Listening { url, listener, tls } in listeners {
         let (server, stop) = (server.clone(), stop.clone());
         let serve = async move { server.serve(listener, tls, stop).await };
@@ -80,8 +90,8 @@ struct Listening {
     tls: Option<Arc<ServerConfig>>,
 }
 
-async fn listen(url: &str, tls: Option<&Arc<ServerConfig>>) -> Outcome<Listening> {
-    let failed = |why: String| format!("--listen-client-urls: {url}: {why}");
+async fn listen(flag: &str, url: &str, tls: Option<&Arc<ServerConfig>>) -> Outcome<Listening> {
+    let failed = |why: String| format!("{flag}: {url}: {why}");
     let (scheme, address) = url
         .split_once("://")
         .ok_or_else(|| failed("it is no URL such as http://localhost:2379".to_owned()))?;

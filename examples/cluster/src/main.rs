@@ -38,8 +38,12 @@ fn main() -> ExitCode {
         .init();
     // Fails only where it is installed already
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
+    let workers = match cli.command {
+        Some(Command::Etcd(_)) => luthier_store_etcd::EtcdServer::worker_threads(),
+        _ => 2,
+    };
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(workers)
         .enable_all()
         .build();
     let result = match runtime {

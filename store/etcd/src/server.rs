@@ -23,6 +23,7 @@ mod watch;
 use crate::proto::ResponseHeader;
 pub use cluster::peer_address;
 use flight::Flight;
+use http::Offer;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
 use std::{sync::Arc, task::Context, time::Duration};
@@ -176,6 +177,11 @@ impl EtcdServer {
         Self { core }
     }
 
+    /// Worker threads for a runtime that does little but this: one for each core, less one for the store's own thread.
+    pub fn worker_threads() -> usize {
+        std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
+    }
+
     /// Answers on `listener` until `stop`, then lets answers under way come to their end. With a TLS configuration that
     /// asks for client certificates, only their owners get in.
     pub async fn serve(
@@ -184,20 +190,38 @@ impl EtcdServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        let accept = move |cx: &mut Context<'_>| {
-            listener.poll_accept(cx).map_ok(|(stream, _)| {
-                let _ = stream.set_nodelay(true);
-                stream
-            })
-        };
-        http::serve(self.core.clone(), accept, tls, stop).await;
+        http::serve(
+            self.core.clone(),
+            Offer::Everything,
+            http::tcp(listener),
+            tls,
+            stop,
+        )
+        .await;
+    }
+
+    /// [`serve`](Self::serve) without gRPC, and so without access to any key: `/metrics`, `/health`, `/livez`, `/readyz` and `/version`.
+    pub async fn serve_probes(
+        &self,
+        listener: TcpListener,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        stop: Cancel,
+    ) {
+        http::serve(
+            self.core.clone(),
+            Offer::Probes,
+            http::tcp(listener),
+            tls,
+            stop,
+        )
+        .await;
     }
 
     /// [`serve`](Self::serve) on a Unix socket: the permissions of its path decide who gets in.
     pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
         let accept =
             move |cx: &mut Context<'_>| listener.poll_accept(cx).map_ok(|(stream, _)| stream);
-        http::serve(self.core.clone(), accept, None, stop).await;
+        http::serve(self.core.clone(), Offer::Everything, accept, None, stop).await;
     }
 }
 

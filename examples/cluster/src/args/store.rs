@@ -23,6 +23,9 @@ pub(crate) struct Etcd {
     /// Where clients are told to come; where it listens, if not given
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub(crate) advertise_client_urls: Vec<String>,
+    /// Where to serve metrics and health, and no keys
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    pub(crate) listen_metrics_urls: Vec<String>,
     /// The server's certificate, for https
     #[arg(long, value_name = "FILE", requires = "key_file")]
     pub(crate) cert_file: Option<PathBuf>,

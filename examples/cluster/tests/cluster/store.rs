@@ -172,6 +172,16 @@ fn the_quota_raises_an_alarm_that_survives_a_kill_until_etcdctl_disarms_it() {
 }
 
 #[test]
+fn the_metrics_url_serves_probes_and_no_keys() {
+    let Some(p) = place() else { return };
+    let _served = start(&p, 1, "--listen-metrics-urls http://$IP:2372", SERVES);
+    sh(&p, "ctl 1 put k v");
+    assert_eq!(metric(&p, 2, "etcd_debugging_mvcc_keys_total"), 1);
+    assert!(get(&p, 2, "/readyz").ends_with("ok\n"));
+    refused(&p, "ctl 2 get k", "404");
+}
+
+#[test]
 fn a_master_beyond_its_quota_restarts_reads_and_deletes() {
     let Some(p) = place() else { return };
     let start = || p.master(&["--quota-backend-bytes", "2000000"]);

@@ -14,6 +14,7 @@ mod tails;
 
 use load::{KEYS, ROWS};
 use luthier_env::Env;
+use luthier_store_etcd::EtcdServer;
 use report::{Report, median};
 use servers::{Kind, Server};
 use std::process::ExitCode;
@@ -23,25 +24,33 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// Of the server that answers constants: where the client is the limit, that is enough.
 const SHARE: f64 = 0.8;
 
-#[tokio::main(worker_threads = 2)]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     // as in any real program: without a subscriber, each span of h2 is offered to the `log` crate
     let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
-    let env = Env::real();
-    let done = match &args[..] {
-        ["--serve", what @ ..] => servers::serve(&env, what).await,
-        ["--download", url] => tails::download(&env, url).await,
-        args => measure(&env, args).await,
-    };
-    match done {
+    match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("{why}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn run(args: &[&str]) -> Outcome {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if matches!(args, ["--serve", what, ..] if *what != "constants") {
+        runtime.worker_threads(EtcdServer::worker_threads()); // as `luthier etcd`
+    }
+    runtime.enable_all().build()?.block_on(async {
+        let env = Env::real();
+        match args {
+            ["--serve", what @ ..] => servers::serve(&env, what).await,
+            ["--download", url] => tails::download(&env, url).await,
+            args => measure(&env, args).await,
+        }
+    })
 }
 
 async fn measure(env: &Env, args: &[&str]) -> Outcome {

@@ -25,6 +25,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Status, body::Body, server::NamedService};
 use tower::{Service, ServiceExt};
@@ -40,15 +41,35 @@ const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
 /// Beyond a request's own limit, so that it is refused in the right words and not by the transport.
 pub(super) const SLACK: usize = 512 << 10;
 
+/// What a listener answers.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Offer {
+    Everything,
+    Probes,
+}
+
+/// Accepts connections that send without delay.
+pub(super) fn tcp(
+    listener: TcpListener,
+) -> impl Fn(&mut Context<'_>) -> Poll<io::Result<TcpStream>> {
+    move |cx| {
+        listener.poll_accept(cx).map_ok(|(stream, _)| {
+            let _ = stream.set_nodelay(true);
+            stream
+        })
+    }
+}
+
 pub(super) async fn serve<S: Socket>(
     core: Arc<Core>,
+    offer: Offer,
     accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<S>>,
     tls: Option<Arc<rustls::ServerConfig>>,
     stop: Cancel,
 ) {
     let env = core.env.clone();
     let acceptor = tls.map(TlsAcceptor::from);
-    let services = Arc::new(Services::new(core));
+    let services = Arc::new(Services::new(core, offer));
     let closing = Cancel::new();
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     loop {
@@ -136,7 +157,9 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
     fn call(&self, request: http::Request<Incoming>) -> Answering {
         let core = self.0.core.clone();
         let grpc = request.headers().get(CONTENT_TYPE);
-        if !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc")) {
+        if self.0.offer == Offer::Probes
+            || !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"))
+        {
             return Box::pin(async move { Ok(core.probe(request.uri().path()).await) });
         }
         match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
@@ -157,6 +180,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
 /// Everything that can be called, by the name of its service.
 struct Services {
     core: Arc<Core>,
+    offer: Offer,
     kv: proto::kv_server::KvServer<KvService>,
     lease: proto::lease_server::LeaseServer<LeaseService>,
     maintenance: proto::maintenance_server::MaintenanceServer<MaintenanceService>,
@@ -178,7 +202,7 @@ fn named<S: NamedService>(_: &S) -> &'static str {
 }
 
 impl Services {
-    fn new(core: Arc<Core>) -> Self {
+    fn new(core: Arc<Core>, offer: Offer) -> Self {
         Self {
             kv: proto::kv_server::KvServer::new(KvService(core.clone()))
                 .max_decoding_message_size(SMALL)
@@ -199,6 +223,7 @@ impl Services {
                 ),
             ),
             core,
+            offer,
         }
     }
 
