@@ -29,6 +29,11 @@ pub(crate) fn keys(key: Bytes, end: Bytes) -> Keys {
     }
 }
 
+/// Whether no key can lie from `key` to `end`.
+pub(crate) fn is_empty(key: &[u8], end: &[u8]) -> bool {
+    !matches!(end, [] | END) && end <= key
+}
+
 /// `key` and `range_end`.
 pub(crate) fn range_of(keys: Keys) -> (Bytes, Bytes) {
     let named = |key: Bytes| if key.is_empty() { END.into() } else { key };

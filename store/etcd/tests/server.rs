@@ -709,3 +709,84 @@ async fn a_lease_is_kept_alive_on_a_stream() {
         -1
     );
 }
+
+fn doing(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    TxnRequest {
+        success: requests.into_iter().map(op).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn a_read_before_the_first_change_of_a_transaction_names_the_revision_before() {
+    let s = serve(ServerOptions::default()).await;
+    let before = s.put("a", "1").await;
+    let read = || Request::RequestRange(all());
+    let done = s
+        .txn(doing([
+            read(),
+            Request::RequestTxn(doing([put("b", "1")])),
+            read(),
+        ]))
+        .await;
+    let named = done
+        .responses
+        .into_iter()
+        .filter_map(|r| match r.response? {
+            Response::ResponseRange(found) => Some(found.header?.revision),
+            _ => None,
+        });
+    assert_eq!(named.collect::<Vec<_>>(), [before, before + 1]);
+}
+
+#[tokio::test]
+async fn a_transaction_that_is_nested_too_deep_has_too_many_operations() {
+    let s = serve(ServerOptions::default()).await;
+    let nested =
+        |levels| (1..levels).fold(doing([]), |inner, _| doing([Request::RequestTxn(inner)]));
+    s.txn(nested(16)).await;
+    let refused = s.kv().txn(nested(17)).await.unwrap_err();
+    assert!(
+        refused.message().contains("too many operations"),
+        "{refused}"
+    );
+}
+
+#[tokio::test]
+async fn a_watch_of_no_keys_or_from_a_negative_revision_is_refused() {
+    let s = serve(ServerOptions::default()).await;
+    let mut t = Talk::open(&s).await;
+    for (end, start_revision, why) in [
+        ("a", 0, "range is empty"),
+        ("c", 0, "range is empty"),
+        ("", -1, "compacted"),
+    ] {
+        let r = t
+            .create(WatchCreateRequest {
+                range_end: end.into(),
+                start_revision,
+                ..watch("c")
+            })
+            .await;
+        assert!(
+            r.canceled && r.watch_id == -1 && r.cancel_reason.contains(why),
+            "{r:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_client_end_watches_no_keys_as_any_store_does() {
+    let s = serve(ServerOptions::default()).await;
+    let (client, none) = (
+        s.connect().await,
+        luthier_store::Keys::Between("c".into(), "a".into()),
+    );
+    let mut watch = client
+        .watch(luthier_store::WatchRequest::new(none).with_progress())
+        .await
+        .unwrap();
+    s.put("-", "").await;
+    client.progress().await.unwrap();
+    assert_eq!(watch.next().await.unwrap().unwrap().events, []);
+}

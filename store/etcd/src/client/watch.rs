@@ -2,7 +2,7 @@ use super::{Channel, Shared};
 use crate::{
     proto::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest as Ask, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
     },
     status::understand,
     wire,
@@ -133,13 +133,18 @@ impl Watch {
             _ => {}
         }
         let (key, range_end) = wire::range_of(self.request.keys.clone());
-        let create = WatchCreateRequest {
+        let mut create = WatchCreateRequest {
             key,
             range_end,
             start_revision: wire::signed(self.seen.next().0),
             prev_kv: self.request.prev,
             ..WatchCreateRequest::default()
         };
+        if wire::is_empty(&create.key, &create.range_end) {
+            // etcd refuses that: one key, of which nothing is wanted
+            create.range_end.clear();
+            create.filters = vec![FilterType::Noput.into(), FilterType::Nodelete.into()];
+        }
         self.stream = Some(self.shared.ask("watch", create, open).await?);
         Ok(())
     }

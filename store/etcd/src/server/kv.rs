@@ -120,7 +120,7 @@ impl Kv for KvService {
     ) -> Result<Response<CompactionResponse>, Status> {
         let to = Revision(wire::unsigned(r.into_inner().revision));
         let status = self.0.store.status().await.map_err(|e| refuse(&e))?;
-        if to <= status.compacted && to != Revision(0) {
+        if to <= status.compacted && status.compacted != Revision(0) {
             return Err(COMPACTED.into());
         }
         self.0.store.compact(to).await.map_err(|e| refuse(&e))?;

@@ -15,6 +15,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The longest lease in seconds, as with etcd.
 const LONGEST: i64 = 9_000_000_000;
+/// A shorter lease would not outlast an election. It is granted so many seconds, as by etcd.
+const SHORTEST: i64 = 2;
 /// Renewals of one stream that are under way together: each waits for a commit.
 const RENEWALS: usize = 64;
 
@@ -60,7 +62,7 @@ impl Lease for LeaseService {
         if r.ttl > LONGEST {
             return Err(LEASE_TOO_LONG.into());
         }
-        let ttl = Duration::from_secs(wire::unsigned(r.ttl));
+        let ttl = Duration::from_secs(wire::unsigned(r.ttl.max(SHORTEST)));
         let id = (r.id != 0).then_some(LeaseId(r.id));
         let lease = self.0.leases()?.grant(ttl, id).await;
         let lease = lease.map_err(|e| refuse(&e))?;

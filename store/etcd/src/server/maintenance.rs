@@ -142,7 +142,10 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(HashKvResponse {
             header: self.0.header(status.revision),
             hash: self.0.hash(at).await?,
-            compact_revision: wire::signed(status.compacted.0),
+            compact_revision: match status.compacted {
+                Revision(0) => -1,
+                Revision(to) => wire::signed(to),
+            },
             hash_revision: wire::signed(at.0),
         }))
     }

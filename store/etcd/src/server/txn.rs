@@ -16,6 +16,9 @@ use luthier_store::{
 };
 use tonic::Status;
 
+/// Of transactions within each other: what [`Txn::check`] allows.
+const LEVELS: usize = 16;
+
 /// What is left to do with the answers of a transaction: of its first side, and of its second.
 pub(crate) type Shapes = [Vec<Left>; 2];
 
@@ -29,6 +32,11 @@ pub(crate) enum Left {
 
 /// Reads a transaction that may have `room` operations in a row.
 pub(crate) fn read(t: proto::TxnRequest, room: usize) -> Result<(Txn, Shapes), Status> {
+    nested(t, room, LEVELS)
+}
+
+fn nested(t: proto::TxnRequest, room: usize, levels: usize) -> Result<(Txn, Shapes), Status> {
+    let levels = levels.checked_sub(1).ok_or(TOO_MANY_OPS)?;
     let most = t.compare.len().max(t.success.len()).max(t.failure.len());
     let room = room.checked_sub(most).ok_or(TOO_MANY_OPS)?;
     let mut txn = Txn::new();
@@ -38,7 +46,7 @@ pub(crate) fn read(t: proto::TxnRequest, room: usize) -> Result<(Txn, Shapes), S
         .map(compare)
         .collect::<Result<_, _>>()?;
     let side = |ops: Vec<proto::RequestOp>| -> Result<(Vec<Op>, Vec<Left>), Status> {
-        let both: Result<Vec<_>, _> = ops.into_iter().map(|o| op(o, room)).collect();
+        let both: Result<Vec<_>, _> = ops.into_iter().map(|o| op(o, room, levels)).collect();
         Ok(both?.into_iter().unzip())
     };
     let (then, first) = side(t.success)?;
@@ -47,7 +55,7 @@ pub(crate) fn read(t: proto::TxnRequest, room: usize) -> Result<(Txn, Shapes), S
     Ok((txn, [first, second]))
 }
 
-fn op(op: proto::RequestOp, room: usize) -> Result<(Op, Left), Status> {
+fn op(op: proto::RequestOp, room: usize, levels: usize) -> Result<(Op, Left), Status> {
     use request_op::Request;
     Ok(match op.request.ok_or(KEY_NOT_FOUND)? {
         Request::RequestRange(r) => {
@@ -57,7 +65,7 @@ fn op(op: proto::RequestOp, room: usize) -> Result<(Op, Left), Status> {
         Request::RequestPut(p) => (put(p)?.into(), Left::Nothing),
         Request::RequestDeleteRange(d) => (delete(d)?.into(), Left::Nothing),
         Request::RequestTxn(t) => {
-            let (txn, shapes) = read(t, room)?;
+            let (txn, shapes) = nested(t, room, levels)?;
             (txn.into(), Left::Within(shapes))
         }
     })
@@ -101,13 +109,11 @@ fn compare(c: proto::Compare) -> Result<Compare, Status> {
         CompareResult::Less => Is::Less,
     };
     let target = CompareTarget::try_from(c.target).map_err(unknown)?;
-    let number = match &c.target_union {
-        Some(
-            TargetUnion::Version(n)
-            | TargetUnion::CreateRevision(n)
-            | TargetUnion::ModRevision(n)
-            | TargetUnion::Lease(n),
-        ) => *n,
+    let number = match (target, &c.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(n)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(n)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(n)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(n))) => *n,
         _ => 0,
     };
     // No figure but a lease is negative, and none is the largest there is: so the one can be said with the other.
@@ -128,30 +134,54 @@ fn compare(c: proto::Compare) -> Result<Compare, Status> {
     Ok(Compare::new(wire::keys(c.key, c.range_end), is, with))
 }
 
-/// The answer of a whole transaction, or of one within another.
+/// The answer of a whole transaction. As with etcd, its parts before the first change name the revision before it.
 pub(crate) fn txn_answer(
     header: Option<ResponseHeader>,
     t: TxnResponse,
     shapes: &Shapes,
 ) -> proto::TxnResponse {
-    let left = &shapes[usize::from(!t.succeeded)];
-    // what is within names only the revision, as with etcd
-    let within = Some(ResponseHeader {
-        revision: wire::signed(t.revision.0),
-        ..ResponseHeader::default()
-    });
-    let responses = t.responses.into_iter().zip(left);
+    let before = t
+        .revision
+        .0
+        .saturating_sub(t.responses.iter().any(changed).into());
     proto::TxnResponse {
         header,
-        succeeded: t.succeeded,
-        responses: responses
-            .map(|(r, left)| op_answer(within, r, left))
-            .collect(),
+        ..nested_answer(t, shapes, &mut Revision(before))
     }
 }
 
-fn op_answer(header: Option<ResponseHeader>, r: OpResponse, left: &Left) -> proto::ResponseOp {
+fn changed(r: &OpResponse) -> bool {
+    match r {
+        OpResponse::Put(_) | OpResponse::Delete(1.., _) => true,
+        OpResponse::Txn(t) => t.responses.iter().any(changed),
+        _ => false,
+    }
+}
+
+fn nested_answer(t: TxnResponse, shapes: &Shapes, at: &mut Revision) -> proto::TxnResponse {
+    let responses = t
+        .responses
+        .into_iter()
+        .zip(&shapes[usize::from(!t.succeeded)]);
+    let responses = responses.map(|(r, left)| {
+        if !matches!(r, OpResponse::Txn(_)) && changed(&r) {
+            *at = t.revision;
+        }
+        op_answer(r, left, at)
+    });
+    proto::TxnResponse {
+        header: Some(ResponseHeader::default()),
+        succeeded: t.succeeded,
+        responses: responses.collect(),
+    }
+}
+
+fn op_answer(r: OpResponse, left: &Left, at: &mut Revision) -> proto::ResponseOp {
     use response_op::Response;
+    let header = Some(ResponseHeader {
+        revision: wire::signed(at.0),
+        ..ResponseHeader::default()
+    });
     let response = match (r, left) {
         (OpResponse::Range(mut r), left) => {
             if let Left::Shape(shape) = left {
@@ -164,7 +194,7 @@ fn op_answer(header: Option<ResponseHeader>, r: OpResponse, left: &Left) -> prot
             Response::ResponseDeleteRange(delete_answer(header, n, prev))
         }
         (OpResponse::Txn(t), Left::Within(shapes)) => {
-            Response::ResponseTxn(txn_answer(header, t, shapes))
+            Response::ResponseTxn(nested_answer(t, shapes, at))
         }
         _ => return proto::ResponseOp::default(), // of a store newer than this crate
     };

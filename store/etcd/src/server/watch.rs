@@ -11,7 +11,7 @@ use crate::{
         WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
         watch_request::RequestUnion,
     },
-    status::refuse,
+    status::{COMPACTED, refuse},
     wire,
 };
 use bytes::{BufMut, Bytes};
@@ -226,6 +226,10 @@ impl Talk {
             return;
         }
         let id = match &opened {
+            _ if r.start_revision < 0 => Err(Status::from(COMPACTED).message().to_owned()),
+            _ if wire::is_empty(&topic.key, &topic.range_end) => {
+                Err("mvcc: watcher range is empty".to_owned())
+            }
             Err(e) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
             _ => self
                 .new_id(r.watch_id)
