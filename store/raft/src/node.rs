@@ -378,6 +378,9 @@ impl Node {
         if !self.leads() {
             return false; // not any more: the library would pass them on
         }
+        if self.must_yield() {
+            return false;
+        }
         let m = Message {
             msg_type: MessageType::MsgPropose,
             from: self.id(),
@@ -416,6 +419,12 @@ impl Node {
         }
         let committed = ready.take_committed_entries();
         let (entries, number, sync) = (ready.take_entries(), ready.number(), ready.must_sync());
+        // That a change of the members is committed must last before anybody learns it: a removed member leaves, and one that forgot
+        // would wait for its vote for ever.
+        let changed = ready.hs().is_some() && committed.iter().any(is_change);
+        if changed {
+            out.replies.append(&mut out.letters);
+        }
         let store = self.raft.mut_store();
         if !ready.snapshot().is_empty() {
             store.reset(&self.place);
@@ -426,7 +435,7 @@ impl Node {
             store.hard = hard.clone();
         }
         store.append(&entries);
-        if sync || !entries.is_empty() {
+        if sync || changed || !entries.is_empty() {
             let entries = entries.into_iter().map(LogEntry::from).collect();
             let batch = Batch {
                 entries,
@@ -466,7 +475,7 @@ impl Node {
         let turn = Turn::decode(&entry.context).unwrap_or_default();
         let taken = self.place.take(turn);
         let ticket = self.proposals.settle(turn, taken);
-        if entry.entry_type != EntryType::EntryNormal {
+        if is_change(&entry) {
             if taken {
                 let member = self.place.has(self.id());
                 let done = self.commit_change(&entry.data);
@@ -488,6 +497,10 @@ impl Node {
         let applied = self.place.index;
         self.raft.mut_store().forget(applied, limit);
     }
+}
+
+fn is_change(entry: &Entry) -> bool {
+    entry.entry_type != EntryType::EntryNormal
 }
 
 fn entry(kind: u32, data: Bytes, turn: Turn) -> Entry {

@@ -1,6 +1,6 @@
 //! Changes of the members and of the leader.
 
-use super::{ELECTION, Node, Output, PATIENCE, entry};
+use super::{ELECTION, Node, Output, PATIENCE, entry, is_change};
 use crate::{
     entries::CHANGE,
     place::{Change, Turn, refused},
@@ -8,6 +8,10 @@ use crate::{
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, MemberRefusal, Result};
 use prost::Message as _;
+use raft::{
+    GetEntriesContext,
+    eraftpb::{Message, MessageType},
+};
 
 /// A learner that lacks no more entries than these may vote.
 const CAUGHT_UP: u64 = 1000;
@@ -85,6 +89,36 @@ impl Node {
         if let Some(next) = next.filter(|_| self.leads()) {
             self.raft.transfer_leader(next);
         }
+    }
+
+    /// Whether this one of two voters was elected with its own removal in its log. If it committed that and left, the other might never
+    /// learn of it, and could not be elected. So it commits nothing, and [hands over](Self::yield_to).
+    pub(super) fn must_yield(&self) -> bool {
+        let raft = &self.raft.raft;
+        if self.place.voters.len() != 2 || !self.leads() || raft.commit_to_current_term() {
+            return false;
+        }
+        let open =
+            raft.raft_log
+                .entries(self.committed() + 1, None, GetEntriesContext::empty(false));
+        let changes = open.iter().flatten().filter(|e| is_change(e));
+        changes
+            .flat_map(|e| Change::read(&e.data))
+            .any(|c| !c.vetoed && c.removes() == Some(self.id()))
+    }
+
+    /// What a leader that must yield answers, in place of counting the other's word that it has the whole log.
+    pub(super) fn yield_to(&self, m: &Message) -> Option<Message> {
+        let has_all = m.msg_type == MessageType::MsgAppendResponse
+            && !m.reject
+            && (m.term, m.index) == (self.term(), self.raft.raft.raft_log.last_index());
+        (has_all && self.place.voters.contains(&m.from) && self.must_yield()).then(|| Message {
+            msg_type: MessageType::MsgTimeoutNow,
+            from: self.id(),
+            to: m.from,
+            term: self.term(),
+            ..Message::default()
+        })
     }
 
     pub(super) fn move_leader(&mut self, ticket: u64, to: u64, out: &mut Output) {

@@ -48,6 +48,9 @@ impl Node {
         if let Err(why) = self.sensible(&m) {
             return tracing::warn!(from, why, "refused a message of another member");
         }
+        if let Some(take_over) = self.yield_to(&m) {
+            return out.letters.push(Letter::of_raft(take_over));
+        }
         if let Err(e) = self.raft.step(m) {
             tracing::debug!(error = %e, from, "raft did not take a message");
         }

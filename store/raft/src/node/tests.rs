@@ -10,6 +10,11 @@ struct Members {
     readable: BTreeSet<u64>,
     chance: Rng,
     loss: u64,
+    /// Where all began, and what each has written since.
+    origin: Place,
+    disks: BTreeMap<u64, Vec<Batch>>,
+    /// In so many steps of a hundred, a member crashes after it has sent its letters.
+    crashes: u64,
 }
 
 fn node(id: u64, place: &Place, chance: Rng) -> Node {
@@ -25,9 +30,16 @@ fn three() -> Place {
 
 impl Members {
     fn new(seed: u64) -> Self {
-        let node = |id: u64| (id, node(id, &three(), Rng::new(seed).fork(&id.to_string())));
+        Self::at(three(), seed)
+    }
+
+    fn at(origin: Place, seed: u64) -> Self {
+        let node = |&id: &u64| (id, node(id, &origin, Rng::new(seed).fork(&id.to_string())));
         Self {
-            nodes: (1..=3).map(node).collect(),
+            nodes: origin.voters.iter().map(node).collect(),
+            origin,
+            disks: BTreeMap::new(),
+            crashes: 0,
             network: vec![],
             applied: (1..=3).map(|id| (id, vec![])).collect(),
             answered: BTreeSet::new(),
@@ -45,8 +57,17 @@ impl Members {
             };
             let out = node.step(inputs.drain(..));
             self.network.extend(out.letters);
-            inputs.extend(out.write.map(|(number, _)| Input::Written(number)));
+            if self.crashes > 0 && self.chance.below(100) < self.crashes {
+                return self.restart(id);
+            }
+            if let Some((number, batch)) = out.write {
+                self.disks.entry(id).or_default().push(batch);
+                inputs.push(Input::Written(number));
+            }
             self.network.extend(out.replies);
+            if out.removed {
+                self.nodes.remove(&id);
+            }
             for (ticket, command) in out.committed {
                 self.answered.extend(ticket);
                 self.applied.get_mut(&id).expect("a member").push(command);
@@ -56,6 +77,19 @@ impl Members {
                 return;
             }
         }
+    }
+
+    fn restart(&mut self, id: u64) {
+        let mut entries = Entries::after(&self.origin);
+        for batch in self.disks.entry(id).or_default() {
+            entries.restore(batch.clone(), false).unwrap();
+        }
+        entries.life = self.nodes[&id].hard().life + 1;
+        let chance = Rng::new(self.chance.next_u64());
+        self.nodes.insert(
+            id,
+            Node::new(id, self.origin.clone(), entries, 1 << 20, chance).unwrap(),
+        );
     }
 
     /// A tick: everybody's clock, and what is on the way in any order, some of it twice.
@@ -116,6 +150,35 @@ fn history(seed: u64) -> Vec<Bytes> {
 fn whoever_is_asked_a_command_is_applied_once_and_in_one_order() {
     let histories: BTreeSet<_> = (0..8).map(history).collect();
     assert!(histories.len() > 1, "seeds differ");
+}
+
+#[test]
+fn the_last_voter_goes_on_whenever_it_crashes_in_the_removal_of_the_other() {
+    let stuck = |seed: &u64| {
+        let mut m = Members::at(
+            Place {
+                voters: vec![1, 2],
+                ..three()
+            },
+            *seed,
+        );
+        (m.loss, m.crashes) = (10, 3);
+        for ticket in 1..20_000 {
+            if ticket % 10 == 0 {
+                m.step(1, Input::Remove(ticket, 2));
+            }
+            m.tick();
+            if m.nodes.len() == 1 || m.nodes[&1].alone() {
+                break;
+            }
+        }
+        m.nodes.remove(&2);
+        m.crashes = 0;
+        m.restart(1);
+        (0..3 * ELECTION).for_each(|_| m.tick());
+        !m.nodes[&1].leads()
+    };
+    assert_eq!((0..500).filter(stuck).count(), 0);
 }
 
 #[test]
