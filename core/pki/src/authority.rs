@@ -2,7 +2,7 @@ use crate::{Credentials, Error, ErrorKind, Result, SigningRequest, Template, Val
 use luthier_env::{Env, Wall};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SerialNumber, SigningKey,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber, SigningKey,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Authority {
     pub fn create(env: &Env, name: &str) -> Result<Self> {
         let failed =
             |e: rcgen::Error| Error::new(ErrorKind::Crypto, "create authority", name).because(e);
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params
@@ -100,7 +100,7 @@ impl Authority {
     pub fn issue(&self, env: &Env, template: &Template) -> Result<Credentials> {
         let failed =
             |e| Error::new(ErrorKind::Crypto, "make a key for", &template.subject.user).because(e);
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let usages: Vec<&str> = [
             (template.server, "server auth"),
             (template.client, "client auth"),
@@ -276,6 +276,25 @@ mod tests {
         let other = ca.issue(&env, &template).unwrap();
         let mixed = Credentials::new(other.chain_pem, node.key_pem);
         assert_eq!(mixed.unwrap_err().kind(), ErrorKind::Mismatch);
+    }
+
+    /// rcgen's own choice, P-384, makes every handshake several times as dear.
+    #[tokio::test]
+    async fn new_keys_are_on_p_256() {
+        let (env, template) = (Env::real(), Template::kubelet_client("n1"));
+        let issued = Authority::create(&env, "ca")
+            .unwrap()
+            .issue(&env, &template);
+        for pem in [
+            issued.unwrap().key_pem,
+            Credentials::request(&template).unwrap().1,
+        ] {
+            assert!(
+                KeyPair::from_pem(&pem)
+                    .unwrap()
+                    .is_compatible(&PKCS_ECDSA_P256_SHA256)
+            );
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 use crate::{Error, ErrorKind, Result, Subject, Template, credentials::name_text};
-use rcgen::{CertificateParams, KeyPair, PublicKeyData};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use x509_parser::prelude::{
     FromDer, GeneralName, ParsedExtension, X509CertificationRequest as Parsed,
@@ -85,7 +85,7 @@ pub(crate) fn create(template: &Template) -> Result<(String, String)> {
     params
         .distinguished_name
         .push(kind, template.subject.user.as_str());
-    let key = KeyPair::generate().map_err(op)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(op)?;
     let request = params.serialize_request(&key).map_err(op)?;
     Ok((request.pem().map_err(op)?, key.serialize_pem()))
 }
