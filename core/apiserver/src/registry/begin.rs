@@ -10,6 +10,7 @@ use crate::{
     status::{Result, Status},
     tree::Tree,
 };
+use futures::future::try_join_all;
 use http::HeaderMap;
 use std::{net::IpAddr, sync::Arc};
 
@@ -20,48 +21,54 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
         IpAddr::V4(a) => IpAddr::V4((u32::from(a) + 1).into()),
         IpAddr::V6(a) => IpAddr::V6((u128::from(a) + 1).into()),
     };
-    let (kinds, view) = (server.kinds(), server.view());
     let mut objects = initial::objects(first, port);
-    if kinds
+    if server
+        .kinds()
         .versions("scheduling.k8s.io", "podgroups")
         .next()
         .is_some()
     {
         objects.extend(crate::authorization::for_pod_groups());
     }
-    for new in objects {
-        let Some(kind) = kinds.resource(new.group, new.version, new.resource) else {
-            continue;
-        };
-        let mut tree = Tree::parse(new.object.to_string().into())
-            .map_err(|e| Status::internal(format!("initial {}: {e}", new.resource)))?;
-        let name = tree.path(&["metadata", "name"]).and_then(|at| tree.str(at));
-        let name = name.unwrap_or_default().into_owned();
-        if view
-            .get(new.group, new.resource, &new.namespace, &name)
-            .is_some()
-        {
-            continue;
-        }
-        let info = Info {
-            verb: "create".into(),
-            is_resource: true,
-            group: new.group.into(),
-            version: new.version.into(),
-            resource: new.resource.into(),
-            namespace: new.namespace,
-            ..Info::default()
-        };
-        let identity = Identity::new("system:apiserver").group("system:masters");
-        let request = Request::new(identity, info, Query::default(), HeaderMap::new());
-        let call = Call::new(server.clone(), request, kind.clone(), Format::default());
-        hooks::normalise(server, kind, &mut tree)?;
-        hooks::set_defaults(server, kind, &mut tree);
-        match call.insert(tree).await {
-            // another server of a new cluster was faster
-            Err(e) if e.reason == "AlreadyExists" => {}
-            done => drop(done?),
-        }
+    // neighbours of one group need nothing of each other, and share their commits
+    for together in objects.chunk_by(|a, b| a.group == b.group) {
+        try_join_all(together.iter().map(|new| ensure(server, new))).await?;
     }
     Ok(())
+}
+
+async fn ensure(server: &Arc<Server>, new: &initial::Initial) -> Result<()> {
+    let (kinds, view) = (server.kinds(), server.view());
+    let Some(kind) = kinds.resource(new.group, new.version, new.resource) else {
+        return Ok(());
+    };
+    let mut tree = Tree::parse(new.object.to_string().into())
+        .map_err(|e| Status::internal(format!("initial {}: {e}", new.resource)))?;
+    let name = tree.path(&["metadata", "name"]).and_then(|at| tree.str(at));
+    let name = name.unwrap_or_default().into_owned();
+    if view
+        .get(new.group, new.resource, &new.namespace, &name)
+        .is_some()
+    {
+        return Ok(());
+    }
+    let info = Info {
+        verb: "create".into(),
+        is_resource: true,
+        group: new.group.into(),
+        version: new.version.into(),
+        resource: new.resource.into(),
+        namespace: new.namespace.clone(),
+        ..Info::default()
+    };
+    let identity = Identity::new("system:apiserver").group("system:masters");
+    let request = Request::new(identity, info, Query::default(), HeaderMap::new());
+    let call = Call::new(server.clone(), request, kind.clone(), Format::default());
+    hooks::normalise(server, kind, &mut tree)?;
+    hooks::set_defaults(server, kind, &mut tree);
+    match call.insert(tree).await {
+        // another server of a new cluster was faster
+        Err(e) if e.reason == "AlreadyExists" => Ok(()),
+        done => done.map(drop),
+    }
 }
