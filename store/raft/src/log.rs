@@ -161,9 +161,7 @@ impl Log {
         size: u64,
         mut each: impl FnMut(u64, Record) -> Result<Option<u64>>,
     ) -> Result<Self> {
-        let names = disk.list().map_err(|e| io_error("open", "log", e))?;
-        let mut numbers: Vec<u64> = names.iter().filter_map(|n| number_of(n)).collect();
-        numbers.sort_unstable();
+        let mut numbers = numbers(&*disk).map_err(|e| io_error("open", "log", e))?;
         if numbers.is_empty() {
             prepare(&*disk, cluster, 1, size.min(FIRST_SEGMENT))
                 .map_err(|e| io_error("open", &name(1), e))?;
@@ -328,20 +326,34 @@ impl Log {
         self.full.iter().map(|(.., length)| length).sum::<u64>() + self.now.at
     }
 
-    /// Takes out the full segments that hold nothing after `index`; the names of files to remove.
+    /// Takes out the full segments that hold nothing after `index`. Their files are for [`remove_before`].
     ///
     /// None goes before the newest has a record: the last one says for whom this member voted.
-    pub(crate) fn forget(&mut self, index: u64) -> Vec<String> {
+    pub(crate) fn forget(&mut self, index: u64) {
         if self.now.at == SECTOR as u64 {
-            return vec![];
+            return;
         }
         let done = self
             .full
             .iter()
             .take_while(|(_, last, _)| *last <= index)
             .count();
-        self.full.drain(..done).map(|(n, ..)| name(n)).collect()
+        self.full.drain(..done);
     }
+}
+
+/// The numbers of the segments on a disk, in order.
+fn numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
+    let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|n| number_of(n)).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Removes the segments before `oldest`, with those that an earlier call failed to. A gap would look like damage, so each goes only
+/// when the removal of all before it lasts.
+pub(crate) fn remove_before(disk: &dyn Disk, oldest: u64) -> io::Result<()> {
+    let mut old = numbers(disk)?.into_iter().filter(|n| *n < oldest);
+    old.try_for_each(|n| disk.sync().and_then(|()| disk.remove(&name(n))))
 }
 
 /// The revision of the first whole record after `at`: there can be one only if what is at `at` had lasted.

@@ -52,9 +52,8 @@ fn records_are_read_back_over_segments_and_forgotten() {
     );
     fill(&mut again, 200, 300);
     check(&open(&disk).expect("its own").1, 299);
-    for gone in again.forget(150) {
-        disk.remove(&gone).expect("there");
-    }
+    again.forget(150);
+    remove_before(&disk, again.oldest()).expect("there");
     let first = open(&disk).expect("its own").1[0].revision.0;
     assert!((50..=151).contains(&first), "{first}");
 }

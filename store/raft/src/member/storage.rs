@@ -1,8 +1,14 @@
 //! Work on the disk that runs beside the commits: new segments, checkpoints, and removing what they cover.
 
 use super::{Beside, Done, Member, SLACK};
-use crate::{checkpoint, entries::CHANGE, header::io_error, letter::Proposal, log::Log};
-use futures::future::OptionFuture;
+use crate::{
+    checkpoint,
+    entries::CHANGE,
+    header::io_error,
+    letter::Proposal,
+    log::{self, Log},
+};
+use futures::{TryFutureExt, future::OptionFuture};
 use luthier_env::{DiskFile, Task};
 use luthier_store::{Command, Error, ErrorKind, Result};
 use std::{io, time::Duration};
@@ -182,17 +188,20 @@ impl Member {
 
     /// Removes what a checkpoint at `index` covers.
     pub(super) fn sweep(&mut self, index: u64) {
-        let (disk, gone) = (self.files.disk.clone(), self.log.forget(index));
+        self.log.forget(index);
+        let (disk, oldest) = (self.files.disk.clone(), self.log.oldest());
         let earlier = OptionFuture::from(self.sweep.take());
         let remove = async move {
             earlier.await;
             let mut old = checkpoint::list(&*disk)?;
             old.retain(|n| *n < checkpoint::name(index, 0));
-            gone.iter().chain(&old).try_for_each(|name| {
-                disk.remove(name)?;
-                disk.sync() // the oldest first, for a crash too: a gap would look like damage
-            })
+            log::remove_before(&*disk, oldest)?;
+            old.iter().try_for_each(|name| disk.remove(name))?;
+            disk.sync()
         };
+        let remove = remove.inspect_err(
+            |error| tracing::warn!(%error, "old files stay until the next checkpoint"),
+        );
         self.sweep = Some(self.beside("sweep", remove));
     }
 }

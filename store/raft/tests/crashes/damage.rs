@@ -151,6 +151,32 @@ async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
     assert_eq!(undone.try_iter().max(), Some(1));
 }
 
+/// Exactly one step on the disk fails, as when file descriptors run out for a moment.
+#[tokio::test(start_paused = true)]
+async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
+    let (env, options) = (
+        Env::simulated(1),
+        Options::default().with_log(4 << 10, 16 << 10),
+    );
+    for failing in 0..300 {
+        let (disk, mut acknowledged) = (MemoryDisk::new(), Revision(1));
+        let open = || RaftStore::open_on(&env, Arc::new(disk.clone()), options);
+        let store = open().await.unwrap();
+        let (observed, mut steps) = (disk.clone(), 0..);
+        disk.observe(move || {
+            observed.fail((steps.next() == Some(failing)).then_some(io::ErrorKind::Other))
+        });
+        for _ in 0..150 {
+            acknowledged = store.put("k", "v").await.unwrap_or(acknowledged);
+        }
+        store.close().await;
+        let store = open()
+            .await
+            .unwrap_or_else(|e| panic!("step {failing}: {e}"));
+        assert!(store.list("k").await.unwrap().0 >= acknowledged);
+    }
+}
+
 /// A process that is killed leaves what it wrote in the page cache. The next one reads it there, and must not build on it unsynced.
 #[tokio::test(start_paused = true)]
 async fn a_power_cut_after_a_kill_and_a_restart_loses_nothing() {
