@@ -14,6 +14,9 @@ use futures::future::try_join_all;
 use http::HeaderMap;
 use std::{net::IpAddr, sync::Arc};
 
+/// Objects that are made at a time. The memory that more would take stays with the process.
+const AT_ONCE: usize = 16;
+
 /// Makes the initial objects that are missing. Kinds that are not served are left out.
 pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
     let range = &server.ranges.addresses;
@@ -31,8 +34,10 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
         objects.extend(crate::authorization::for_pod_groups());
     }
     // neighbours of one group need nothing of each other, and share their commits
-    for together in objects.chunk_by(|a, b| a.group == b.group) {
-        try_join_all(together.iter().map(|new| ensure(server, new))).await?;
+    for group in objects.chunk_by(|a, b| a.group == b.group) {
+        for together in group.chunks(AT_ONCE) {
+            try_join_all(together.iter().map(|new| ensure(server, new))).await?;
+        }
     }
     Ok(())
 }
