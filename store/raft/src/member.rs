@@ -115,6 +115,9 @@ pub(crate) struct Member {
     arrived: Option<(Half, State)>,
     /// Members that the state does not know yet.
     strangers: BTreeMap<u64, Peer>,
+    /// Members that gave another address for themselves than the state had: that one, and theirs. The change may be committed
+    /// without this member knowing, which learns it only if it answers there.
+    claims: BTreeMap<u64, (String, Peer)>,
     /// What ended beside.
     done: mpsc::UnboundedSender<Done>,
     pace: Pace,
@@ -211,6 +214,7 @@ impl Member {
             arrived: None,
             arrival: None,
             strangers: BTreeMap::new(),
+            claims: BTreeMap::new(),
             done: parts.done,
             pace: Pace::default(),
             failure: None,
@@ -307,6 +311,11 @@ impl Member {
         for mut letter in letters {
             let known = self.node.place().peer(letter.to);
             letter.cluster = self.files.cluster;
+            if let Some((disputed, claim)) = self.claims.get(&letter.to)
+                && known.is_some_and(|p| p.address == *disputed)
+            {
+                network.transport.send(claim, letter.clone());
+            }
             match known.or_else(|| self.strangers.get(&letter.to)) {
                 Some(peer) => network.transport.send(peer, letter),
                 None => tracing::debug!(to = letter.to, "a member without an address"),
@@ -328,8 +337,7 @@ impl Member {
             return tracing::debug!(from, "a letter for a former member at this address");
         }
         if let Some(welcome) = letter.welcome.take() {
-            self.strangers
-                .extend(welcome.peers.into_iter().map(|p| (p.id, p)));
+            self.learn_addresses(from, welcome.peers);
         }
         if let Some(piece) = letter.piece.take() {
             self.piece(from, *piece);

@@ -199,9 +199,9 @@ impl Member {
         self.check_network()
     }
 
-    /// One that is alone has nobody to hear from, and nobody waits for its heartbeat.
+    /// One that leads alone has nobody to hear from, and nobody waits for its heartbeat.
     fn ticks(&self) -> bool {
-        !self.node.alone() || self.node.busy() || self.leaving.is_some()
+        !self.node.alone() || !self.node.leads() || self.node.busy() || self.leaving.is_some()
     }
 
     /// Whether this member still waits for another to take over.

@@ -89,6 +89,18 @@ impl Member {
         self.post(silent.map(|id| self.addresses(*id)).collect());
     }
 
+    pub(super) fn learn_addresses(&mut self, from: u64, peers: Vec<Peer>) {
+        self.claims.remove(&from);
+        if let Some(claim) = peers.iter().find(|p| p.id == from)
+            && let Some(known) = self.node.place().peer(from)
+            && known.address != claim.address
+        {
+            self.claims
+                .insert(from, (known.address.clone(), claim.clone()));
+        }
+        self.strangers.extend(peers.into_iter().map(|p| (p.id, p)));
+    }
+
     fn addresses(&self, to: u64) -> Letter {
         let peers = self.node.place().peers.clone();
         Letter {

@@ -189,6 +189,21 @@ async fn a_member_is_found_at_the_address_that_it_was_updated_to() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_that_missed_an_update_answers_at_the_new_address() {
+    let world = World::new();
+    let [a, b, c] = world.three().await;
+    c.close().await;
+    a.update_member(a.member(), "new").await.expect("updated");
+    b.close().await;
+    a.close().await;
+    let (_a, c) = tokio::join!(
+        world.open(&world.disks[0], world.at("new")),
+        world.open(&world.disks[2], world.at("c"))
+    );
+    c.put("k", "").await.expect("two of three");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_founder_of_a_cluster_joins_it_after_losing_its_disk() {
     let world = World::new();
     let [a, b, _c] = world.three().await;
