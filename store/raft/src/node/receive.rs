@@ -103,7 +103,8 @@ impl Node {
             .into(),
             ..Message::default()
         };
-        if place.check().is_ok() && place.index > self.place.index {
+        // to the library, term 0 matches every entry that it does not have
+        if place.check().is_ok() && place.term > 0 && place.index > self.place.index {
             self.tell(m);
             if self.raft.snap().is_some() {
                 self.place = place;
