@@ -164,7 +164,7 @@ async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
         let store = open().await.unwrap();
         let (observed, mut steps) = (disk.clone(), 0..);
         disk.observe(move || {
-            observed.fail((steps.next() == Some(failing)).then_some(io::ErrorKind::Other))
+            observed.fail((steps.next() == Some(failing)).then_some(io::ErrorKind::Other));
         });
         for _ in 0..150 {
             acknowledged = store.put("k", "v").await.unwrap_or(acknowledged);
