@@ -14,18 +14,18 @@ use luthier_store::{
     Compare, Delete, Figure, Is, KeyValue, LeaseId, Op, OpResponse, Put, RangeResponse, Revision,
     Txn, TxnResponse,
 };
+use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Of transactions within each other: what [`Txn::check`] allows.
 const LEVELS: usize = 16;
 
-/// What is left to do with the answers of a transaction: of its first side, and of its second.
-pub(crate) type Shapes = [Vec<Left>; 2];
+/// What is left to do with the answers of a transaction, by their place: on its first side, and on its second. Mostly nothing.
+pub(crate) type Shapes = [BTreeMap<usize, Left>; 2];
 
 /// What is left to do with one answer.
 #[derive(Debug)]
 pub(crate) enum Left {
-    Nothing,
     Shape(Shape),
     Within(Shapes),
 }
@@ -40,14 +40,18 @@ fn nested(t: proto::TxnRequest, room: usize, levels: usize) -> Result<(Txn, Shap
     let most = t.compare.len().max(t.success.len()).max(t.failure.len());
     let room = room.checked_sub(most).ok_or(TOO_MANY_OPS)?;
     let mut txn = Txn::new();
-    txn.when = t
-        .compare
-        .into_iter()
-        .map(compare)
-        .collect::<Result<_, _>>()?;
-    let side = |ops: Vec<proto::RequestOp>| -> Result<(Vec<Op>, Vec<Left>), Status> {
-        let both: Result<Vec<_>, _> = ops.into_iter().map(|o| op(o, room, levels)).collect();
-        Ok(both?.into_iter().unzip())
+    txn.when.reserve_exact(t.compare.len());
+    for c in t.compare {
+        txn.when.push(compare(c)?);
+    }
+    let side = |requests: Vec<proto::RequestOp>| {
+        let (mut ops, mut shapes) = (Vec::with_capacity(requests.len()), BTreeMap::new());
+        for request in requests {
+            let (op, left) = op(request, room, levels)?;
+            shapes.extend(left.map(|left| (ops.len(), left)));
+            ops.push(op);
+        }
+        Ok::<_, Status>((ops, shapes))
     };
     let (then, first) = side(t.success)?;
     let (otherwise, second) = side(t.failure)?;
@@ -55,18 +59,18 @@ fn nested(t: proto::TxnRequest, room: usize, levels: usize) -> Result<(Txn, Shap
     Ok((txn, [first, second]))
 }
 
-fn op(op: proto::RequestOp, room: usize, levels: usize) -> Result<(Op, Left), Status> {
+fn op(op: proto::RequestOp, room: usize, levels: usize) -> Result<(Op, Option<Left>), Status> {
     use request_op::Request;
     Ok(match op.request.ok_or(KEY_NOT_FOUND)? {
         Request::RequestRange(r) => {
             let (request, shape) = range::read(r)?;
-            (request.into(), shape.map_or(Left::Nothing, Left::Shape))
+            (request.into(), shape.map(Left::Shape))
         }
-        Request::RequestPut(p) => (put(p)?.into(), Left::Nothing),
-        Request::RequestDeleteRange(d) => (delete(d)?.into(), Left::Nothing),
+        Request::RequestPut(p) => (put(p)?.into(), None),
+        Request::RequestDeleteRange(d) => (delete(d)?.into(), None),
         Request::RequestTxn(t) => {
             let (txn, shapes) = nested(t, room, levels)?;
-            (txn.into(), Left::Within(shapes))
+            (txn.into(), Some(Left::Within(shapes)))
         }
     })
 }
@@ -159,15 +163,12 @@ fn changed(r: &OpResponse) -> bool {
 }
 
 fn nested_answer(t: TxnResponse, shapes: &Shapes, at: &mut Revision) -> proto::TxnResponse {
-    let responses = t
-        .responses
-        .into_iter()
-        .zip(&shapes[usize::from(!t.succeeded)]);
-    let responses = responses.map(|(r, left)| {
+    let shapes = &shapes[usize::from(!t.succeeded)];
+    let responses = t.responses.into_iter().enumerate().map(|(place, r)| {
         if !matches!(r, OpResponse::Txn(_)) && changed(&r) {
             *at = t.revision;
         }
-        op_answer(r, left, at)
+        op_answer(r, shapes.get(&place), at)
     });
     proto::TxnResponse {
         header: Some(ResponseHeader::default()),
@@ -176,7 +177,7 @@ fn nested_answer(t: TxnResponse, shapes: &Shapes, at: &mut Revision) -> proto::T
     }
 }
 
-fn op_answer(r: OpResponse, left: &Left, at: &mut Revision) -> proto::ResponseOp {
+fn op_answer(r: OpResponse, left: Option<&Left>, at: &mut Revision) -> proto::ResponseOp {
     use response_op::Response;
     let header = Some(ResponseHeader {
         revision: wire::signed(at.0),
@@ -184,7 +185,7 @@ fn op_answer(r: OpResponse, left: &Left, at: &mut Revision) -> proto::ResponseOp
     });
     let response = match (r, left) {
         (OpResponse::Range(mut r), left) => {
-            if let Left::Shape(shape) = left {
+            if let Some(Left::Shape(shape)) = left {
                 shape.apply(&mut r);
             }
             Response::ResponseRange(range_answer(header, r))
@@ -193,7 +194,7 @@ fn op_answer(r: OpResponse, left: &Left, at: &mut Revision) -> proto::ResponseOp
         (OpResponse::Delete(n, prev), _) => {
             Response::ResponseDeleteRange(delete_answer(header, n, prev))
         }
-        (OpResponse::Txn(t), Left::Within(shapes)) => {
+        (OpResponse::Txn(t), Some(Left::Within(shapes))) => {
             Response::ResponseTxn(nested_answer(t, shapes, at))
         }
         _ => return proto::ResponseOp::default(), // of a store newer than this crate

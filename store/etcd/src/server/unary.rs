@@ -34,7 +34,8 @@ pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
     method: Method<T, U>,
 ) -> Answering {
     let needs_leader = core.needs_leader(request.headers());
-    let (kv, body) = (KvService(core), request.into_body());
+    let (kv, (head, body)) = (KvService(core), request.into_parts());
+    let room = head.headers;
     let answer = async move {
         if needs_leader && !Box::pin(kv.0.has_leader()).await {
             return Err(NO_LEADER.into());
@@ -45,7 +46,7 @@ pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
         let held: Held = answer.extensions().get().cloned().unwrap_or_default();
         let message = answer.into_inner();
         let data = held.work(&kv.0.env, move || encode(&message)).await??;
-        Ok(reply(held.until_sent(data)))
+        Ok(reply(room, held.until_sent(data)))
     };
     Box::pin(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))))
 }
@@ -61,14 +62,15 @@ fn encode(answer: &impl Message) -> Result<Vec<u8>, Status> {
     Ok(data)
 }
 
-fn reply(data: Bytes) -> http::Response<Body> {
+/// `headers` are those of the request: their memory serves again.
+fn reply(mut headers: HeaderMap, data: Bytes) -> http::Response<Body> {
+    headers.clear();
+    headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let ok = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
     let frames = [Frame::data(data), Frame::trailers(ok)];
     let frames = futures::stream::iter(frames.into_iter().map(Ok::<_, std::convert::Infallible>));
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    *response.headers_mut() = headers;
     response
 }
 
