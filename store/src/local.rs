@@ -27,9 +27,10 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether this one leads others that order commands too, such as the members of a cluster; `None`: there never is another.
+    /// Whether this one leads others that order commands too, such as the members of a cluster; `None`: there is no other.
     ///
-    /// Where there are others, leases are kept alive by commands, and whoever leads ends them.
+    /// Where there are others, leases are kept alive by commands, and whoever leads ends them. It may change from `None` to `Some`: see
+    /// [`LocalStore::expect_others`].
     fn leads(&self) -> Option<bool> {
         None
     }
@@ -144,6 +145,11 @@ impl<S: Sequencer> LocalStore<S> {
     /// What applies commands.
     pub fn sequencer(&self) -> &S {
         &self.0.sequencer
+    }
+
+    /// To be called when [`Sequencer::leads`] has ceased to be `None`, so that leases which others grant are ended too.
+    pub fn expect_others(&self) {
+        self.0.changed.notify_one();
     }
 
     /// What holds the state.

@@ -22,8 +22,8 @@
 //! ```
 //!
 //! # Several members
-//! Open the first one again with a [`Network`], which says where the others reach it, and open more that [join](Network::with_join)
-//! it. Each is a whole store: reads are linearizable wherever they are asked, and whoever does not lead passes writes on. A
+//! Give the first one a [`Network`], which says where the others reach it: when it is opened, or [while it runs](RaftStore::connect).
+//! Then open more that [join](Network::with_join) it. Each is a whole store: reads are linearizable wherever they are asked, and whoever does not lead passes writes on. A
 //! majority has to be there for both.
 //!
 //! ```

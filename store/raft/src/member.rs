@@ -39,6 +39,8 @@ pub(crate) enum Ask {
     Barrier(oneshot::Sender<Result<()>>),
     /// Change who the members are.
     Change(Change, oneshot::Sender<Result<()>>),
+    /// Use a network from now on. Answered when the state has this member's address.
+    Connect(Box<Network>, oneshot::Sender<Result<()>>),
     /// Say who the members are, and who leads.
     Status(oneshot::Sender<ClusterStatus>),
     /// Write a checkpoint.
@@ -81,7 +83,7 @@ pub(crate) struct Member {
     /// Whether this member decides alone, for those who read: see [`Node::alone`].
     alone: Arc<AtomicBool>,
     /// Whether this member leads, for those who end leases.
-    leads: Option<Arc<AtomicBool>>,
+    leads: Arc<AtomicBool>,
     term: Arc<AtomicU64>,
     /// The last term in which a leader was known.
     led_term: u64,
@@ -179,7 +181,7 @@ pub(crate) struct Parts {
     pub(crate) machine: Machine,
     pub(crate) network: Option<Network>,
     pub(crate) alone: Arc<AtomicBool>,
-    pub(crate) leads: Option<Arc<AtomicBool>>,
+    pub(crate) leads: Arc<AtomicBool>,
     pub(crate) term: Arc<AtomicU64>,
     pub(crate) done: mpsc::UnboundedSender<Done>,
 }
@@ -272,6 +274,7 @@ impl Member {
                     });
                     self.changes.insert(ticket, answer);
                 }
+                Ask::Connect(network, answer) => inputs.extend(self.connect(*network, answer)),
                 Ask::Checkpoint(answer) => self.want_checkpoint.push(answer),
                 Ask::Status(answer) => {
                     let _ = answer.send(self.status());
@@ -380,9 +383,7 @@ impl Member {
             // before anybody else can be told of something that is not applied here
             self.alone.store(false, Ordering::Release);
         }
-        if let Some(leads) = &self.leads {
-            leads.store(self.node.leads(), Ordering::Release);
-        }
+        self.leads.store(self.node.leads(), Ordering::Release);
         self.term.store(self.node.term(), Ordering::Relaxed);
         if self.node.leader().is_some() && self.led_term != self.node.term() {
             self.led_term = self.node.term();
@@ -499,7 +500,10 @@ impl Member {
         for ask in unserved {
             match ask {
                 Ask::Submit(p) => drop(p.answer.send(Err(ended.clone()))),
-                Ask::Barrier(answer) | Ask::Change(_, answer) | Ask::Checkpoint(answer) => {
+                Ask::Barrier(answer)
+                | Ask::Change(_, answer)
+                | Ask::Connect(_, answer)
+                | Ask::Checkpoint(answer) => {
                     let _ = answer.send(Err(ended.clone()));
                 }
                 Ask::Status(answer) => drop(answer),

@@ -175,7 +175,7 @@ impl RaftStore {
             loaded.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))??;
         let (cluster, member) = (files.cluster, node.id());
         let alone = Arc::new(AtomicBool::new(node.alone()));
-        let leads = network.as_ref().map(|_| Arc::new(AtomicBool::new(false)));
+        let (connected, leads) = (network.is_some(), Arc::new(AtomicBool::new(false)));
         let (asks, taken) = mpsc::channel(1024);
         let term = Arc::new(AtomicU64::new(node.term()));
         let (done, ended) = mpsc::unbounded_channel();
@@ -201,8 +201,9 @@ impl RaftStore {
             room: Arc::new(Semaphore::new(ROOM)),
             machine: machine.clone(),
             alone,
+            connected: connected.into(),
             leads,
-            _letters: letters,
+            letters,
         };
         // everything in the log is applied, and what the others have beyond it
         while let Err(e) = ordered.read_index().await {
@@ -361,10 +362,11 @@ struct Ordered {
     machine: Machine,
     /// There is no other member: what this one has not applied, nobody was told.
     alone: Arc<AtomicBool>,
-    /// Whether this member leads; `None`: it has no network.
-    leads: Option<Arc<AtomicBool>>,
+    /// It has a network.
+    connected: AtomicBool,
+    leads: Arc<AtomicBool>,
     /// As long as it is there, letters are taken.
-    _letters: mpsc::Sender<Box<Letter>>,
+    letters: mpsc::Sender<Box<Letter>>,
 }
 
 impl Ordered {
@@ -451,8 +453,8 @@ impl Sequencer for Ordered {
     }
 
     fn leads(&self) -> Option<bool> {
-        let leads = self.leads.as_ref()?;
-        Some(leads.load(Ordering::Acquire))
+        let connected = self.connected.load(Ordering::Acquire);
+        connected.then(|| self.leads.load(Ordering::Acquire))
     }
 }
 

@@ -1,13 +1,30 @@
 //! How members come to know each other.
 
 use super::Member;
-use crate::{Input, Letter, Peer, letter::Welcome};
+use crate::{Input, Letter, Network, Peer, letter::Welcome};
+use luthier_store::Result;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// How long a member that wants to join, or has another address than before, waits before it says so again.
 const WORD: Duration = Duration::from_secs(1);
 
 impl Member {
+    /// See [`Ask::Connect`](super::Ask::Connect).
+    pub(super) fn connect(
+        &mut self,
+        network: Network,
+        answer: oneshot::Sender<Result<()>>,
+    ) -> Option<Input> {
+        self.network = Some(network);
+        let change = self.introduce();
+        match &change {
+            Some(Input::Add(ticket, _)) => drop(self.changes.insert(*ticket, answer)),
+            _ => drop(answer.send(Ok(()))),
+        }
+        change
+    }
+
     /// Asks to become a member, as long as this is none; tells the others its name and addresses, if they know other ones.
     pub(super) fn introduce(&mut self) -> Option<Input> {
         self.next_word = self.env.now() + WORD;

@@ -2,7 +2,7 @@
 
 use super::{RaftStore, closed, new_number, source};
 use crate::{
-    Letter, Network, Peer, Place,
+    Inbox, Letter, Network, Peer, Place,
     directory::New,
     member::{Ask, Change, REMOVED},
     place::refused,
@@ -76,6 +76,31 @@ impl Membership for RaftStore {
 }
 
 impl RaftStore {
+    /// Gives a store that was [opened](Self::open) alone a network, while it goes on serving. Others can join when this returns.
+    /// Leases begin their time anew.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if it has a network already, or if this one names members to join: a store that is open is a
+    /// cluster of its own. [`Unavailable`](ErrorKind::Unavailable) once it has stopped.
+    pub async fn connect(&self, network: Network) -> Result<()> {
+        let invalid = |what| Err(Error::new(ErrorKind::Invalid, "connect").with_subject(what));
+        if !network.join.is_empty() {
+            return invalid("a store that is open, to another cluster");
+        }
+        let ordered = self.store.sequencer();
+        // nothing is awaited between the changes below, so a call that is dropped makes all or none
+        let queue = ordered.asks.reserve().await;
+        let queue = queue.map_err(|_| closed("connect"))?;
+        if ordered.connected.swap(true, Ordering::AcqRel) {
+            return invalid("a store that has a network already");
+        }
+        self.store.expect_others();
+        network.transport.open(Inbox(ordered.letters.downgrade()));
+        let (answer, told) = oneshot::channel();
+        queue.send(Ask::Connect(Box::new(network), answer));
+        told.await.map_err(|_| closed("connect"))?
+    }
+
     /// A member as of now, whatever was changed through others.
     async fn find(&self, id: u64) -> Result<MemberStatus> {
         self.store.sequencer().barrier().await?;
@@ -84,7 +109,7 @@ impl RaftStore {
     }
 
     fn needs_network(&self) -> Result<()> {
-        if self.store.sequencer().leads.is_none() {
+        if self.store.sequencer().leads().is_none() {
             let error = Error::new(ErrorKind::Unsupported, "change members");
             return Err(error.with_subject("without listening for peers"));
         }

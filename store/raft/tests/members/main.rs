@@ -82,17 +82,13 @@ async fn one_member_becomes_three_and_one_again_while_it_serves() {
     let tls = || tls(&env, &authority, MASTERS);
     let path = |name| dir.path().join(name);
     // it began alone, without any network
-    let alone = RaftStore::open(&env, path("a"), small())
-        .await
-        .expect("new");
+    let a = RaftStore::open(&env, path("a"), small()).await;
+    let a = Arc::new(a.expect("new"));
     for i in 0..300 {
-        alone
-            .put(format!("k{i}"), vec![b'x'; 3000])
+        a.put(format!("k{i}"), vec![b'x'; 3000])
             .await
             .expect("writes");
     }
-    alone.close().await;
-    let (a, first) = open(&env, &path("a"), tls(), &[]).await;
     let writer = {
         let (a, inside) = (a.clone(), env.clone());
         env.spawn("writer", async move {
@@ -107,6 +103,10 @@ async fn one_member_becomes_three_and_one_again_while_it_serves() {
             count
         })
     };
+    let transport = transport(&env, tls()).await;
+    let first = transport.address().to_string();
+    let network = Network::new(transport, first.clone());
+    a.connect(network).await.expect("it has none yet");
     let (b, _) = open(&env, &path("b"), tls(), std::slice::from_ref(&first)).await;
     let (c, _) = open(&env, &path("c"), tls(), &[first]).await;
     let count = writer.await.expect("it wrote");

@@ -244,6 +244,40 @@ async fn a_store_without_a_network_takes_no_members() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_store_is_connected_once_and_to_no_other_cluster() {
+    let world = World::new();
+    let disk = Arc::new(MemoryDisk::new());
+    let a = RaftStore::open_on(&world.env, disk, Options::default())
+        .await
+        .unwrap();
+    let joining = a.connect(world.at("a").with_join(["b"])).await;
+    assert_eq!(joining.unwrap_err().kind(), &ErrorKind::Invalid);
+    a.connect(world.at("a")).await.unwrap();
+    let again = a.connect(world.at("c")).await;
+    assert_eq!(again.unwrap_err().kind(), &ErrorKind::Invalid);
+    assert_eq!(a.members().await.unwrap()[0].address, "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_was_connected_later_ends_the_leases_that_others_grant() {
+    let (world, ttl) = (World::new(), Duration::from_secs(5));
+    let disk = Arc::new(MemoryDisk::new());
+    let a = RaftStore::open_on(&world.env, disk, Options::default())
+        .await
+        .unwrap();
+    world.env.sleep(ttl).await; // it has found no lease, and waits for one of its own
+    a.connect(world.at("a")).await.unwrap();
+    let b = world
+        .open(&world.disks[1], world.at("b").with_join(["a"]))
+        .await;
+    let lease = b.leases().unwrap().grant(ttl, None).await.unwrap().id;
+    let put = Put::new("k", "v").with_lease(lease);
+    b.txn(Txn::new().then(put)).await.unwrap();
+    world.env.sleep(ttl * 2).await;
+    assert_eq!(b.get("k").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_died_while_joining_finds_the_cluster_by_itself() {
     let world = World::new();
     let a = world.open(&world.disks[0], world.at("a")).await;
