@@ -1,4 +1,5 @@
-//! The socket by which the owner of a data directory reaches its running store, in etcd's protocol.
+//! The sockets by which the owner of a data directory reaches what runs there: the store, in etcd's protocol, and the master, to have it
+//! listen for others.
 
 use crate::{
     Outcome,
@@ -12,20 +13,26 @@ use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, Member, ServerOpt
 use luthier_store_raft::RaftStore;
 use std::{
     fs::{self, File, Permissions},
-    io,
     os::{fd::AsRawFd, unix::fs::PermissionsExt},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
-use tokio::net::UnixListener;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{UnixListener, UnixStream},
+};
 
 /// In the data directory, for its owner alone.
 const FOLDER: &str = "admin";
+const STORE: &str = "etcd.sock";
+const PEERS: &str = "peers.sock";
+/// The answer at [`PEERS`] that is no error.
+const OPEN: &str = "open";
 
 /// Serves the store until it stops.
 pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Outcome {
-    let folder = data.join(FOLDER);
-    let listener = listen(&folder).map_err(|e| explain(&folder, &e))?;
+    let listener = listen(data, STORE)?;
     let options = ServerOptions::default()
         .with_cluster(store.cluster())
         .with_member(Member::new(store.member(), "default"));
@@ -44,7 +51,7 @@ pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Outcome
 pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
     let path = dir.join(FOLDER);
     let folder = File::open(&path).map_err(|e| explain(&path, &e))?;
-    let options = ClientOptions::new([format!("unix://{}", socket(&folder))]);
+    let options = ClientOptions::new([format!("unix://{}", socket(&folder, STORE))]);
     let failed = |e| {
         format!(
             "the store in {} gives no snapshot: {e}. Without a majority, stop it and save again",
@@ -55,15 +62,64 @@ pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
     store.save().await.map_err(failed)
 }
 
-fn listen(folder: &Path) -> io::Result<UnixListener> {
-    fs::create_dir_all(folder)?;
-    let folder = File::open(folder)?;
-    folder.set_permissions(Permissions::from_mode(0o700))?;
-    let _ = fs::remove_file(socket(&folder)); // of an earlier run; if it stays, binding says so
-    UnixListener::bind(socket(&folder))
+/// Requests that a master listen for others. Each is a connection, which is answered with [`OPEN`] or the words of an error.
+pub(crate) struct PeerRequests(UnixListener);
+
+/// One of them, until it is answered.
+pub(crate) struct PeerRequest(UnixStream);
+
+impl PeerRequests {
+    pub(crate) fn listen(data: &DataDir) -> Outcome<Self> {
+        listen(data, PEERS).map(Self)
+    }
+
+    /// `None` after `stop`.
+    pub(crate) async fn next(&self, env: &Env, stop: &Cancel) -> Option<PeerRequest> {
+        loop {
+            luthier::env::select! {
+                () = stop.cancelled() => return None,
+                accepted = self.0.accept() => match accepted {
+                    Ok((stream, _)) => return Some(PeerRequest(stream)),
+                    Err(_) => env.sleep(Duration::from_millis(50)).await, // out of file descriptors
+                },
+            }
+        }
+    }
+}
+
+impl PeerRequest {
+    pub(crate) async fn answer(mut self, outcome: Outcome) {
+        let words = outcome.err().unwrap_or_else(|| OPEN.to_owned());
+        let _ = self.0.write_all(words.as_bytes()).await;
+    }
+}
+
+/// Has the master that runs in `dir` listen for others. `None`: no master answers there.
+pub(crate) async fn request_peers(dir: &Path) -> Option<Outcome> {
+    let folder = File::open(dir.join(FOLDER)).ok()?;
+    let mut stream = UnixStream::connect(socket(&folder, PEERS)).await.ok()?;
+    let mut words = String::new();
+    stream.read_to_string(&mut words).await.ok()?;
+    match &words[..] {
+        "" => None,
+        OPEN => Some(Ok(())),
+        _ => Some(Err(words)),
+    }
+}
+
+fn listen(data: &DataDir, name: &str) -> Outcome<UnixListener> {
+    let path = data.join(FOLDER);
+    let bind = || {
+        fs::create_dir_all(&path)?;
+        let folder = File::open(&path)?;
+        folder.set_permissions(Permissions::from_mode(0o700))?;
+        let _ = fs::remove_file(socket(&folder, name)); // of an earlier run; if it stays, binding says so
+        UnixListener::bind(socket(&folder, name))
+    };
+    bind().map_err(|e| explain(&path, &e))
 }
 
 /// By way of the open folder: a socket's path has 108 bytes at most, and a data directory may lie deeper.
-fn socket(folder: &File) -> String {
-    format!("/proc/self/fd/{}/etcd.sock", folder.as_raw_fd())
+fn socket(folder: &File, name: &str) -> String {
+    format!("/proc/self/fd/{}/{name}", folder.as_raw_fd())
 }

@@ -148,7 +148,7 @@ pub(crate) struct Server {
 /// How several masters come together.
 #[derive(Args, Debug)]
 pub(crate) struct Masters {
-    /// Let other masters join this one, which `luthier member add` prepares. Remembered
+    /// Listen for other masters from the start, and not only after `luthier member add`. Remembered
     #[arg(long, conflicts_with = "datastore_endpoint")]
     pub(crate) cluster_init: bool,
     /// Become a further master of the cluster that has one there, as https://host:port. Remembered

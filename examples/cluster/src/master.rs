@@ -4,7 +4,8 @@ use crate::{
     Outcome,
     args::{LoopOptions, Quota, Server, StoreKind},
     data_dir::DataDir,
-    datastore, machine, parts, peers,
+    datastore, parts, peers,
+    worker::Identity,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
@@ -64,23 +65,22 @@ impl Master {
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let join = peers::join(env, &args.masters, data).await?;
         let pki = Directory::open(env.clone(), data.join("pki")).map_err(|e| e.to_string())?;
-        let node_ip = args.node.node_ip.unwrap_or_else(machine::address);
+        let node = Identity::of(&args.node);
+        let mut peer_port = peers::Port::new(env, args, data, &pki, &node);
+        let (name, node_ip) = (node.name, node.address);
 
         let elsewhere = !args.datastore.datastore_endpoint.is_empty();
-        let (raft, several) = match args.store {
-            _ if elsewhere => (None, false),
+        let raft = match args.store {
+            _ if elsewhere => None,
             StoreKind::Memory if args.quota.quota_backend_bytes > 0 => {
                 return Err("--quota-backend-bytes needs --store raft".to_owned());
             }
-            StoreKind::Memory => (None, false),
+            StoreKind::Memory => None,
             StoreKind::Raft => {
-                let network = peers::network(env, args, data, &pki, node_ip, join).await?;
-                let several = network.is_some();
-                let options = Options::default().with_limits(limits(&args.quota, several));
-                (
-                    Some(open_store(env, data, options, network).await?),
-                    several,
-                )
+                let network = peer_port.at_start(&args.masters, join).await?;
+                let limits = limits(&args.quota, network.is_some());
+                let options = Options::default().with_limits(limits);
+                Some(open_store(env, data, options, network).await?)
             }
         };
         let store: Arc<dyn Store> = match &raft {
@@ -89,7 +89,6 @@ impl Master {
             None => Arc::new(MemoryStore::new(env)),
         };
 
-        let name = args.node.node_name.clone().unwrap_or_else(machine::name);
         let tls = tls(env, &pki, &names(args, &name, node_ip, &services))?;
         let dialer = dialer(env, &pki)?;
         let authenticator = Authenticator::new(pki.token_key().clone())
@@ -130,8 +129,10 @@ impl Master {
         }
         let cluster = builder.start().await.map_err(|e| e.to_string())?;
         let stop = Cancel::new();
-        if let Some(raft) = raft.clone().filter(|_| several) {
-            peers::keep_listed(env, raft, cluster.admin(), stop.clone()).await;
+        if let Some(raft) = raft.clone() {
+            peer_port
+                .serve(data, raft, cluster.admin(), stop.clone())
+                .await;
         }
         let api: ApiServer = cluster.api().clone();
         let end = stop.clone();

@@ -1,7 +1,7 @@
 //! `luthier member`: the masters of a cluster; `luthier check`: what one has on its disk.
 
 use crate::{
-    Outcome,
+    Outcome, admin_socket,
     args::{DataDir, Kubeconfig, Member},
     machine,
     parts::client,
@@ -46,7 +46,7 @@ async fn masters(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> 
     let all = all.map_err(|e| e.to_string())?.items;
     match all.is_empty() {
         true => Err(
-            "this cluster has one master and takes no others: start it with --cluster-init"
+            "this cluster has no list of masters: `luthier member add` begins one, on a master that runs with --store raft"
                 .to_owned(),
         ),
         false => Ok((maps, all)),
@@ -123,6 +123,8 @@ async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     let api = Kubeconfig {
         kubeconfig: dir.join("kubeconfig"),
     };
+    // without an answer, the list of masters tells whether it listens all the same
+    admin_socket::request_peers(dir).await.transpose()?;
     let (_, all) = masters(&api).await?;
     let stores: Vec<_> = all.iter().map(|m| said(m, "address")).collect();
     let mut key = [0; 32];

@@ -1,9 +1,12 @@
 //! Several masters: how one joins the others, how their stores reach each other, and what the API tells of them.
 
 use crate::{
-    Outcome, agent,
+    Outcome,
+    admin_socket::PeerRequests,
+    agent,
     args::{Masters, Server},
     data_dir::{DataDir, explain},
+    worker::Identity,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -23,7 +26,7 @@ use std::{
     collections::BTreeMap,
     fs,
     net::{IpAddr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -86,39 +89,97 @@ pub(crate) fn address(dir: &Path) -> Option<IpAddr> {
     Some(remembered.parse::<SocketAddr>().ok()?.ip())
 }
 
-/// How this master's store reaches the others; `None` if it is to stay alone.
-pub(crate) async fn network(
-    env: &Env,
-    args: &Server,
-    data: &DataDir,
-    pki: &Directory,
+/// Where this master's store listens for the others. It stays closed until there are to be some.
+pub(crate) struct Port {
+    env: Env,
+    pki: Directory,
+    listen: SocketAddr,
     node_ip: IpAddr,
-    join: Vec<String>,
-) -> Outcome<Option<Network>> {
-    let (masters, remembered) = (&args.masters, data.join(REMEMBERED));
-    if !(masters.cluster_init || masters.server.is_some() || remembered.exists()) {
-        return Ok(None);
+    name: String,
+    remembered: PathBuf,
+    open: bool,
+}
+
+impl Port {
+    pub(crate) fn new(
+        env: &Env,
+        args: &Server,
+        data: &DataDir,
+        pki: &Directory,
+        node: &Identity,
+    ) -> Self {
+        Self {
+            env: env.clone(),
+            pki: pki.clone(),
+            listen: SocketAddr::new(args.bind_address, args.masters.peer_port),
+            node_ip: node.address,
+            name: node.name.clone(),
+            remembered: data.join(REMEMBERED),
+            open: false,
+        }
     }
-    let at = SocketAddr::new(args.bind_address, masters.peer_port);
-    let tls = tls(env, pki).map_err(|e| e.to_string())?;
-    let transport = TcpTransport::bind(env, at, tls).await;
-    let transport = transport.map_err(|e| {
-        format!("cannot listen for other masters on {at}: {e}; --peer-port takes another port")
-    })?;
-    let address = SocketAddr::new(node_ip, transport.address().port()).to_string();
-    fs::write(&remembered, &address).map_err(|e| explain(&remembered, &e))?;
-    let name = args
-        .node
-        .node_name
-        .clone()
-        .unwrap_or_else(crate::machine::name);
-    let network = Network::new(transport, address)
-        .with_name(name)
-        .with_join(join);
-    Ok(Some(match masters.learner {
-        true => network.as_learner(),
-        false => network,
-    }))
+
+    /// The network that the store begins with; `None` if it begins alone.
+    pub(crate) async fn at_start(
+        &mut self,
+        args: &Masters,
+        join: Vec<String>,
+    ) -> Outcome<Option<Network>> {
+        self.open = args.cluster_init || args.server.is_some() || self.remembered.exists();
+        if !self.open {
+            return Ok(None);
+        }
+        let mut network = self.bind().await?.with_join(join);
+        network.learns = args.learner;
+        Ok(Some(network))
+    }
+
+    /// Until `stop`: opens when `luthier member add` asks for it, and from then on keeps the list of masters.
+    pub(crate) async fn serve(
+        mut self,
+        data: &DataDir,
+        raft: Arc<RaftStore>,
+        client: Client,
+        stop: Cancel,
+    ) {
+        let env = self.env.clone();
+        if self.open {
+            keep_listed(&env, raft.clone(), client.clone(), stop.clone()).await;
+        }
+        let requests = match PeerRequests::listen(data) {
+            Ok(requests) => requests,
+            Err(why) => return tracing::error!("only --cluster-init lets masters join: {why}"),
+        };
+        let answer = async move {
+            while let Some(request) = requests.next(&self.env, &stop).await {
+                let opened = self.open_for(&raft, &client, &stop).await;
+                request.answer(opened).await;
+            }
+        };
+        env.spawn("peer port", answer).detach();
+    }
+
+    async fn open_for(&mut self, raft: &Arc<RaftStore>, client: &Client, stop: &Cancel) -> Outcome {
+        if !self.open {
+            let connected = raft.connect(self.bind().await?).await;
+            connected.map_err(|e| e.to_string())?;
+            self.open = true;
+            keep_listed(&self.env, raft.clone(), client.clone(), stop.clone()).await;
+        }
+        Ok(())
+    }
+
+    async fn bind(&self) -> Outcome<Network> {
+        let tls = tls(&self.env, &self.pki).map_err(|e| e.to_string())?;
+        let at = self.listen;
+        let transport = TcpTransport::bind(&self.env, at, tls).await;
+        let transport = transport.map_err(|e| {
+            format!("cannot listen for other masters on {at}: {e}; the master's --peer-port takes another port")
+        })?;
+        let address = SocketAddr::new(self.node_ip, transport.address().port()).to_string();
+        fs::write(&self.remembered, &address).map_err(|e| explain(&self.remembered, &e))?;
+        Ok(Network::new(transport, address).with_name(&self.name))
+    }
 }
 
 fn tls(env: &Env, pki: &Directory) -> pki::Result<Tls> {
@@ -147,7 +208,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Keeps a ConfigMap for each master, and does what is asked there: one that is deleted removes its master. Whoever leads the
 /// store sees to it. Returns after the first time, so that `luthier member` works as soon as the API answers.
-pub(crate) async fn keep_listed(env: &Env, raft: Arc<RaftStore>, client: Client, stop: Cancel) {
+async fn keep_listed(env: &Env, raft: Arc<RaftStore>, client: Client, stop: Cancel) {
     let maps = Api::namespaced(client, "kube-system");
     list_if_leading(&raft, &maps).await;
     let clock = env.clone();

@@ -19,8 +19,8 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     // it began alone, as every cluster does
     let mut alone = a.master(&[]);
     a.sh("kubectl create configmap old --from-literal=k=v");
-    let refused = a.fails("luthier member add --data-dir data");
-    assert!(refused.contains("--cluster-init"), "{refused}");
+    let refused = a.fails("luthier member list");
+    assert!(refused.contains("member add"), "{refused}");
     alone.signal("TERM");
     assert!(alone.ended());
     let whole = a.sh("luthier check data");
@@ -29,7 +29,8 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     assert!(plan.contains("loses every later revision"), "{plan}");
     assert_eq!(a.sh("luthier check data"), whole);
 
-    let first = a.master(&["--cluster-init"]);
+    // it takes others without a restart
+    let first = a.master(&[]);
     let worker = a.sh("luthier token create");
     let wrong = b.fails(&format!(
         "luthier server --bind-address $IP --data-dir wrong --server https://{}:6443 --token {worker}",
@@ -83,6 +84,18 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     ));
     assert!(!third.ended(), "it has no more use");
     assert!(third.said().contains("removed this member"));
+}
+
+#[test]
+fn a_master_whose_peer_port_is_taken_says_so_and_goes_on_alone() {
+    let Some(a) = Place::new() else { return };
+    let mut master = a.master(&["--peer-port", "6443"]);
+    let refused = a.fails("luthier member add --data-dir data");
+    assert!(refused.contains("--peer-port"), "{refused}");
+    a.sh("kubectl create configmap still");
+    master.signal("TERM");
+    assert!(master.ended());
+    let _again = a.master(&["--peer-port", "6443"]); // the failure is not remembered
 }
 
 #[test]

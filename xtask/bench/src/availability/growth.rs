@@ -12,7 +12,6 @@ use super::{
 use crate::{Outcome, figures::Figures};
 use futures::future::try_join_all;
 use http::Method;
-use nix::sys::signal::Signal;
 use std::hash::{DefaultHasher, Hasher};
 
 const MAPS: &str = "/api/v1/namespaces/kube-public/configmaps";
@@ -30,14 +29,6 @@ pub(super) async fn run(masters: &mut Masters, figures: &mut Figures, size: &Siz
         None,
     );
     let written = digest(&client, 0, size.keys).await?;
-    let begun = env.now();
-    masters.stop(0, Signal::SIGINT).await?;
-    masters.serve(0, "--cluster-init").await?;
-    figures.time(
-        "growth: restart with --cluster-init",
-        env.now() - begun,
-        None,
-    );
 
     let load = Load::start(client.clone(), 0, size.rate / 10).await?;
     load.settle().await?;
