@@ -3,7 +3,6 @@ use crate::{
     index::Page,
     record::{OVERHEAD, Record},
 };
-use bytes::Bytes;
 use std::{collections::VecDeque, slice, sync::Arc};
 
 /// One step of the history. A revision has one or more.
@@ -58,11 +57,9 @@ impl Change {
                 record.to_kv(),
                 old.as_ref().filter(|_| prev).map(Record::to_kv),
             ),
-            Self::Delete(at, _) | Self::DeletePage(at, _) => Event::delete(
-                Bytes::copy_from_slice(record.key()),
-                *at,
-                prev.then(|| record.to_kv()),
-            ),
+            Self::Delete(at, _) | Self::DeletePage(at, _) => {
+                Event::delete(record.key_bytes(), *at, prev.then(|| record.to_kv()))
+            }
         })
     }
 

@@ -30,6 +30,8 @@ fn levels(version: u64) -> usize {
 
 /// Bytes that a key is accounted beside its name and value, and that a change is accounted in the history.
 pub(crate) const OVERHEAD: u64 = 64;
+/// Bytes of the longest key that is copied for its reader.
+const COPIED: usize = 512;
 
 impl Record {
     /// Copies key and value: a slice of a request would keep the network's whole buffer alive.
@@ -82,7 +84,7 @@ impl Record {
         (key.len() + value.len()) as u64 + OVERHEAD
     }
 
-    /// The value is shared. The key is copied, so that whoever keeps a key does not keep a value with it.
+    /// The value is shared.
     pub(crate) fn to_kv(&self) -> KeyValue {
         KeyValue {
             value: Bytes::from_owner(Value(self.clone())),
@@ -91,7 +93,16 @@ impl Record {
     }
 
     pub(crate) fn without_value(&self) -> KeyValue {
-        self.meta().to_kv(Bytes::copy_from_slice(self.key()))
+        self.meta().to_kv(self.key_bytes())
+    }
+
+    /// A copy, so that whoever keeps a key does not keep a value with it. Long keys are shared: a short transaction can ask for the same
+    /// one [very often](crate::Txn::MAX_KEYS_READ).
+    pub(crate) fn key_bytes(&self) -> Bytes {
+        match self.key() {
+            key if key.len() <= COPIED => Bytes::copy_from_slice(key),
+            _ => Bytes::from_owner(Key(self.clone())),
+        }
     }
 
     fn split_key(&self) -> (&[u8], &[u8]) {
@@ -116,6 +127,14 @@ impl Meta {
         KeyValue::new(key, Bytes::new(), self.modified)
             .with_history(self.created, self.version)
             .with_lease(self.lease)
+    }
+}
+
+struct Key(Record);
+
+impl AsRef<[u8]> for Key {
+    fn as_ref(&self) -> &[u8] {
+        self.0.key()
     }
 }
 

@@ -76,6 +76,16 @@ mod tests {
     use crate::{Command, Compare, Delete, Figure, Is, Put};
 
     #[test]
+    fn a_long_key_is_in_memory_once_however_often_it_is_read() {
+        let mut state = State::new();
+        let put = Put::new(vec![b'k'; 1 << 20], "");
+        state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
+        let all = RangeRequest::new(Keys::all());
+        let [first, second] = [all.clone(), all.with_keys_only()].map(|r| state.range(&r).unwrap());
+        assert_eq!(first.kvs[0].key.as_ptr(), second.kvs[0].key.as_ptr());
+    }
+
+    #[test]
     fn every_way_to_read_many_keys_is_charged_and_a_refusal_writes_nothing() {
         let mut state = State::new();
         for n in 0..2500 {
