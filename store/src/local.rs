@@ -223,6 +223,18 @@ impl<S: Sequencer> Inner<S> {
         self.expiry().next().into_iter().chain(look_again).min()
     }
 
+    /// Begins or ends the time of a lease, as the state has it now.
+    fn follow(&self, id: LeaseId) {
+        let mut expiry = self.expiry();
+        match self.machine.read(|state| state.leases.get(&id).copied()) {
+            Some(lease) => {
+                expiry.follow_one(id, lease, self.env.now());
+                self.changed.notify_one();
+            }
+            None => drop(expiry.forget(id)),
+        }
+    }
+
     /// A name that no lease has. A member that starts again may draw the same names as before.
     fn new_lease(&self) -> LeaseId {
         let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
@@ -369,12 +381,16 @@ impl<S: Sequencer> Leases for LocalStore<S> {
         let seconds = (ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).max(1);
         let command = Command::Grant(id, seconds);
         self.0.check_quota(command.growth()).await?;
-        self.0.sequencer.submit(command).await?;
+        // on a task of its own: a caller who leaves must not leave a lease without an end
+        let inner = self.0.clone();
+        let granted = self.0.env.spawn("store grant", async move {
+            let granted = inner.sequencer.submit(command).await;
+            inner.follow(id);
+            granted
+        });
+        let gone = |e| Error::new(ErrorKind::Indeterminate, "grant").with_source(e);
+        granted.await.map_err(gone)??;
         let ttl = Duration::from_secs(seconds);
-        if let Some(lease) = self.0.machine.read(|state| state.leases.get(&id).copied()) {
-            self.0.expiry().follow_one(id, lease, self.0.env.now());
-        }
-        self.0.changed.notify_one();
         Ok(Lease::new(id, ttl, ttl, vec![]))
     }
 
@@ -398,7 +414,7 @@ impl<S: Sequencer> Leases for LocalStore<S> {
 
     async fn revoke(&self, id: LeaseId) -> Result<()> {
         self.0.sequencer.submit(Command::Revoke(id)).await?;
-        self.0.expiry().forget(id);
+        self.0.follow(id); // it may have been granted again
         Ok(())
     }
 
@@ -442,6 +458,33 @@ impl MemoryStore {
 mod tests {
     use super::*;
     use crate::StoreExt;
+
+    /// Applies at once, and answers a second later.
+    #[derive(Debug)]
+    struct Late(Machine, Env);
+
+    #[async_trait]
+    impl Sequencer for Late {
+        async fn submit(&self, command: Command) -> Result<Answer> {
+            let answer = self.0.apply(&command);
+            self.1.sleep(SECOND).await;
+            answer
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_ends_though_whoever_asked_for_it_has_left() {
+        let (env, machine) = (Env::simulated(1), Machine::default());
+        let late = Late(machine.clone(), env.clone());
+        let store = LocalStore::with(&env, machine, late, Limits::default());
+        let grant = store.grant(SECOND * 5, None);
+        assert!(env.timeout(SECOND / 2, grant).await.is_err());
+        assert_eq!(Leases::list(&store).await.unwrap().len(), 1);
+        env.sleep(SECOND * 10).await;
+        assert_eq!(Leases::list(&store).await.unwrap(), []);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn history_beyond_its_limit_loses_its_older_half_and_no_more() {
