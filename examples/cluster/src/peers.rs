@@ -5,7 +5,7 @@ use crate::{
     admin_socket::PeerRequests,
     agent,
     args::{Masters, Server},
-    data_dir::{DataDir, explain},
+    data_dir::{DataDir, write_whole},
     worker::Identity,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -94,7 +94,7 @@ pub(crate) struct Port {
     env: Env,
     pki: Directory,
     listen: SocketAddr,
-    node_ip: IpAddr,
+    advertised: IpAddr,
     name: String,
     remembered: PathBuf,
     open: bool,
@@ -108,11 +108,16 @@ impl Port {
         pki: &Directory,
         node: &Identity,
     ) -> Self {
+        let only_there = !args.bind_address.is_unspecified() && args.node.node_ip.is_none();
         Self {
             env: env.clone(),
             pki: pki.clone(),
             listen: SocketAddr::new(args.bind_address, args.masters.peer_port),
-            node_ip: node.address,
+            advertised: if only_there {
+                args.bind_address
+            } else {
+                node.address
+            },
             name: node.name.clone(),
             remembered: data.join(REMEMBERED),
             open: false,
@@ -143,8 +148,12 @@ impl Port {
         stop: Cancel,
     ) {
         let env = self.env.clone();
+        let maps = Api::namespaced(client, "kube-system");
         if self.open {
-            keep_listed(&env, raft.clone(), client.clone(), stop.clone()).await;
+            keep_listed(&env, raft.clone(), maps.clone(), stop.clone()).await;
+        } else if let Err(e) = list(&raft, &[], &maps).await {
+            // a snapshot brings the list of the cluster that it was taken of
+            tracing::warn!("masters of a former cluster may still be listed: {e}");
         }
         let requests = match PeerRequests::listen(data) {
             Ok(requests) => requests,
@@ -152,19 +161,24 @@ impl Port {
         };
         let answer = async move {
             while let Some(request) = requests.next(&self.env, &stop).await {
-                let opened = self.open_for(&raft, &client, &stop).await;
+                let opened = self.open_for(&raft, &maps, &stop).await;
                 request.answer(opened).await;
             }
         };
         env.spawn("peer port", answer).detach();
     }
 
-    async fn open_for(&mut self, raft: &Arc<RaftStore>, client: &Client, stop: &Cancel) -> Outcome {
+    async fn open_for(
+        &mut self,
+        raft: &Arc<RaftStore>,
+        maps: &Api<ConfigMap>,
+        stop: &Cancel,
+    ) -> Outcome {
         if !self.open {
             let connected = raft.connect(self.bind().await?).await;
             connected.map_err(|e| e.to_string())?;
             self.open = true;
-            keep_listed(&self.env, raft.clone(), client.clone(), stop.clone()).await;
+            keep_listed(&self.env, raft.clone(), maps.clone(), stop.clone()).await;
         }
         Ok(())
     }
@@ -176,8 +190,8 @@ impl Port {
         let transport = transport.map_err(|e| {
             format!("cannot listen for other masters on {at}: {e}; the master's --peer-port takes another port")
         })?;
-        let address = SocketAddr::new(self.node_ip, transport.address().port()).to_string();
-        fs::write(&self.remembered, &address).map_err(|e| explain(&self.remembered, &e))?;
+        let address = SocketAddr::new(self.advertised, transport.address().port()).to_string();
+        write_whole(&self.remembered, &address)?;
         Ok(Network::new(transport, address).with_name(&self.name))
     }
 }
@@ -208,8 +222,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Keeps a ConfigMap for each master, and does what is asked there: one that is deleted removes its master. Whoever leads the
 /// store sees to it. Returns after the first time, so that `luthier member` works as soon as the API answers.
-async fn keep_listed(env: &Env, raft: Arc<RaftStore>, client: Client, stop: Cancel) {
-    let maps = Api::namespaced(client, "kube-system");
+async fn keep_listed(env: &Env, raft: Arc<RaftStore>, maps: Api<ConfigMap>, stop: Cancel) {
     list_if_leading(&raft, &maps).await;
     let clock = env.clone();
     let again = async move {

@@ -288,7 +288,7 @@ fn a_snapshot_is_restored_with_its_revisions_kept_or_bumped() {
 #[test]
 fn a_master_comes_back_from_a_snapshot_and_its_keys() {
     let Some(p) = Place::new() else { return };
-    let lost = p.master(&[]);
+    let lost = p.master(&["--cluster-init"]);
     p.sh("kubectl create secret generic saved --from-literal=k=v
           luthier snapshot save backup.db -d data; cp -a data/pki pki
           kubectl create secret generic later");
@@ -301,4 +301,5 @@ fn a_master_comes_back_from_a_snapshot_and_its_keys() {
         "v"
     );
     refused(&p, "kubectl get secret later", "NotFound");
+    refused(&p, "luthier member list", "no list of masters");
 }
