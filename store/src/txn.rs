@@ -2,6 +2,7 @@ use crate::{
     Error, ErrorKind, KeyValue, Keys, LeaseId, RangeRequest, RangeResponse, Result, Revision,
 };
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// An atomic step: if all compares hold, the operations of `then` are done in order, else those of `otherwise`.
 ///
@@ -186,39 +187,55 @@ impl Txn {
 /// Transactions may be nested so deep; a limit keeps recursion over strangers' requests harmless.
 const MAX_DEPTH: usize = 16;
 
+/// The keys that may be put, each once, and those that may be deleted.
 type Written<'a> = (Vec<&'a Bytes>, Vec<&'a Keys>);
 
+/// Sorts and searches: nested transactions can have a hundred thousand operations, and every member checks them while writers wait.
 fn written(txn: &Txn, depth: usize) -> Result<Written<'_>> {
     if depth == MAX_DEPTH {
         return Err(Error::new(ErrorKind::Invalid, "txn").with_subject("nested too deep"));
     }
     let mut both = Written::default();
     for side in [&txn.then, &txn.otherwise] {
-        let (mut puts, mut deletes) = Written::default();
-        for op in side {
-            let (new_puts, new_deletes) = match op {
-                Op::Range(_) => continue,
-                Op::Put(p) => (vec![&p.key], vec![]),
-                Op::Delete(d) => (vec![], vec![&d.keys]),
-                Op::Txn(t) => written(t, depth + 1)?,
-            };
-            let twice = new_puts
-                .iter()
-                .find(|k| puts.contains(k) || deletes.iter().any(|d| d.contains(k)))
-                .or_else(|| {
-                    puts.iter()
-                        .find(|k| new_deletes.iter().any(|d| d.contains(k)))
-                });
-            if let Some(key) = twice {
-                return Err(Error::new(ErrorKind::Invalid, "txn").with_key(key));
-            }
-            puts.extend(new_puts);
-            deletes.extend(new_deletes);
+        let ops = side.iter().map(|op| match op {
+            Op::Range(_) => Ok(Written::default()),
+            Op::Put(p) => Ok((vec![&p.key], vec![])),
+            Op::Delete(d) => Ok((vec![], vec![&d.keys])),
+            Op::Txn(t) => written(t, depth + 1),
+        });
+        let ops = ops.collect::<Result<Vec<_>>>()?;
+        if let Some(key) = written_twice(&ops) {
+            return Err(Error::new(ErrorKind::Invalid, "txn").with_key(key));
         }
-        both.0.extend(puts);
-        both.1.extend(deletes);
+        for (puts, deletes) in ops {
+            both.0.extend(puts);
+            both.1.extend(deletes);
+        }
     }
+    both.0.sort_unstable();
+    both.0.dedup();
     Ok(both)
+}
+
+/// A key that one of the operations puts, and another puts or deletes.
+fn written_twice<'a>(ops: &[Written<'a>]) -> Option<&'a Bytes> {
+    let mut puts = BTreeSet::new();
+    if let Some(key) = ops.iter().flat_map(|op| &op.0).find(|k| !puts.insert(**k)) {
+        return Some(key);
+    }
+    ops.iter().find_map(|(own, deletes)| {
+        deletes.first()?;
+        // its own puts are on the other side of its deletions
+        for key in own {
+            puts.remove(key);
+        }
+        let deleted = deletes.iter().find_map(|keys| {
+            let first = puts.range::<&Bytes, _>(keys.start()..).next();
+            first.copied().filter(|key| keys.contains(key))
+        });
+        puts.extend(own);
+        deleted
+    })
 }
 
 impl Put {
@@ -380,6 +397,7 @@ mod tests {
         let fine = Txn::new()
             .then(put("a"))
             .then(Txn::new().then(put("b")).otherwise(put("b")))
+            .then(Txn::new().then(put("c")).otherwise(Delete::new("c")))
             .otherwise(put("a"));
         assert!(fine.check().is_ok());
         for bad in [
@@ -393,10 +411,23 @@ mod tests {
             Txn::new()
                 .then(put("a"))
                 .then(Txn::new().otherwise(put("a"))),
+            Txn::new()
+                .then(Txn::new().then(put("a")).otherwise(Delete::new("a")))
+                .then(Delete::new(Keys::all())),
         ] {
             assert_eq!(bad.check().expect_err("twice").kind(), &ErrorKind::Invalid);
         }
         let deep = (0..40).fold(Txn::new(), |t, _| Txn::new().then(t));
         assert!(deep.check().is_err());
+    }
+
+    /// Comparing each with each would take an hour.
+    #[test]
+    fn half_a_million_operations_are_checked() {
+        let puts = (0..250_000).map(|n| Put::new(format!("p{n}"), ""));
+        let deletes = (0..250_000).map(|n| Delete::new(format!("d{n}")));
+        let txn = deletes.fold(puts.fold(Txn::new(), Txn::then), Txn::then);
+        txn.check().unwrap();
+        assert!(txn.then(Delete::new("p7")).check().is_err());
     }
 }
