@@ -119,6 +119,16 @@ impl Keys {
         }
     }
 
+    /// What all of them begin with.
+    pub(crate) fn common_prefix(&self) -> Bytes {
+        match self {
+            Self::One(key) => key.clone(),
+            keys if *keys == Self::prefix(keys.start().clone()) => keys.start().clone(),
+            Self::Between(from, to) => from.slice(..shared_length(from, to)),
+            Self::From(_) => Bytes::new(),
+        }
+    }
+
     /// Whether `key` and all after it come too late to be meant.
     pub(crate) fn end_before(&self, key: &[u8]) -> bool {
         match self {
@@ -141,6 +151,11 @@ impl Keys {
             Self::From(from) => from <= key,
         }
     }
+}
+
+/// How many bytes at their beginning two keys have in common.
+pub(crate) fn shared_length(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl<T: Into<Bytes>> From<T> for Keys {

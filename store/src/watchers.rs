@@ -1,6 +1,10 @@
-use crate::{Keys, Revision};
+use crate::{Keys, Revision, keys::shared_length};
 use bytes::Bytes;
-use std::{collections::BTreeMap, ops::Bound::Included, task::Waker};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    ops::Bound::{Excluded, Included, Unbounded},
+    task::Waker,
+};
 
 /// Who watches what, and where in the history each stands.
 ///
@@ -9,9 +13,8 @@ use std::{collections::BTreeMap, ops::Bound::Included, task::Waker};
 pub(crate) struct Watchers {
     next: u64,
     all: BTreeMap<u64, Watcher>,
-    /// Those of a single key are found by it; the others are asked one by one, and there are few of them.
-    by_key: BTreeMap<Bytes, Vec<u64>>,
-    ranges: BTreeMap<u64, Keys>,
+    /// By the [prefix](Keys::common_prefix) of their keys: a change looks only at those whose prefix it has.
+    by_prefix: BTreeMap<Bytes, BTreeMap<u64, Keys>>,
 }
 
 #[derive(Debug)]
@@ -42,24 +45,17 @@ impl Watchers {
             progress: progress.then_some(false),
         };
         self.all.insert(id, watcher);
-        match keys {
-            Keys::One(key) => self.by_key.entry(key).or_default().push(id),
-            keys => {
-                self.ranges.insert(id, keys);
-            }
-        }
+        let alike = self.by_prefix.entry(keys.common_prefix()).or_default();
+        alike.insert(id, keys);
         id
     }
 
     pub(crate) fn remove(&mut self, id: u64, keys: &Keys) {
         self.all.remove(&id);
-        self.ranges.remove(&id);
-        if let Keys::One(key) = keys
-            && let Some(ids) = self.by_key.get_mut(key)
-        {
-            ids.retain(|other| *other != id);
-            if ids.is_empty() {
-                self.by_key.remove(key);
+        if let Entry::Occupied(mut alike) = self.by_prefix.entry(keys.common_prefix()) {
+            alike.get_mut().remove(&id);
+            if alike.get().is_empty() {
+                alike.remove();
             }
         }
     }
@@ -71,12 +67,15 @@ impl Watchers {
     /// Keys from the first to the last of these changed at `at`: those who watch them get a place there, unless they are further
     /// behind, and are to be woken.
     pub(crate) fn changed(&mut self, changed: (&[u8], &[u8]), at: Revision, wake: &mut Vec<Waker>) {
-        let one = self
-            .by_key
-            .range::<[u8], _>((Included(changed.0), Included(changed.1)));
-        let one = one.flat_map(|(_, ids)| ids);
-        let many = self.ranges.iter().filter(|(_, keys)| keys.overlap(changed));
-        for id in one.chain(many.map(|(id, _)| id)) {
+        let (first, last) = changed;
+        let between = (first < last).then(|| {
+            let bounds = (Excluded(first), Included(last));
+            self.by_prefix
+                .range::<[u8], _>(bounds)
+                .map(|(_, alike)| alike)
+        });
+        let near = at_prefixes(&self.by_prefix, first).chain(between.into_iter().flatten());
+        for (id, _) in near.flatten().filter(|(_, keys)| keys.overlap(changed)) {
             if let Some(w) = self.all.get_mut(id)
                 && w.place.is_none()
                 && w.after < at
@@ -140,5 +139,65 @@ impl Watchers {
             .values_mut()
             .filter_map(|w| w.waker.take())
             .collect()
+    }
+}
+
+/// What the map has at each prefix of `key`, the longest first.
+fn at_prefixes<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
+    let mut longest = Some(key.len());
+    std::iter::from_fn(move || {
+        loop {
+            let bounds = (Unbounded, Included(&key[..longest?]));
+            let (before, value) = map.range::<[u8], _>(bounds).next_back()?;
+            let shared = shared_length(before, key);
+            if shared == before.len() {
+                longest = shared.checked_sub(1);
+                return Some(value);
+            }
+            longest = Some(shared);
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_reaches_exactly_those_who_watch_it() {
+        let words: [&[u8]; 10] = [
+            b"", b"a", b"a\0", b"aa", b"ab", b"ab\xff", b"ac", b"a\xff", b"b", b"\xff",
+        ];
+        let pairs = || words.into_iter().flat_map(|a| words.map(|b| (a, b)));
+        let mut all: Vec<_> = pairs()
+            .map(|(a, b)| Keys::Between(a.into(), b.into()))
+            .collect();
+        all.extend(
+            words
+                .iter()
+                .flat_map(|w| [Keys::one(*w), Keys::prefix(*w), Keys::From((*w).into())]),
+        );
+        let mut watchers = Watchers::default();
+        for keys in &all {
+            watchers.add(keys.clone(), Revision(1), None, false);
+        }
+        for changed in pairs().filter(|(first, last)| first <= last) {
+            watchers.changed(changed, Revision(2), &mut vec![]);
+            for (id, keys) in (0..).zip(&all) {
+                let watched = words
+                    .iter()
+                    .any(|w| (changed.0..=changed.1).contains(w) && keys.contains(w));
+                let told = watchers.place_of(id).is_some();
+                assert!(
+                    told == watched || told && keys.overlap(changed),
+                    "{keys:?} {changed:?}"
+                );
+                watchers.place(id, None);
+            }
+        }
+        (0..)
+            .zip(&all)
+            .for_each(|(id, keys)| watchers.remove(id, keys));
+        assert!(watchers.by_prefix.is_empty());
     }
 }
