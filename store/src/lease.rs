@@ -52,7 +52,7 @@ pub trait Leases: fmt::Debug + Send + Sync {
     /// # Errors
     /// [`Invalid`](crate::ErrorKind::Invalid) if there is one of that name.
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease>;
-    /// Begins its time anew.
+    /// Begins its time anew. The answer need not have its keys.
     ///
     /// # Errors
     /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound)

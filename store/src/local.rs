@@ -1,6 +1,6 @@
 use crate::{
     Answer, Command, Error, ErrorKind, Lease, LeaseId, Leases, Machine, Quota, RangeRequest,
-    RangeResponse, Result, Revision, State, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
+    RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
     WatchStream, expiry::Expiry,
 };
 use async_trait::async_trait;
@@ -56,8 +56,6 @@ struct Inner<S> {
     /// History is being compacted because it was full.
     compacting: AtomicBool,
     reclaimer: Task<()>,
-    /// It led when it last looked for leases to end.
-    led: AtomicBool,
 }
 
 /// What a store takes at most.
@@ -122,12 +120,12 @@ impl<S: Sequencer> LocalStore<S> {
             changed: changed.clone(),
             ids: Mutex::new(env.rng("leases")),
             compacting: AtomicBool::new(false),
-            led: AtomicBool::new(false),
         });
         let (env, weak) = (env.clone(), Arc::downgrade(&inner));
         let ends = async move {
+            let mut followed = None;
             while let Some(inner) = weak.upgrade() {
-                let next = inner.end_leases().await;
+                let next = inner.end_leases(&mut followed).await;
                 drop(inner);
                 match next {
                     None => changed.notified().await,
@@ -194,19 +192,23 @@ impl<S: Sequencer> Inner<S> {
         Ok(())
     }
 
-    /// Ends the leases whose time is over; when to look again.
-    async fn end_leases(&self) -> Option<Mono> {
+    /// Ends the leases whose time is over; when to look again. `followed`: whether it led when it last looked at all leases for what others
+    /// have changed, and when the next such look is due.
+    async fn end_leases(&self, followed: &mut Option<(bool, Mono)>) -> Option<Mono> {
         let now = self.env.now();
         let leads = self.sequencer.leads();
-        if let Some(leads) = leads {
+        if let Some(leads) = leads
+            && followed.is_none_or(|(led, due)| led != leads || now >= due)
+        {
             let leases = self.machine.read(|state| state.leases.clone());
             let mut expiry = self.expiry();
-            if !self.led.swap(leads, Ordering::Relaxed) && leads {
+            let before = followed.replace((leads, now + AGAIN));
+            if leads && before.is_none_or(|(led, _)| !led) {
                 *expiry = Expiry::default(); // without a leader nobody could keep a lease alive
             }
             expiry.follow(&leases, now);
         }
-        let look_again = leads.map(|_| now + AGAIN);
+        let look_again = followed.map(|(_, due)| due);
         if leads == Some(false) {
             return look_again;
         }
@@ -264,21 +266,21 @@ impl<S: Sequencer> Inner<S> {
         self.env.spawn("store compaction", compact).detach();
     }
 
+    /// Without its keys.
     fn of(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
-        let there = |state: &State| Some((*state.leases.get(&id)?, state.leased_keys(id)));
-        let there = self.machine.read(there);
+        let there = self.machine.read(|state| state.leases.get(&id).copied());
         let (mut expiry, now) = (self.expiry(), self.env.now());
-        if let Some((lease, _)) = &there
+        if let Some(lease) = &there
             && self.sequencer.leads().is_some()
         {
             expiry.follow_one(id, *lease, now); // it may have been granted or renewed through another member
         }
         match (there, expiry.remaining(id, now)) {
-            (Some((lease, keys)), Some(remaining)) => Ok(Lease::new(
+            (Some(lease), Some(remaining)) => Ok(Lease::new(
                 id,
                 Duration::from_secs(lease.seconds),
                 remaining,
-                keys,
+                vec![],
             )),
             _ => Err(Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))),
         }
@@ -420,7 +422,9 @@ impl<S: Sequencer> Leases for LocalStore<S> {
 
     async fn lease(&self, id: LeaseId) -> Result<Lease> {
         self.0.sequencer.barrier().await?;
-        self.0.of(id, "lease")
+        let lease = self.0.of(id, "lease")?;
+        let keys = self.0.machine.state().leased_keys(id); // of a clone: writers go on
+        Ok(Lease { keys, ..lease })
     }
 
     async fn list(&self) -> Result<Vec<LeaseId>> {
