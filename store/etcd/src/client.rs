@@ -47,7 +47,8 @@ const ANEW: usize = 3;
 ///
 /// # Caveats
 /// [`Store::progress`] needs an etcd that answers it truly: 3.4.31, 3.5.13 or later. [`Leases::keep_alive`] does not say which
-/// keys a lease has. A backup is in etcd's own format. [`Store::status`] and progress need a user who may read all keys. A watch
+/// keys a lease has. A backup is in etcd's own format. [`Store::status`] and progress need a user who may read all keys; the size is 0
+/// where etcd tells it to root alone. A watch
 /// that is not read holds up to 2 MiB.
 #[derive(Clone, Debug)]
 pub struct EtcdStore(Arc<Shared>);
@@ -144,7 +145,7 @@ impl EtcdStore {
             shared.ask("log in to etcd", user, login).await?;
         }
         let status = shared.member_status("connect to etcd").await?;
-        shared.progress = reports_progress(&status.version);
+        shared.progress = status.is_none_or(|status| reports_progress(&status.version));
         Ok(Self(Arc::new(shared)))
     }
 }
@@ -247,9 +248,15 @@ impl Shared {
         Ok(requests::range_answer(answer, at))
     }
 
-    async fn member_status(&self, op: &'static str) -> Result<proto::StatusResponse> {
-        let look = |c, r| async move { maintenance(c).status(r).await };
-        Ok(self.ask(op, StatusRequest {}, look).await?.into_inner())
+    /// `None`: only root may ask, as in some releases from 3.5.28 on.
+    async fn member_status(&self, op: &'static str) -> Result<Option<proto::StatusResponse>> {
+        let look = |c, r| async move {
+            match maintenance(c).status(r).await {
+                Err(e) if e.code() == tonic::Code::PermissionDenied => Ok(None),
+                answer => answer.map(|status| Some(status.into_inner())),
+            }
+        };
+        self.ask(op, StatusRequest {}, look).await
     }
 
     /// The newest revision.
@@ -386,7 +393,7 @@ impl Store for EtcdStore {
     async fn status(&self) -> Result<StoreStatus> {
         let count = RangeRequest::new(Keys::all()).with_count_only();
         let count = self.0.range(count).await?;
-        let status = self.0.member_status("status").await?;
+        let status = self.0.member_status("status").await?.unwrap_or_default();
         Ok(StoreStatus::new(count.revision, self.0.oldest().await?)
             .with_size(count.count, wire::unsigned(status.db_size_in_use)))
     }

@@ -6,6 +6,8 @@ mod served;
 use async_trait::async_trait;
 use etcd::Etcd;
 use futures::StreamExt;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env, Task};
 use luthier_pki::{Authority, Credentials, ServerIdentity, Template};
 use luthier_store::{
@@ -19,6 +21,8 @@ use rustls::{
 use served::{serve, serve_with};
 use std::{process::Command, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
+use tonic::{Status, body::Body};
+use tower::ServiceExt as _;
 
 async fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -328,4 +332,33 @@ async fn a_watch_is_refused_where_etcd_would_skip_a_compacted_deletion() {
         watch.map(drop).unwrap_err().kind(),
         &ErrorKind::Compacted { oldest }
     );
+}
+
+#[tokio::test]
+async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
+    let s = serve(ServerOptions::default()).await;
+    let (listener, url) = listen().await;
+    let channel = s.channel();
+    let guard = hyper::service::service_fn(move |request: http::Request<Incoming>| {
+        let channel = channel.clone();
+        async move {
+            if request.uri().path().ends_with("Maintenance/Status") {
+                return Ok(Status::permission_denied("etcdserver: permission denied").into_http());
+            }
+            let answer = channel.oneshot(request.map(Body::new)).await;
+            answer.map(|answer| answer.map(Body::new))
+        }
+    });
+    let guarded = async move {
+        let socket = TokioIo::new(listener.accept().await.unwrap().0);
+        let http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        http.serve_connection(socket, guard).await
+    };
+    s.env.spawn("guard", guarded).detach();
+    let client = EtcdStore::connect(&s.env, ClientOptions::new([url]))
+        .await
+        .unwrap();
+    let written = client.put("k", "v").await.unwrap();
+    assert_eq!(client.status().await.unwrap().revision, written);
+    client.progress().await.unwrap();
 }
