@@ -177,6 +177,7 @@ fn the_metrics_url_serves_probes_and_no_keys() {
     let _served = start(&p, 1, "--listen-metrics-urls http://$IP:2372", SERVES);
     sh(&p, "ctl 1 put k v");
     assert_eq!(metric(&p, 2, "etcd_debugging_mvcc_keys_total"), 1);
+    assert!(metric(&p, 2, "process_resident_memory_bytes") > 1 << 20);
     assert!(get(&p, 2, "/readyz").ends_with("ok\n"));
     refused(&p, "ctl 2 get k", "404");
 }

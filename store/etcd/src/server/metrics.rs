@@ -45,7 +45,16 @@ impl Core {
     pub(super) async fn metrics(&self) -> Result<String, Status> {
         let cluster = self.cluster().await?;
         let replicated = self.store.membership().is_some();
-        let mut registry = Registry::with_prefix("etcd");
+        let mut all = Registry::default();
+        if let Some(bytes) = resident_memory() {
+            let help = "Memory of the whole process";
+            all.register(
+                "process_resident_memory_bytes",
+                help,
+                ConstGauge::new(bytes),
+            );
+        }
+        let registry = all.sub_registry_with_prefix("etcd");
         for (name, help, figure) in GAUGES
             .iter()
             .chain(LOG_GAUGES.iter().filter(|_| replicated))
@@ -72,9 +81,16 @@ impl Core {
             );
         }
         let mut text = String::new();
-        encode(&mut text, &registry).map_err(|e| Status::internal(e.to_string()))?;
+        encode(&mut text, &all).map_err(|e| Status::internal(e.to_string()))?;
         Ok(text)
     }
+}
+
+/// In bytes, where the system tells. `etcdctl check datascale` cannot do without it.
+fn resident_memory() -> Option<i64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<i64>().ok()? << 10)
 }
 
 #[derive(Debug)]
