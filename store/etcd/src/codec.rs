@@ -26,7 +26,7 @@ impl<T, U> Default for Codec<T, U> {
 
 impl<T, U> tonic::codec::Codec for Codec<T, U>
 where
-    T: Encode + Send + 'static,
+    T: Message + Send + 'static,
     U: Message + Default + Send + 'static,
 {
     type Encode = T;
@@ -38,31 +38,24 @@ where
         Encoder(PhantomData)
     }
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::new(small())
+        decoder()
     }
 }
 
-/// What can be sent.
-pub(crate) trait Encode {
-    fn write(&self, into: &mut EncodeBuf<'_>);
-}
-
-impl<T: Message> Encode for T {
-    /// In one piece: tonic's buffer is slow to take single bytes.
-    fn write(&self, into: &mut EncodeBuf<'_>) {
-        into.put_slice(&self.encode_to_vec());
-    }
+pub(crate) fn decoder<U>() -> ProstDecoder<U> {
+    ProstDecoder::new(small())
 }
 
 #[derive(Debug)]
 pub(crate) struct Encoder<T>(PhantomData<T>);
 
-impl<T: Encode> tonic::codec::Encoder for Encoder<T> {
+impl<T: Message> tonic::codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
 
+    /// In one piece: tonic's buffer is slow to take single bytes.
     fn encode(&mut self, message: T, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.write(into);
+        into.put_slice(&message.encode_to_vec());
         Ok(())
     }
     fn buffer_settings(&self) -> BufferSettings {

@@ -4,6 +4,7 @@ mod auth;
 mod cluster;
 mod feeds;
 mod flight;
+mod frames;
 #[cfg(test)]
 mod fuzz;
 mod http;
@@ -15,6 +16,7 @@ mod metrics;
 mod preface;
 mod probes;
 mod range;
+mod scans;
 mod totals;
 mod txn;
 mod unary;
@@ -26,8 +28,12 @@ use flight::Flight;
 use http::Offer;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
+use scans::Scans;
 use std::{sync::Arc, task::Context, time::Duration};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::{
+    net::{TcpListener, UnixListener},
+    sync::Semaphore,
+};
 use totals::Totals;
 
 /// The version of etcd's protocol that is spoken. Clients look at it before they use what older ones lack.
@@ -59,6 +65,8 @@ pub(crate) struct Core {
     requests: Flight,
     replies: Flight,
     feeds: Arc<feeds::Feeds>,
+    scans: Scans,
+    snapshots: Arc<Semaphore>,
     totals: Totals,
 }
 
@@ -165,12 +173,15 @@ impl ServerOptions {
 impl EtcdServer {
     /// A server over `store`.
     pub fn new(env: &Env, store: Arc<dyn Store>, options: ServerOptions) -> Self {
+        let replies = Flight::new(options.replies);
         let core = Arc::new(Core {
             env: env.clone(),
             store,
             requests: Flight::new(options.replies),
-            replies: Flight::new(options.replies),
-            feeds: feeds::Feeds::new(env),
+            feeds: feeds::Feeds::new(env, replies.clone()),
+            replies,
+            scans: Scans::default(),
+            snapshots: Arc::new(Semaphore::new(maintenance::SNAPSHOTS)),
             totals: Totals::default(),
             options,
         });

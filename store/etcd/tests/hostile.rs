@@ -8,9 +8,9 @@ use luthier_store::{ErrorKind, Keys, Put, Store, StoreExt, Txn};
 use luthier_store_etcd::{
     ClientOptions, EtcdStore, ServerOptions,
     proto::{
-        PutRequest, RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-        WatchResponse, kv_client::KvClient, range_request::SortOrder, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        PutRequest, RangeRequest, SnapshotRequest, WatchCreateRequest, WatchProgressRequest,
+        WatchRequest, WatchResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
+        range_request::SortOrder, watch_client::WatchClient, watch_request::RequestUnion,
     },
 };
 use prost::Message;
@@ -299,6 +299,67 @@ async fn replies_that_nobody_reads_take_bounded_room() {
             Err(e) => assert_eq!(e.code(), Code::ResourceExhausted, "{e}"),
         }
     }
+}
+
+#[tokio::test]
+async fn large_events_that_nobody_reads_take_bounded_room() {
+    let s = serve(ServerOptions::default().with_replies(8 << 20)).await;
+    let before = s.store.put("k", vec![0; 3 << 20]).await.unwrap();
+    // each with other keys, so that they share nothing
+    let begin = async |range_end: &'static str| {
+        let (asks, mut answers) = watch(&s).await;
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            range_end: range_end.into(),
+            prev_kv: true,
+            ..WatchCreateRequest::default()
+        };
+        asks.send(ask(RequestUnion::CreateRequest(create)))
+            .await
+            .unwrap();
+        assert!(answers.message().await.unwrap().unwrap().created);
+        answers
+    };
+    let mut both = [begin("l").await, begin("m").await];
+    s.store.put("k", vec![1; 3 << 20]).await.unwrap();
+    let [a, b] = &mut both;
+    let mut told = <[_; 2]>::from(tokio::join!(a.message(), b.message()));
+    told.sort_by_key(Result::is_err);
+    let [Ok(Some(event)), Err(refused)] = told else {
+        panic!("there is room for one");
+    };
+    assert_eq!(
+        event.events[0].prev_kv.as_ref().unwrap().mod_revision as u64,
+        before.0
+    );
+    assert_eq!(
+        refused.code(),
+        Code::Unavailable,
+        "clients resume after that"
+    );
+    let mut later = begin("n").await;
+    drop(both);
+    s.store.put("ka", vec![0; 1 << 20]).await.unwrap();
+    assert_eq!(later.message().await.unwrap().unwrap().events.len(), 1);
+}
+
+#[tokio::test]
+async fn snapshots_that_nobody_reads_are_few() {
+    let s = serve(ServerOptions::default()).await;
+    s.fill(10_000).await; // more than a stream's window
+    let mut client = MaintenanceClient::new(s.channel());
+    let mut unread = vec![];
+    let refused = loop {
+        match client.snapshot(SnapshotRequest {}).await {
+            Ok(stream) => unread.push(stream),
+            Err(e) => break e,
+        }
+        assert!(unread.len() <= 4);
+    };
+    assert_eq!((unread.len(), refused.code()), (4, Code::ResourceExhausted));
+    let mut first = unread.swap_remove(0).into_inner();
+    while first.message().await.unwrap().is_some() {}
+    client.snapshot(SnapshotRequest {}).await.unwrap();
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@
 //! A response costs both ends as much as many events do. So a feed with many readers pauses after it has caught up with the store, and
 //! what happens meanwhile goes out together. The first change after a quiet time waits for nothing.
 
+use super::flight::{Flight, SMALL};
 use crate::proto::Event;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
@@ -26,7 +27,7 @@ use tokio::sync::Notify;
 
 /// The field of `WatchResponse.events`.
 const EVENTS: u32 = 11;
-/// Revisions are put together until they have so many bytes, or so many were looked at.
+/// Revisions are taken from the store until they have so many bytes, or so many were looked at.
 const GATHER: (usize, usize) = (128 << 10, 1000);
 /// Bytes that wait for slow readers: in one feed, in all.
 const KEPT: (usize, usize) = (4 << 20, 64 << 20);
@@ -49,6 +50,8 @@ pub(super) struct Topic {
 #[derive(Debug)]
 pub(super) struct Feeds {
     env: Env,
+    /// Has large revisions on its account until the last reader has sent them. Others are put together only while they stay small.
+    replies: Flight,
     /// The one of each topic that began last.
     open: Mutex<BTreeMap<Topic, Weak<Mutex<Feed>>>>,
     bytes: AtomicUsize,
@@ -97,7 +100,7 @@ struct Feed {
 struct Entry {
     revision: Revision,
     /// Empty: a report of progress.
-    events: Vec<u8>,
+    events: Bytes,
     /// So many readers have yet to pass it.
     unread: usize,
 }
@@ -126,9 +129,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Feeds {
-    pub(super) fn new(env: &Env) -> Arc<Self> {
+    pub(super) fn new(env: &Env, replies: Flight) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
+            replies,
             open: Mutex::default(),
             bytes: AtomicUsize::new(0),
             hurry: Arc::default(),
@@ -251,7 +255,11 @@ impl Feed {
                 break;
             };
             match changes.poll_next_unpin(&mut Context::from_waker(&all)) {
-                Poll::Ready(Some(Ok(changes))) => self.push(changes),
+                Poll::Ready(Some(Ok(changes))) => {
+                    if let Err(e) = self.push(changes) {
+                        self.changes = Err(e);
+                    }
+                }
                 Poll::Ready(Some(Err(e))) => self.changes = Err(e),
                 Poll::Ready(None) => {
                     self.changes = Err(Error::new(ErrorKind::Unavailable, "watch"));
@@ -269,26 +277,32 @@ impl Feed {
         all.wake();
     }
 
-    fn push(&mut self, changes: luthier_store::Changes) {
-        let (progress, mut events) = (changes.events.is_empty(), vec![]);
+    fn push(&mut self, changes: luthier_store::Changes) -> Result<(), Error> {
+        let progress = changes.events.is_empty();
         let wanted = changes.events.into_iter().filter(|event| match event.kind {
             EventKind::Put => !self.topic.no_puts,
             EventKind::Delete => !self.topic.no_deletes,
         });
-        for event in wanted.map(Event::from) {
-            events.reserve(prost::encoding::message::encoded_len(EVENTS, &event));
-            prost::encoding::message::encode(EVENTS, &event, &mut events);
-        }
+        let wanted: Vec<_> = wanted.map(Event::from).collect();
+        let length = prost::encoding::message::encoded_len_repeated(EVENTS, &wanted);
+        // clients resume after `Unavailable`
+        let held = self.feeds.replies.hold_up_to_all(length).map_err(|_| {
+            Error::new(ErrorKind::Unavailable, "watch")
+                .with_subject("while too many replies wait to be read")
+        })?;
+        let mut events = Vec::with_capacity(length);
+        prost::encoding::message::encode_repeated(EVENTS, &wanted, &mut events);
         if progress || !events.is_empty() {
             let entry = Entry {
                 revision: changes.revision,
-                events,
+                events: held.until_sent(events),
                 unread: self.places.len(),
             };
             self.bytes += entry.size();
             self.feeds.bytes.fetch_add(entry.size(), Ordering::Relaxed);
             self.entries.push_back(entry);
         }
+        Ok(())
     }
 
     /// What comes next for a reader; `None`: it has passed all entries.
@@ -296,7 +310,7 @@ impl Feed {
         let (mut count, mut bytes, mut last) = (0, 0, None);
         for entry in self.entries.range_mut(place.entry - self.first..) {
             let progress = entry.events.is_empty();
-            if bytes >= GATHER.0 || progress && last.is_some() {
+            if last.is_some() && (progress || bytes + entry.events.len() >= SMALL) {
                 break;
             }
             place.entry += 1;
@@ -317,6 +331,9 @@ impl Feed {
     }
 
     fn join(&mut self, numbers: Range<usize>) -> Bytes {
+        if numbers.len() == 1 {
+            return self.entries[numbers.start - self.first].events.clone();
+        }
         if self.joined.0 != numbers {
             let entries = self
                 .entries
@@ -352,7 +369,9 @@ impl Feed {
         while let Some(oldest) = self.entries.front() {
             let (revision, size) = (oldest.revision, oldest.size());
             if oldest.unread > 0 {
-                let full = self.bytes > KEPT.0 || self.feeds.bytes.load(Ordering::Relaxed) > KEPT.1;
+                // without the oldest: one large revision makes nobody slow
+                let of_all = self.feeds.bytes.load(Ordering::Relaxed);
+                let full = self.bytes - size > KEPT.0 || of_all - size > KEPT.1;
                 if !full || oldest.unread == self.places.len() {
                     return;
                 }

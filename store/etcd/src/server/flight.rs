@@ -16,7 +16,10 @@ const UNIT: usize = 1 << 10;
 
 /// The account of all large messages in one direction.
 #[derive(Clone, Debug)]
-pub(crate) struct Flight(Arc<Semaphore>);
+pub(crate) struct Flight {
+    free: Arc<Semaphore>,
+    bytes: usize,
+}
 
 /// A reply's part of the account, given back when the last byte of it has left.
 #[derive(Clone, Debug, Default)]
@@ -24,9 +27,8 @@ pub(crate) struct Held(Option<Arc<OwnedSemaphorePermit>>);
 
 impl Flight {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self(Arc::new(Semaphore::new(
-            (bytes / UNIT).min(Semaphore::MAX_PERMITS),
-        )))
+        let free = Arc::new(Semaphore::new((bytes / UNIT).min(Semaphore::MAX_PERMITS)));
+        Self { free, bytes }
     }
 
     /// Room for a reply of `bytes`.
@@ -38,10 +40,15 @@ impl Flight {
             return Ok(Held(None));
         }
         let units = u32::try_from(bytes / UNIT).unwrap_or(u32::MAX);
-        let permit = self.0.clone().try_acquire_many_owned(units);
+        let permit = self.free.clone().try_acquire_many_owned(units);
         permit
             .map(|p| Held(Some(Arc::new(p))))
             .map_err(|_| TOO_MANY_REQUESTS.into())
+    }
+
+    /// [`hold`](Self::hold) for a reply that cannot be asked for in parts: if it is larger than the account, it takes all of that.
+    pub(crate) fn hold_up_to_all(&self, bytes: usize) -> Result<Held, Status> {
+        self.hold(bytes.min(self.bytes))
     }
 }
 

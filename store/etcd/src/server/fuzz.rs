@@ -46,7 +46,7 @@ async fn call(core: Arc<Core>, method: &str, messages: &[u8]) -> http::Response<
         .unwrap();
     let answer = match method.split_once('/').unwrap().0 {
         "KV" => proto::kv_server::KvServer::new(KvService(core)).call(r),
-        "Watch" => return watch::serve(core, r).await,
+        "Watch" => return watch::serve(core, r.into_body()),
         "Lease" => proto::lease_server::LeaseServer::new(LeaseService(core)).call(r),
         "Auth" => proto::auth_server::AuthServer::new(AuthService(core)).call(r),
         "Cluster" => proto::cluster_server::ClusterServer::new(ClusterService(core)).call(r),

@@ -221,7 +221,8 @@ impl Services {
                 tonic_health::server::HealthService::from_health_reporter(
                     tonic_health::server::HealthReporter::new(),
                 ),
-            ),
+            )
+            .max_decoding_message_size(SMALL),
             core,
             offer,
         }
@@ -238,18 +239,23 @@ impl Services {
         let name = uri.path().split('/').nth(1).unwrap_or_default();
         let answered: Result<Answer, Infallible> = match name {
             "grpc.reflection.v1.ServerReflection" => {
-                reflection().build_v1().expect(WHOLE).oneshot(request).await
-            }
-            "grpc.reflection.v1alpha.ServerReflection" => {
-                reflection()
-                    .build_v1alpha()
-                    .expect(WHOLE)
+                let service = reflection().build_v1().expect(WHOLE);
+                service
+                    .max_decoding_message_size(SMALL)
                     .oneshot(request)
                     .await
             }
-            _ if uri.path() == "/etcdserverpb.Watch/Watch" => {
-                Ok(watch::serve(self.core.clone(), request.map(Body::new)).await)
+            "grpc.reflection.v1alpha.ServerReflection" => {
+                let service = reflection().build_v1alpha().expect(WHOLE);
+                service
+                    .max_decoding_message_size(SMALL)
+                    .oneshot(request)
+                    .await
             }
+            _ if uri.path() == "/etcdserverpb.Watch/Watch" => Ok(watch::serve(
+                self.core.clone(),
+                Body::new(request.into_body()),
+            )),
             name => dispatch!(
                 name,
                 request,

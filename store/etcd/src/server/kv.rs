@@ -152,6 +152,7 @@ impl Core {
         let sides = [&txn.otherwise, &txn.then];
         let only_reads = sides.map(|ops| ops.iter().all(|op| matches!(op, Op::Range(_))));
         let writes = txn.writes();
+        let _turn = self.scans.of_txn(&txn).await;
         let done = self.store.txn(txn).await.map_err(|e| refuse(&e))?;
         match self.replies.hold(size(&done)) {
             Err(_) if writes && !only_reads[usize::from(done.succeeded)] => {
@@ -167,6 +168,7 @@ impl Core {
         request: store::RangeRequest,
         shape: Option<&Shape>,
     ) -> Result<(store::RangeResponse, Held), Status> {
+        let _turn = self.scans.of_range(&request).await;
         for _ in 0..ANEW {
             match self.read_once(request.clone(), shape).await {
                 Ok(read) => return read,
@@ -258,7 +260,9 @@ impl Parts {
         } else {
             wanted.min(256)
         };
+        let turn = self.core.scans.of_range(&request).await;
         let found = self.core.store.range(request.clone()).await;
+        drop(turn);
         let mut found = found.map_err(|e| refuse(&e))?;
         let mut bytes = 0;
         let fit = found.kvs.iter().take_while(|kv| {
@@ -305,8 +309,28 @@ mod tests {
         }
         let core = EtcdServer::new(&env, store.clone(), ServerOptions::default()).core;
         let mut read = Box::pin(core.read(store::RangeRequest::new(Keys::all()), None));
-        assert!(read.as_mut().now_or_never().is_none());
+        for _ in ["its turn", "its first page"] {
+            assert!(read.as_mut().now_or_never().is_none());
+        }
         store.put("later", "").await.unwrap();
         assert_eq!(read.await.unwrap().0.kvs.len(), PAGE + 1);
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_scans_in_one_task_lets_other_tasks_run() {
+        let env = luthier_env::Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let core = EtcdServer::new(&env, store.clone(), ServerOptions::default()).core;
+        let count = store::RangeRequest::new(Keys::all()).with_count_only();
+        let flood =
+            futures::future::try_join_all((0..1000).map(|_| core.read(count.clone(), None)));
+        env.spawn("writer", async move { store.put("k", "").await })
+            .detach();
+        let before_the_write = flood
+            .await
+            .unwrap()
+            .into_iter()
+            .filter(|(found, _)| found.count == 0);
+        assert!(before_the_write.count() < 20);
     }
 }

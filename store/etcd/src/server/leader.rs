@@ -1,11 +1,11 @@
 //! Calls that require a leader. Without this, a watch at a member that is cut off would stay open and silent for ever.
 
-use super::Core;
+use super::{Core, frames};
 use crate::status::NO_LEADER;
 use futures::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Body as _, Frame};
+use hyper::body::Body as _;
 use std::{sync::Arc, time::Duration};
 use tonic::{Status, body::Body};
 
@@ -38,11 +38,7 @@ impl Core {
             let (mut body, mut lost) = open?;
             luthier_env::select! {
                 frame = body.frame() => Some((frame?, Some((body, lost)))),
-                () = &mut lost => {
-                    let mut trailers = HeaderMap::new();
-                    let written = Status::from(NO_LEADER).add_header(&mut trailers);
-                    Some((written.map(|()| Frame::trailers(trailers)), None))
-                }
+                () = &mut lost => Some((frames::end(Err(NO_LEADER.into())), None)),
             }
         });
         Body::new(StreamBody::new(frames.fuse()))

@@ -7,13 +7,16 @@ use crate::{
         StatusRequest, StatusResponse, alarm_request::AlarmAction, maintenance_server::Maintenance,
     },
     snapshot,
-    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, NO_LEADER, refuse},
+    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, NO_LEADER, TOO_MANY_REQUESTS, refuse},
     wire,
 };
 use futures::stream::{BoxStream, StreamExt};
 use luthier_store::{Keys, RangeRequest, Revision, Store, StoreStatus};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
+
+/// So many are sent at a time: each keeps a state as it was, outside the quota.
+pub(super) const SNAPSHOTS: usize = 4;
 
 /// How the member stands, and what operators do.
 #[derive(Clone, Debug)]
@@ -30,6 +33,7 @@ impl Core {
         let mut keys = Keys::all();
         loop {
             let page = RangeRequest::new(keys).with_revision(at).with_limit(1000);
+            let _turn = self.scans.of_range(&page).await;
             let page = self.store.range(page).await.map_err(|e| refuse(&e))?;
             for kv in &page.kvs {
                 let figures = [kv.created.0, kv.modified.0, kv.version, kv.lease.0 as u64];
@@ -40,10 +44,7 @@ impl Core {
                 figures.iter().for_each(|f| hasher.update(&f.to_le_bytes()));
             }
             match page.kvs.last() {
-                Some(last) if page.more => {
-                    keys = Keys::all().after(&last.key);
-                    tokio::task::yield_now().await;
-                }
+                Some(last) if page.more => keys = Keys::all().after(&last.key),
                 _ => return Ok(hasher.finalize()),
             }
         }
@@ -112,9 +113,12 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let none = || Status::unimplemented("this store makes no backups");
         let backup = self.0.store.backup().ok_or_else(none)?;
+        let turn = self.0.snapshots.clone().try_acquire_owned();
+        let turn = turn.map_err(|_| TOO_MANY_REQUESTS)?;
         let pieces = backup.save().await.map_err(|e| refuse(&e))?;
         let header = self.0.header(self.0.status().await?.revision);
         let parts = snapshot::write(&self.0.env, pieces).map(move |blob| {
+            let _until_the_end = &turn;
             Ok(SnapshotResponse {
                 header,
                 remaining_bytes: 0, // nobody knows before the end

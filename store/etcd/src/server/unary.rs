@@ -3,6 +3,7 @@
 use super::{
     Core,
     flight::{Held, SMALL},
+    frames::{self, PREFIX},
     http::{Answering, SLACK},
     kv::KvService,
 };
@@ -12,15 +13,12 @@ use futures::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
 };
-use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use prost::Message;
 use std::{sync::Arc, time::Duration};
-use tonic::{Request, Response, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+use tonic::{Request, Response, Status};
 
-/// Before each message: whether it is compressed, and its length.
-const PREFIX: usize = 5;
 /// How long a large request may take to arrive.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -45,33 +43,14 @@ pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
         let answer = call.map_err(|e| Status::internal(e.to_string()))?.await?;
         let held: Held = answer.extensions().get().cloned().unwrap_or_default();
         let message = answer.into_inner();
-        let data = held.work(&kv.0.env, move || encode(&message)).await??;
-        Ok(reply(room, held.until_sent(data)))
+        let encode = move || {
+            let mut data = vec![];
+            frames::encode(&message, 0, &mut data).map(|()| data)
+        };
+        let data = held.work(&kv.0.env, encode).await??;
+        Ok(frames::one(room, held.until_sent(data)))
     };
     Box::pin(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))))
-}
-
-fn encode(answer: &impl Message) -> Result<Vec<u8>, Status> {
-    let length = answer.encoded_len();
-    let announced =
-        u32::try_from(length).map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
-    let mut data = Vec::with_capacity(PREFIX + length);
-    data.push(0);
-    data.extend(announced.to_be_bytes());
-    answer.encode_raw(&mut data);
-    Ok(data)
-}
-
-/// `headers` are those of the request: their memory serves again.
-fn reply(mut headers: HeaderMap, data: Bytes) -> http::Response<Body> {
-    headers.clear();
-    headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    let ok = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let frames = [Frame::data(data), Frame::trailers(ok)];
-    let frames = futures::stream::iter(frames.into_iter().map(Ok::<_, std::convert::Infallible>));
-    let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
-    *response.headers_mut() = headers;
-    response
 }
 
 async fn read(
@@ -131,6 +110,8 @@ fn announced(bytes: &[u8], limit: usize) -> Result<Option<usize>, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
 
     fn core() -> Arc<Core> {
         let env = luthier_env::Env::simulated(1);

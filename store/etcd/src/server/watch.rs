@@ -4,9 +4,10 @@ use super::{
     Core,
     feeds::{Item, Reader, Topic},
     flight::SMALL,
+    frames,
 };
 use crate::{
-    codec::{Codec, Encode},
+    codec,
     proto::{
         WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
         watch_request::RequestUnion,
@@ -14,59 +15,44 @@ use crate::{
     status::{COMPACTED, refuse},
     wire,
 };
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::{
     StreamExt,
     future::BoxFuture,
     stream::{self, AbortHandle, BoxStream, SelectAll},
 };
 use luthier_store::{self as store, ErrorKind, Revision, Store};
-use prost::Message;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
-use tonic::{Request, Response, Status, Streaming, body::Body, codec::EncodeBuf, server::Grpc};
+use tonic::{Status, Streaming, body::Body};
 
 /// Stands for no watch, or for all of a stream.
 const ALL: i64 = -1;
 
 /// A response, and events of it that are encoded already.
-struct Reply(WatchResponse, Bytes);
-
-impl Encode for Reply {
-    fn write(&self, into: &mut EncodeBuf<'_>) {
-        self.0.write(into);
-        into.put_slice(&self.1);
-    }
-}
+type Reply = (WatchResponse, Bytes);
 
 /// Answers the one method of the watch service: any number of watches on one stream.
-pub(super) async fn serve(core: Arc<Core>, request: http::Request<Body>) -> http::Response<Body> {
-    let service = tower::service_fn(move |r: Request<Streaming<WatchRequest>>| {
-        let talk = Talk {
-            requests: r.into_inner(),
-            more: true,
-            broken: None,
-            watches: SelectAll::new(),
-            known: BTreeMap::new(),
-            next: 0,
-            ready: VecDeque::new(),
-            asking: None,
-            again: false,
-            waiting: 0,
-            seen_by_all: None,
-            furthest: Revision(0),
-            tick: core.env.sleep(core.options.progress),
-            core: core.clone(),
-        };
-        let responses = stream::try_unfold(Box::new(talk), Talk::next);
-        std::future::ready(Ok(Response::new(responses.boxed())))
-    });
-    Grpc::new(Codec::default())
-        .max_decoding_message_size(SMALL)
-        .streaming(service, request)
-        .await
+pub(super) fn serve(core: Arc<Core>, requests: Body) -> http::Response<Body> {
+    let talk = Talk {
+        requests: Streaming::new_request(codec::decoder(), requests, None, Some(SMALL)),
+        more: true,
+        broken: None,
+        watches: SelectAll::new(),
+        known: BTreeMap::new(),
+        next: 0,
+        ready: VecDeque::new(),
+        asking: None,
+        again: false,
+        waiting: 0,
+        seen_by_all: None,
+        furthest: Revision(0),
+        tick: core.env.sleep(core.options.progress),
+        core,
+    };
+    frames::many(stream::try_unfold(Box::new(talk), Talk::next))
 }
 
 /// One stream. It moves when its responses are read: while nobody reads, nothing is taken from the store.
@@ -292,7 +278,7 @@ impl Talk {
     }
 
     fn send(&mut self, response: WatchResponse) {
-        self.ready.push_back(Reply(response, Bytes::new()));
+        self.ready.push_back((response, Bytes::new()));
     }
 
     fn follow(&mut self, id: i64, reader: Reader) -> AbortHandle {
@@ -317,21 +303,18 @@ impl Talk {
         }
     }
 
-    fn tell(&mut self, id: i64, revision: Revision, events: Bytes) {
+    fn tell(&mut self, id: i64, revision: Revision, mut events: Bytes) {
         let (mut response, limit) = (self.response(id, revision), self.core.options.request);
         let Some(known) = self.known.get_mut(&id) else {
             return; // canceled meanwhile
         };
         known.told = true;
         self.furthest = self.furthest.max(revision);
-        if !known.fragment || events.len() <= limit {
-            return self.ready.push_back(Reply(response, events));
-        }
-        response
-            .merge(events)
-            .expect("this server has encoded them");
-        for fragment in fragments(response, limit) {
-            self.send(fragment);
+        let limit = if known.fragment { limit } else { usize::MAX };
+        while !events.is_empty() {
+            let part = fragment(&mut events, limit);
+            response.fragment = !events.is_empty();
+            self.ready.push_back((response.clone(), part));
         }
     }
 
@@ -378,34 +361,33 @@ fn compacted(error: &store::Error) -> Option<i64> {
     }
 }
 
-/// Cuts a response of more than `limit` bytes between its events.
-fn fragments(mut whole: WatchResponse, limit: usize) -> Vec<WatchResponse> {
-    let events = std::mem::take(&mut whole.events);
-    let (mut all, mut size) = (vec![whole.clone()], 0);
-    for event in events {
-        let length = event.encoded_len();
-        let last = all.last_mut().expect("there is always one");
-        if size > 0 && size + length > limit {
-            last.fragment = true;
-            all.push(whole.clone());
-            size = 0;
+/// Takes as many encoded events as have room in `limit` bytes, and at least one.
+fn fragment(events: &mut Bytes, limit: usize) -> Bytes {
+    let mut taken = if events.len() <= limit {
+        events.len()
+    } else {
+        0
+    };
+    // each is a tag of one byte, a length, and so many bytes
+    while let Some(mut rest) = events.get(taken + 1..) {
+        let length = prost::decode_length_delimiter(&mut rest).expect("this server has encoded it");
+        let end = events.len() - rest.len() + length;
+        if taken > 0 && end > limit {
+            break;
         }
-        size += length;
-        all.last_mut()
-            .expect("there is always one")
-            .events
-            .push(event);
+        taken = end;
     }
-    all
+    events.split_to(taken)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::proto::{Event, KeyValue};
+    use prost::Message;
 
     #[test]
-    fn a_response_is_cut_between_events_and_says_so() {
+    fn a_response_is_cut_between_events() {
         let event = |n: usize| Event {
             kv: Some(KeyValue {
                 value: vec![0; n].into(),
@@ -414,15 +396,18 @@ mod tests {
             ..Event::default()
         };
         let whole = WatchResponse {
-            watch_id: 7,
             events: [10, 500, 2000, 20, 30].map(event).into(),
             ..WatchResponse::default()
         };
-        let cut = fragments(whole.clone(), 1000);
-        let parts: Vec<_> = cut.iter().map(|r| (r.events.len(), r.fragment)).collect();
-        assert_eq!(parts, [(2, true), (1, true), (2, false)]);
-        let again: Vec<_> = cut.into_iter().flat_map(|r| r.events).collect();
-        assert_eq!(again, whole.events);
-        assert_eq!(fragments(whole.clone(), 1 << 20), [whole]);
+        for (limit, counts) in [(1000, &[2, 1, 2][..]), (1 << 20, &[5])] {
+            let mut rest = Bytes::from(whole.encode_to_vec());
+            let parts =
+                std::iter::repeat_with(|| fragment(&mut rest, limit)).take_while(|p| !p.is_empty());
+            let parts: Vec<_> = parts
+                .map(|p| WatchResponse::decode(p).unwrap().events)
+                .collect();
+            assert!(parts.iter().map(Vec::len).eq(counts.iter().copied()));
+            assert_eq!(parts.concat(), whole.events);
+        }
     }
 }

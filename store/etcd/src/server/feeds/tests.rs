@@ -14,7 +14,7 @@ impl Server {
     fn new() -> Self {
         Self {
             machine: Machine::default(),
-            feeds: Feeds::new(&Env::simulated(1)),
+            feeds: Feeds::new(&Env::simulated(1), Flight::new(1 << 30)),
         }
     }
 

@@ -1,0 +1,95 @@
+//! Replies as gRPC has them on HTTP/2, where tonic's own encoding would cost too much: it copies each message into a buffer that keeps
+//! the size of the largest one for as long as the stream lasts.
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
+use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use prost::Message;
+use std::{collections::VecDeque, task::Poll};
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+/// Before each message: whether it is compressed, and its length.
+pub(super) const PREFIX: usize = 5;
+/// Messages that are ready are sent together up to so many bytes, a frame of HTTP/2. What is larger is not copied.
+const TOGETHER: usize = 16 << 10;
+
+/// Appends a message, of which `more` bytes are to follow.
+pub(super) fn encode(
+    message: &impl Message,
+    more: usize,
+    into: &mut Vec<u8>,
+) -> Result<(), Status> {
+    let length = message.encoded_len();
+    let announced = u32::try_from(length + more);
+    let announced = announced.map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
+    into.reserve(PREFIX + length);
+    into.push(0);
+    into.extend(announced.to_be_bytes());
+    message.encode_raw(into);
+    Ok(())
+}
+
+/// One encoded message. `headers` are those of the request: their memory serves again.
+pub(super) fn one(mut headers: HeaderMap, message: Bytes) -> Response<Body> {
+    headers.clear();
+    let frames = [Ok(Frame::data(message)), end(Ok(()))];
+    respond(headers, stream::iter(frames))
+}
+
+/// Messages up to the first error, each with further fields of it that are encoded already.
+pub(super) fn many<T: Message>(
+    messages: impl Stream<Item = Result<(T, Bytes), Status>> + Send + 'static,
+) -> Response<Body> {
+    let (mut messages, mut ready) = (Some(Box::pin(messages)), VecDeque::new());
+    let frames = stream::poll_fn(move |cx| {
+        let mut data = vec![];
+        while ready.is_empty()
+            && data.len() < TOGETHER
+            && let Some(open) = &mut messages
+            && let Poll::Ready(next) = open.poll_next_unpin(cx)
+        {
+            let encoded = next.map(|next| {
+                let (message, rest) = next?;
+                encode(&message, rest.len(), &mut data).map(|()| rest)
+            });
+            match encoded.transpose() {
+                Ok(Some(rest)) if rest.len() < TOGETHER => data.extend_from_slice(&rest),
+                Ok(Some(rest)) => ready.push_back(Ok(Frame::data(rest))),
+                ended => {
+                    ready.push_back(end(ended.map(drop)));
+                    messages = None;
+                }
+            }
+        }
+        if !data.is_empty() {
+            ready.push_front(Ok(Frame::data(data.into())));
+        }
+        match ready.pop_front() {
+            None if messages.is_some() => Poll::Pending,
+            next => Poll::Ready(next),
+        }
+    });
+    respond(HeaderMap::new(), frames)
+}
+
+/// The last frame of a reply.
+pub(super) fn end(outcome: Result<(), Status>) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::with_capacity(1);
+    match outcome {
+        Ok(()) => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+        Err(why) => why.add_header(&mut trailers)?,
+    }
+    Ok(Frame::trailers(trailers))
+}
+
+fn respond(
+    mut headers: HeaderMap,
+    frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 'static,
+) -> Response<Body> {
+    headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    *response.headers_mut() = headers;
+    response
+}
