@@ -337,8 +337,8 @@ async fn a_watch_is_refused_where_etcd_would_skip_a_compacted_deletion() {
 #[tokio::test]
 async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
     let s = serve(ServerOptions::default()).await;
-    let (listener, url) = listen().await;
-    let channel = s.channel();
+    let (listener, address) = listen().await;
+    let (url, channel) = (format!("http://{address}"), s.channel());
     let guard = hyper::service::service_fn(move |request: http::Request<Incoming>| {
         let channel = channel.clone();
         async move {
