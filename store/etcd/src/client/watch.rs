@@ -150,20 +150,22 @@ impl Watch {
     }
 
     async fn next(&mut self) -> Result<Changes> {
-        let mut wait = AGAIN.0;
+        // only an answer ends the waiting: a server may take a watch and end it at once, again and again
+        let mut wait: Option<Duration> = None;
         loop {
             if let Some(changes) = self.ready.pop_front() {
                 return Ok(changes);
             }
             let Some(open) = &mut self.stream else {
+                if let Some(wait) = wait {
+                    self.shared.env.sleep(wait).await;
+                }
+                wait = Some(wait.map_or(AGAIN.0, |wait| AGAIN.1.min(wait * 2)));
                 match self.connect().await {
-                    Ok(()) => wait = AGAIN.0,
                     Err(e) if *e.kind() == ErrorKind::Unavailable => {
                         tracing::debug!(error = %e, "the watch waits for a server");
-                        self.shared.env.sleep(wait).await;
-                        wait = (wait * 2).min(AGAIN.1);
                     }
-                    Err(e) => return Err(e),
+                    connected => connected?,
                 }
                 continue;
             };
