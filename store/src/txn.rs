@@ -148,6 +148,13 @@ impl Txn {
         })
     }
 
+    /// Whether a member may answer it without asking the others. As with etcd: it reads, and each of its reads is
+    /// [`stale`](RangeRequest::stale).
+    pub fn may_be_stale(&self) -> bool {
+        let mut ops = self.then.iter().chain(&self.otherwise).peekable();
+        ops.peek().is_some() && ops.all(|op| matches!(op, Op::Range(read) if read.stale))
+    }
+
     /// Refuses what no order of operations could make sense of: one side of a transaction that writes a key twice, or both
     /// writes and deletes it. Stores call it before they begin.
     ///

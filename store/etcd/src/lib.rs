@@ -42,7 +42,7 @@
 //! |---|---|---|
 //! | a request | [`ServerOptions::request`], [`ServerOptions::txn_ops`] | refused in etcd's words |
 //! | large replies not yet read | [`ServerOptions::replies`] | `ResourceExhausted`; a stream of watches ends with `Unavailable`, and is resumed |
-//! | requests that read ranges of keys | 8 at a time, and 8 serializable ones | they wait for their turn |
+//! | requests that read ranges of keys | 8 at a time each of the serializable, the linearizable and the writing ones | they wait for their turn |
 //! | snapshots | 4 at a time | `ResourceExhausted` |
 //! | a watch that is not read | its place in the store's history | canceled as compacted, when history goes beyond it |
 //! | streams of a connection | 10,000 | the client waits |

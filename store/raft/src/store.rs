@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
     Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, MemberStatus,
-    Membership, Op, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
+    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
     StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
@@ -399,12 +399,6 @@ fn source(e: &Error) -> Option<Error> {
     std::error::Error::source(e)?.downcast_ref().cloned()
 }
 
-/// As with etcd: it reads, and each of its reads says so.
-fn may_be_stale(txn: &Txn) -> bool {
-    let mut ops = txn.then.iter().chain(&txn.otherwise).peekable();
-    ops.peek().is_some() && ops.all(|op| matches!(op, Op::Range(read) if read.stale))
-}
-
 fn closed(op: &'static str) -> Error {
     Error::new(ErrorKind::Unavailable, op).with_subject("the store has stopped")
 }
@@ -415,7 +409,7 @@ impl Sequencer for Ordered {
         if let Command::Txn(txn) = &command
             && !txn.writes()
         {
-            if !may_be_stale(txn) {
+            if !txn.may_be_stale() {
                 self.barrier().await?;
             }
             return self.machine.apply(&command); // nothing to keep

@@ -260,9 +260,13 @@ impl Parts {
         } else {
             wanted.min(256)
         };
-        let turn = self.core.scans.of_range(&request).await;
-        let found = self.core.store.range(request.clone()).await;
-        drop(turn);
+        // a task, so that a stream which nobody reads keeps no turn
+        let (core, page) = (self.core.clone(), request.clone());
+        let read = self.core.env.spawn("etcd/range", async move {
+            let _turn = core.scans.of_range(&page).await;
+            core.store.range(page).await
+        });
+        let found = read.await.map_err(|e| Status::unavailable(e.to_string()))?;
         let mut found = found.map_err(|e| refuse(&e))?;
         let mut bytes = 0;
         let fit = found.kvs.iter().take_while(|kv| {
@@ -314,6 +318,28 @@ mod tests {
         }
         store.put("later", "").await.unwrap();
         assert_eq!(read.await.unwrap().0.kvs.len(), PAGE + 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_are_left_lying_keep_no_turn() {
+        let env = luthier_env::Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let kv = KvService(EtcdServer::new(&env, store, ServerOptions::default()).core);
+        let all = || {
+            Request::new(RangeRequest {
+                key: "a".into(),
+                range_end: "b".into(),
+                ..RangeRequest::default()
+            })
+        };
+        let mut lying = vec![];
+        for _ in 0..100 {
+            let mut parts = kv.range_stream(all()).await.unwrap().into_inner();
+            assert!(parts.next().now_or_never().is_none());
+            lying.push(parts);
+        }
+        let second = std::time::Duration::from_secs(1);
+        env.timeout(second, kv.range(all())).await.unwrap().unwrap();
     }
 
     #[tokio::test]
