@@ -173,7 +173,11 @@ impl Log {
             let name = name(number);
             let failed = |e| io_error("open", &name, e);
             let file = disk.open(&name).map_err(failed)?;
-            Header::read(&*file, &name, KIND, Some(cluster))?;
+            let header = Header::read(&*file, &name, KIND, Some(cluster))?;
+            if header.number != number {
+                let what = format!("{name}: it is a copy of {}", self::name(header.number));
+                return Err(corrupt(what));
+            }
             let mut data = vec![0; file.len().map_err(failed)? as usize];
             file.read(0, &mut data).map_err(failed)?;
             let mut at = SECTOR;
@@ -182,9 +186,8 @@ impl Log {
                     Found::Whole(record, next) => {
                         // This record was written when the segment before it was full and all in it lasted.
                         if let Some(before) = now.take() {
-                            if before.number + 1 != number || before.torn > 0 {
-                                return Err(damaged(&name, at, newest, Some(record.revision)));
-                            }
+                            before
+                                .check_followed_by(number, stake(newest, Some(record.revision)))?;
                             full.push_back((before.number, last_index, before.end));
                         }
                         newest = record.revision;
@@ -367,15 +370,40 @@ fn later(data: &[u8], at: usize) -> Option<Revision> {
         })
 }
 
+impl Segment {
+    /// Refuses a segment that did not end in order before segment `next` was written to.
+    fn check_followed_by(&self, next: u64, stake: String) -> Result<()> {
+        let what = if self.number + 1 != next {
+            format!("{}: it is missing or empty", name(self.number + 1))
+        } else if self.torn > 0 {
+            format!(
+                "{} after byte {}: there is neither a record nor zeros",
+                name(self.number),
+                self.at
+            )
+        } else {
+            return Ok(());
+        };
+        Err(corrupt(format!("{what}; {stake}")))
+    }
+}
+
 fn damaged(name: &str, at: usize, after: Revision, next: Option<Revision>) -> Error {
-    let first = after.next();
-    let stake = match next {
-        Some(next) => format!("revisions {first} to {next}"),
-        None => format!("revisions from {first} on"),
-    };
-    Error::new(ErrorKind::Corrupt, "open").with_subject(format!(
-        "{name} at byte {at}: a record that was written whole has changed; {stake} are at stake"
+    let stake = stake(after, next);
+    corrupt(format!(
+        "{name} at byte {at}: a record that was written whole has changed; {stake}"
     ))
+}
+
+fn stake(after: Revision, next: Option<Revision>) -> String {
+    match next {
+        Some(next) => format!("revisions {} to {next} are at stake", after.next()),
+        None => format!("revisions from {} on are at stake", after.next()),
+    }
+}
+
+fn corrupt(what: String) -> Error {
+    Error::new(ErrorKind::Corrupt, "open").with_subject(what)
 }
 
 /// Removes files that a crash left half-made.

@@ -71,6 +71,20 @@ async fn each_kind_of_damage_is_named() {
     })
     .await;
     refused(Corrupt, "at stake", &|d| d.remove(older)).await;
+    refused(Corrupt, &format!("{older}: it is missing"), &|d| {
+        d.remove(older)
+    })
+    .await;
+    refused(Corrupt, &format!("{older} after byte"), &|d| {
+        d.damage(older, |f| *f.last_mut().expect("not empty") ^= 1)
+    })
+    .await;
+    refused(Corrupt, &format!("{last}: it is a copy of {older}"), &|d| {
+        let mut copy = vec![];
+        d.damage(older, |f| copy.clone_from(f))?;
+        d.damage(last, |f| f.clone_from(&copy))
+    })
+    .await;
     refused(Corrupt, "the log is missing", &|d| {
         logs.iter().try_for_each(|l| d.remove(l))
     })
