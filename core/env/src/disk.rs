@@ -15,7 +15,7 @@ pub use real::RealDisk;
 pub trait Disk: Debug + Send + Sync + 'static {
     /// The names there are, in order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Opens a file that is there.
+    /// Opens a file that is there. On a disk that is read-only, it may be the writes that fail.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Makes an empty file that only its owner can read; one of this name is emptied.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;

@@ -246,7 +246,11 @@ fn existing(dir: &Path) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
     if is_new(&disk)? {
         return Err(none());
     }
-    let lock = disk.lock().map_err(|e| io_error("read", &name, e))?;
+    let lock = match disk.lock() {
+        // as after a failure of its disk: nobody writes there
+        Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => luthier_env::DiskLock::new(()),
+        lock => lock.map_err(|e| io_error("read", &name, e))?,
+    };
     Ok((Arc::new(disk), lock))
 }
 

@@ -56,7 +56,13 @@ impl Disk for RealDisk {
         Ok(names)
     }
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(self.file(name, &mut OpenOptions::new())?))
+        Ok(Box::new(match self.file(name, &mut OpenOptions::new()) {
+            // what is on a disk that has failed can still be rescued
+            Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                File::open(self.0.join(name))?
+            }
+            file => file?,
+        }))
     }
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         Ok(Box::new(self.file(
