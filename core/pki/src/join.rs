@@ -51,11 +51,23 @@ impl JoinToken {
     /// # Errors
     /// `Malformed` when it is no certificate, or as [`new`](Self::new).
     pub fn pinning(certificate_pem: &str, id: &str, secret: &str) -> Result<Self> {
+        let hash = Self::hash_of_key(certificate_pem)?;
+        format!("{VERSION}.{hash}.{id}.{secret}").parse()
+    }
+
+    /// Whether it is for the cluster whose authority has this certificate.
+    ///
+    /// # Errors
+    /// `Malformed` when it is no certificate.
+    pub fn pins(&self, certificate_pem: &str) -> Result<bool> {
+        Ok(Self::hash_of_key(certificate_pem)? == self.authority)
+    }
+
+    fn hash_of_key(certificate_pem: &str) -> Result<String> {
         let malformed =
             |e| Error::new(ErrorKind::Malformed, "read", "certificate of the authority").because(e);
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(malformed)?;
-        let hash = read(&der, |c| hash(c.public_key().raw))?;
-        format!("{VERSION}.{hash}.{id}.{secret}").parse()
+        read(&der, |c| hash(c.public_key().raw))
     }
 
     /// Lets the machine become a master: with this key it opens what the others share.

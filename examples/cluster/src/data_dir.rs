@@ -19,6 +19,9 @@ pub(crate) struct DataDir {
     lock: Flock<File>,
 }
 
+/// The file that says to which cluster the store in the folder belongs.
+pub(crate) const CLUSTER: &str = "cluster";
+
 /// Why a data directory cannot be used, and what to do.
 pub(crate) type Problem = String;
 
@@ -77,6 +80,11 @@ impl DataDir {
         self.path.join(name)
     }
 
+    /// Whether a store was begun here.
+    pub(crate) fn has_store(&self) -> bool {
+        self.join("store").join("identity").exists()
+    }
+
     /// A short path for sockets, which may have 108 bytes at the most. It carries the folder's id, since one machine may run several clusters.
     pub(crate) fn run_dir(&self) -> Result<PathBuf, Problem> {
         let base = if nix::unistd::geteuid().is_root() {
@@ -123,6 +131,9 @@ fn identity(path: &Path) -> std::io::Result<String> {
 
 /// Replaces a small file in a data directory. After a crash it is the old one or the new, and once this has returned the new.
 pub(crate) fn write_whole(path: &Path, text: &str) -> Result<(), Problem> {
+    if fs::read_to_string(path).is_ok_and(|there| there == text) {
+        return Ok(()); // on a full disk too
+    }
     let folder = path.parent().unwrap_or(path);
     let write = || {
         let mut file = tempfile::NamedTempFile::new_in(folder)?;

@@ -3,7 +3,7 @@
 use crate::{
     Outcome,
     args::{LoopOptions, Quota, Server, StoreKind},
-    data_dir::DataDir,
+    data_dir::{CLUSTER, DataDir, write_whole},
     datastore, parts, peers,
     worker::Identity,
 };
@@ -199,10 +199,16 @@ fn limits(quota: &Quota, several: bool) -> Limits {
 pub(crate) async fn open_store(
     env: &Env,
     data: &DataDir,
-    options: Options,
+    mut options: Options,
     network: Option<Network>,
 ) -> Outcome<Arc<RaftStore>> {
-    let dir = data.join("store");
+    let (dir, record) = (data.join("store"), data.join(CLUSTER));
+    if data.has_store() {
+        let known = std::fs::read_to_string(&record).unwrap_or_default();
+        options.cluster = u64::from_str_radix(known.trim(), 16).ok();
+    } else {
+        let _ = std::fs::remove_file(&record); // a new store is of a new cluster, or of the one that it joins
+    }
     let opened = match network {
         None => RaftStore::open(env, dir, options).await,
         Some(network) => {
@@ -210,7 +216,17 @@ pub(crate) async fn open_store(
             RaftStore::open_member(env, Arc::new(disk), options, network).await
         }
     };
-    let store = Arc::new(opened.map_err(|e| format!("the store cannot be opened: {e}"))?);
+    let store = Arc::new(opened.map_err(|e| match e.kind() {
+        luthier::store::ErrorKind::Foreign if options.cluster.is_some() => format!(
+            "the store cannot be opened: {e}. If all of it was put there on purpose, remove {}",
+            record.display()
+        ),
+        _ => format!("the store cannot be opened: {e}"),
+    })?);
+    if let Err(why) = write_whole(&record, &format!("{:x}\n", store.cluster())) {
+        // a full disk, on which only a running store can make room
+        tracing::error!("a store of another cluster would not be noticed here: {why}");
+    }
     if let Err(why) = crate::admin_socket::serve(env, data, store.clone()) {
         // some file systems hold no sockets
         tracing::error!("no snapshot can be saved while the store runs: {why}");

@@ -16,7 +16,7 @@ use kube::{
 use luthier::{
     Join,
     env::{Cancel, Env},
-    pki::{self, Directory, MasterKeys, Subject, Template},
+    pki::{self, Directory, JoinToken, MasterKeys, Subject, Template},
     store::Membership,
 };
 use luthier_store_raft::{MemberStatus, Network, RaftStore, TcpTransport, Tls};
@@ -47,25 +47,21 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
     let Some(server) = &args.server else {
         return Ok(vec![]);
     };
-    if data.join("store").join("identity").exists() {
+    let (token, folder) = (agent::token(&args.token), data.join("pki"));
+    if let Ok(Some(token)) = &token {
+        check_authority(&folder, token)?;
+    }
+    if data.has_store() {
         return Ok(vec![]); // its store knows the others
     }
-    let token = agent::token(&args.token)?
-        .ok_or("--server needs a --token, which `luthier member add` prints on a master")?;
+    let token =
+        token?.ok_or("--server needs a --token, which `luthier member add` prints on a master")?;
     let key = token.master_key().ok_or(
         "this token is for workers: `luthier member add`, on a master, prints one for masters",
     )?;
-    let folder = data.join("pki");
     let greeting = Join::new(server, "master", vec![], &folder);
     let authority = greeting.greet(env, &token).await;
     let authority = authority.map_err(|e| e.to_string())?;
-    let own = fs::read_to_string(folder.join("authority.pem")).unwrap_or_default();
-    if !own.is_empty() && !own.contains(authority.trim()) {
-        return Err(format!(
-            "{} has the keys of another cluster: choose a new folder with --data-dir",
-            folder.display()
-        ));
-    }
     let client = greeting
         .bearer(&authority, &token)
         .map_err(|e| e.to_string())?;
@@ -81,6 +77,23 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
     keys.save(&folder).map_err(|e| e.to_string())?;
     let stores = String::from_utf8_lossy(of("stores"));
     Ok(stores.split_whitespace().map(str::to_owned).collect())
+}
+
+/// Refuses a folder whose keys are not those of the token's cluster.
+fn check_authority(folder: &Path, token: &JoinToken) -> Outcome {
+    let Ok(own) = fs::read_to_string(folder.join("authority.pem")) else {
+        return Ok(());
+    };
+    if token
+        .pins(&own)
+        .map_err(|e| format!("{}: {e}", folder.display()))?
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has the keys of another cluster: choose a new folder with --data-dir",
+        folder.display()
+    ))
 }
 
 /// The address at which other masters reach the one in `dir`.

@@ -3,7 +3,7 @@
 use crate::{
     Outcome, admin_socket,
     args::{Restore, Snapshot},
-    data_dir::{DataDir, explain},
+    data_dir::{CLUSTER, DataDir, explain},
     member,
 };
 use futures::{StreamExt, stream};
@@ -96,6 +96,7 @@ async fn restore(args: &Restore) -> Outcome {
     let objects = RangeRequest::new(Keys::prefix("/registry/core/")).with_limit(1);
     let of_a_master = state.range(&objects).is_ok_and(|found| found.count > 0);
     let summary = summary(&state);
+    let _ = std::fs::remove_file(data.join(CLUSTER)); // it is a new one
     // a server would take half a store for a new one
     let half = data.join("store.restoring");
     let _ = std::fs::remove_dir_all(&half);

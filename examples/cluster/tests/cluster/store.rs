@@ -232,6 +232,7 @@ fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
         mount -o remount,bind,ro disk
         if $etcd 2> refusal; then exit 1; fi
         grep 'Read-only file system' refusal
+        luthier check disk; luthier snapshot save rescued.db -d disk
         mount -o remount,bind,rw disk
         exec 3< <(exec $etcd); read -u 3
         [ $(ctl 1 get --prefix k --keys-only | grep -c k) = $((n - 1)) ]
@@ -284,6 +285,24 @@ fn a_snapshot_is_restored_with_its_revisions_kept_or_bumped() {
     assert_eq!(sh(&p, "ctl 2 get a --rev 2"), "a\n1\n");
     assert_eq!(sh(&p, "ctl 3 get a --rev 1003"), "a\n2\n");
     refused(&p, "ctl 3 get a --rev 3", "has been compacted");
+}
+
+#[test]
+fn the_store_or_the_folder_of_another_cluster_is_refused() {
+    let (Some(a), Some(b)) = (Place::new(), Place::new()) else {
+        return;
+    };
+    let _ours = a.master(&[]);
+    drop(b.master(&[]));
+    let join = a.sh("luthier member add -d data | grep -o -- '--server.*'");
+    let server = "luthier server --disable-agent --bind-address $IP -d data";
+    refused(&b, &format!("{server} {join}"), "keys of another cluster");
+    let foreign = a.data().join("store");
+    b.sh(&format!(
+        "rm -r data/store; cp -a {} data/",
+        foreign.display()
+    ));
+    refused(&b, server, "another cluster");
 }
 
 #[test]
