@@ -15,6 +15,8 @@ const KIND: [u8; 8] = *b"LUTHSTAT";
 const HEAD: usize = 8;
 /// Bytes between two syncs where no commit of this member waits for the disk.
 const BULK: usize = 512 << 10;
+/// The same for a state that arrives: the members that serve meanwhile may share the disk.
+const ARRIVING: usize = 128 << 10;
 
 /// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
 /// superseded: so a state that came from another member replaces state and log in one step.
@@ -44,6 +46,7 @@ pub(crate) fn write(
     state: &State,
 ) -> io::Result<()> {
     let mut writer = Writer::of_own_state(disk.clone(), cluster, place, segment)?;
+    writer.burst = BULK;
     state.save().try_for_each(|piece| writer.add(&piece))?;
     writer.finish()?.publish(segment)
 }
@@ -118,7 +121,7 @@ impl Writer {
             file,
             half,
             buffer: header.encode().to_vec(),
-            burst: BULK,
+            burst: ARRIVING,
             at: 0,
             count: 0,
         };
