@@ -790,3 +790,24 @@ async fn the_client_end_watches_no_keys_as_any_store_does() {
     client.progress().await.unwrap();
     assert_eq!(watch.next().await.unwrap().unwrap().events, []);
 }
+
+#[tokio::test]
+async fn reflection_describes_the_services_of_etcd_and_that_of_health() {
+    use tonic_reflection::pb::v1::{
+        ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
+        server_reflection_request::MessageRequest::FileContainingSymbol,
+    };
+    let s = serve(ServerOptions::default()).await;
+    for service in ["etcdserverpb.KV", "grpc.health.v1.Health"] {
+        let request = ServerReflectionRequest {
+            host: String::new(),
+            message_request: Some(FileContainingSymbol(service.to_owned())),
+        };
+        let mut client = ServerReflectionClient::new(s.channel());
+        let answers = client
+            .server_reflection_info(futures::stream::iter([request]))
+            .await;
+        let answer = answers.unwrap().into_inner().message().await;
+        answer.expect(service).expect("an answer");
+    }
+}

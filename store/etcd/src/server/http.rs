@@ -234,6 +234,7 @@ impl Services {
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
         let uri = request.uri().clone();
         let name = uri.path().split('/').nth(1).unwrap_or_default();
