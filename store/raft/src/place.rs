@@ -233,6 +233,9 @@ impl Place {
         if turn.member == 0 {
             return true;
         }
+        if !self.has(turn.member) {
+            return false;
+        }
         if let Some(last) = self.turns.iter_mut().find(|t| t.member == turn.member) {
             let newer = (turn.life, turn.number) > (last.life, last.number);
             if newer {
@@ -240,11 +243,8 @@ impl Place {
             }
             return newer;
         }
-        let member = self.has(turn.member);
-        if member {
-            self.turns.push(turn);
-        }
-        member
+        self.turns.push(turn);
+        true
     }
 
     /// Takes note of a change, which all members do in the same way; what the raft library is to do, if it is to do something.
@@ -279,7 +279,7 @@ impl Place {
             _ => self.has(id),
         };
         if step.kind == REMOVE {
-            self.turns.retain(|t| t.member != id);
+            // its turn stays: a late request to join can bring it back, and a late proposal would be applied again
             self.peers.retain(|p| p.id != id || !p.unstarted);
         }
         if !needed {
@@ -343,6 +343,18 @@ mod tests {
             ..turn(1, 1)
         };
         assert!(!place.take(stranger));
+    }
+
+    #[test]
+    fn a_member_that_is_removed_and_comes_back_has_nothing_taken_twice() {
+        let mut place = Place::first(2);
+        place.learners.push(1);
+        assert!(place.take(turn(1, 5)));
+        place.change(&Change::remove(1)).expect("there");
+        place.learners.clear();
+        assert!(!place.take(turn(1, 6)), "no member");
+        place.learners.push(1);
+        assert!(!place.take(turn(1, 5)), "sent twice");
     }
 
     #[test]

@@ -33,7 +33,9 @@ fn clusters_keep_their_promises_under_seeds_from_1500() {
 /// Those of `docs/store-testing.md` that the ranges above leave out.
 #[test]
 fn seeds_that_once_failed_pass() {
-    keep_their_promises([5959, 20_616, 22_856, 26_132, 100_246, 100_596, 101_191]);
+    keep_their_promises([
+        5959, 20_616, 22_856, 26_132, 97_002, 100_246, 100_596, 101_191,
+    ]);
 }
 
 #[test]
