@@ -25,7 +25,7 @@ const BOOST: Duration = Duration::from_secs(1);
 
 impl Env {
     /// Runs one slice of long work on a thread that runs when a processor is idle (`SCHED_IDLE` on Linux). In a simulation it runs
-    /// at once, in place.
+    /// at once, in place. Its I/O has the lowest priority of the best-effort class.
     ///
     /// # Guarantees
     /// Work goes on where the machine is never idle too: after a slice that took 50 ms, those of the next second have normal priority.
@@ -90,11 +90,24 @@ fn start() -> mpsc::Sender<Slice> {
 }
 
 /// Where a sandbox forbids it, the thread keeps its priority.
+///
+/// Its I/O stays in the best-effort class, which it would leave too. The disk's scheduler holds idle I/O back, and with it any sync that
+/// needs the same block of inodes or the same commit of the file system's journal.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "the standard library has no scheduling classes")]
 fn enter_idle_class() {
-    // SAFETY: `sched_param` is plain integers, and the call only reads it.
+    // of ioprio_set(2)
+    const WHO_PROCESS: libc::c_long = 1;
+    const THIS_THREAD: libc::c_long = 0;
+    const LOWEST_BEST_EFFORT: libc::c_long = 2 << 13 | 7;
+    // SAFETY: the first call takes integers. `sched_param` is plain integers, and the second only reads it.
     unsafe {
+        libc::syscall(
+            libc::SYS_ioprio_set,
+            WHO_PROCESS,
+            THIS_THREAD,
+            LOWEST_BEST_EFFORT,
+        );
         libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &std::mem::zeroed());
     }
 }
@@ -118,6 +131,19 @@ mod tests {
             Err(Gone)
         );
         assert_eq!(env.idle.run(is_idle_class).await, Ok(true));
+    }
+
+    #[tokio::test]
+    async fn its_io_is_not_of_the_idle_class() {
+        // a child has the priority of the thread that starts it
+        let ask = || std::process::Command::new("ionice").output();
+        let Ok(said) = Env::real().idle.run(ask).await.unwrap() else {
+            return eprintln!("SKIPPED the priority of background I/O: there is no ionice");
+        };
+        assert_eq!(
+            String::from_utf8_lossy(&said.stdout),
+            "best-effort: prio 7\n"
+        );
     }
 
     #[tokio::test]
