@@ -44,8 +44,8 @@ struct Core {
 const READ_IN_PLACE: usize = 100;
 /// So many compacted changes are given back for each that a command adds, so that writers cannot outrun [`Machine::reclaim`].
 const PRUNE: u64 = 2;
-/// Chunks of history that are freed in one slice.
-const RECLAIM: usize = 8;
+/// Chunks of history that are freed in one slice. Few: Linux may let a slice run to its end while a writer waits for that processor.
+const RECLAIM: usize = 2;
 /// What a watch copies at a time: so many changes looked at, or so many bytes of values taken.
 const COPY: (usize, u64) = (1024, 256 << 10);
 
