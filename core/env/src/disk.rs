@@ -4,7 +4,7 @@ mod memory;
 mod real;
 
 pub use memory::MemoryDisk;
-pub use real::RealDisk;
+pub use real::{RealDisk, replace_file};
 
 /// One directory on something that keeps data, as those see it who must survive a crash. Names are plain, without folders.
 ///

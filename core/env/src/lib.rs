@@ -35,7 +35,7 @@ mod tasks;
 
 pub use cancel::Cancel;
 pub use clock::{Clock, Mono, Skewed, SystemClock, VirtualClock, Wall};
-pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk};
+pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_file};
 pub use hash::{HashMap, HashSet};
 pub use panics::first_panic;
 pub use rng::Rng;

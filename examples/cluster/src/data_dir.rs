@@ -129,20 +129,12 @@ fn identity(path: &Path) -> std::io::Result<String> {
     Ok(id)
 }
 
-/// Replaces a small file in a data directory. After a crash it is the old one or the new, and once this has returned the new.
+/// [Replaces](luthier::env::replace_file) a small file in a data directory, unless it has this text.
 pub(crate) fn write_whole(path: &Path, text: &str) -> Result<(), Problem> {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(()); // on a full disk too
     }
-    let folder = path.parent().unwrap_or(path);
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().map_err(|e| explain(path, &e))
+    luthier::env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
 }
 
 /// An error of the file system with what can be done about it.

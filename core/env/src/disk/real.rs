@@ -8,7 +8,10 @@ use std::{
 
 /// A directory of the machine.
 #[derive(Debug)]
-pub struct RealDisk(PathBuf);
+pub struct RealDisk {
+    path: PathBuf,
+    writable: bool,
+}
 
 /// Its presence means nothing; who holds the lock on it has the directory.
 const LOCK: &str = "lock";
@@ -28,22 +31,66 @@ impl RealDisk {
         for parent in missing.iter().filter_map(|p| p.parent()) {
             File::open(parent)?.sync_all()?; // or a power cut takes the directory with all that is in it
         }
-        Ok(Self(path))
+        Ok(Self {
+            path,
+            writable: true,
+        })
+    }
+
+    /// The directory `path`, of which nothing is changed: it may be on a file system that is read-only, as after a failure. Its
+    /// [lock](Disk::lock) keeps out writers, but no other reader.
+    pub fn read_only(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            writable: false,
+        }
     }
 
     fn file(&self, name: &str, options: &mut OpenOptions) -> io::Result<File> {
         options
             .read(true)
-            .write(true)
+            .write(self.writable)
             .mode(0o600)
-            .open(self.0.join(name))
+            .open(self.path.join(name))
     }
+
+    fn may_change(&self) -> io::Result<()> {
+        match self.writable {
+            true => Ok(()),
+            false => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        }
+    }
+}
+
+/// Replaces a small file by one that only its owner can read. After a crash it is the old one or the new, and once this has returned the new.
+///
+/// # Assumptions
+/// Nobody else writes it, or the file beside it whose name ends with a further `.new`.
+///
+/// # Errors
+/// Those of the file system.
+pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let new = path.with_added_extension("new");
+    match fs::remove_file(&new) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => {} // what an interrupted write left behind may have another mode
+    }
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
+    file.write_all_at(content, 0)?;
+    file.sync()?;
+    fs::rename(&new, &path)?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
 
 impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.0)? {
+        for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             if let Ok(name) = entry.file_name().into_string()
                 && name != LOCK
@@ -56,32 +103,41 @@ impl Disk for RealDisk {
         Ok(names)
     }
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(match self.file(name, &mut OpenOptions::new()) {
-            // what is on a disk that has failed can still be rescued
-            Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => {
-                File::open(self.0.join(name))?
-            }
-            file => file?,
-        }))
+        Ok(Box::new(self.file(name, &mut OpenOptions::new())?))
     }
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.may_change()?;
         Ok(Box::new(self.file(
             name,
             OpenOptions::new().create(true).truncate(true),
         )?))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.0.join(from), self.0.join(to))
+        self.may_change()?;
+        fs::rename(self.path.join(from), self.path.join(to))
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.0.join(name))
+        self.may_change()?;
+        fs::remove_file(self.path.join(name))
     }
     fn sync(&self) -> io::Result<()> {
-        File::open(&self.0)?.sync_all()
+        File::open(&self.path)?.sync_all()
     }
     fn lock(&self) -> io::Result<DiskLock> {
-        let file = self.file(LOCK, OpenOptions::new().create(true))?;
-        match file.try_lock() {
+        let file = match self.file(LOCK, OpenOptions::new().create(self.writable)) {
+            // whoever had the directory would have made the file
+            Err(e) if e.kind() == io::ErrorKind::NotFound && !self.writable => {
+                return Ok(DiskLock::new(()));
+            }
+            file => file?,
+        };
+        // NFS gives no exclusive lock on a file that is open for reading
+        let taken = if self.writable {
+            file.try_lock()
+        } else {
+            file.try_lock_shared()
+        };
+        match taken {
             Ok(()) => Ok(DiskLock::new(Locked(file))),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(e)) => Err(e),
@@ -111,5 +167,47 @@ impl DiskFile for File {
     }
     fn sync(&mut self) -> io::Result<()> {
         self.sync_data()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_read_only_disk_changes_nothing_and_respects_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let (writer, reader) = (
+            RealDisk::new(&dir).unwrap(),
+            RealDisk::read_only(dir.path()),
+        );
+        writer.create("a").unwrap().write(0, b"one").unwrap();
+        reader.lock().unwrap();
+        assert!(reader.open("a").unwrap().write(0, b"two").is_err());
+        assert!(
+            reader.create("a").is_err()
+                && reader.rename("a", "b").is_err()
+                && reader.remove("a").is_err()
+        );
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+        assert_eq!(fs::read(dir.path().join("a")).unwrap(), b"one");
+        for (first, second) in [(&writer, &reader), (&reader, &writer)] {
+            let _lock = first.lock().unwrap();
+            assert_eq!(second.lock().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        }
+    }
+
+    #[test]
+    fn a_replaced_file_is_private_whatever_was_left_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key.pem");
+        for left in [path.clone(), path.with_added_extension("new")] {
+            fs::write(left, "a longer text").unwrap();
+        }
+        replace_file(&path, b"short").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"short");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
 }
