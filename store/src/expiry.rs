@@ -22,8 +22,14 @@ impl Expiry {
         }
     }
 
-    /// The lease ends at `end`, unless it changes before.
-    pub(crate) fn set(&mut self, id: LeaseId, end: Mono, lease: Granted) {
+    /// A lease that was [taken](Self::take) ends at `end`, unless it was renewed or granted again meanwhile.
+    pub(crate) fn put_back(&mut self, id: LeaseId, end: Mono, lease: Granted) {
+        if !self.ends.contains_key(&id) {
+            self.set(id, end, lease);
+        }
+    }
+
+    fn set(&mut self, id: LeaseId, end: Mono, lease: Granted) {
         self.forget(id);
         self.ends.insert(id, (end, lease));
         self.order.insert((end, id));

@@ -219,7 +219,7 @@ impl<S: Sequencer> Inner<S> {
         {
             tracing::warn!(error = %e, "leases could not be ended, trying again in a second");
             for (id, lease) in due {
-                self.expiry().set(id, now + AGAIN, lease);
+                self.expiry().put_back(id, now + AGAIN, lease);
             }
         }
         self.expiry().next().into_iter().chain(look_again).min()
@@ -246,6 +246,12 @@ impl<S: Sequencer> Inner<S> {
                 return id;
             }
         }
+    }
+
+    /// See [`Command::Grant`]. With the time, since a member that starts again may draw the same numbers as before.
+    fn first_count(&self) -> u32 {
+        let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        (ids.next_u64() ^ self.env.wall().0) as u32
     }
 
     /// Has the older half of the history compacted, beside, when it is beyond its limit.
@@ -381,7 +387,7 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
         let id = id.unwrap_or_else(|| self.0.new_lease());
         let seconds = (ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).max(1);
-        let command = Command::Grant(id, seconds);
+        let command = Command::Grant(id, seconds, self.0.first_count());
         self.0.check_quota(command.growth()).await?;
         // on a task of its own: a caller who leaves must not leave a lease without an end
         let inner = self.0.clone();
@@ -488,6 +494,40 @@ mod tests {
         assert_eq!(Leases::list(&store).await.unwrap().len(), 1);
         env.sleep(SECOND * 10).await;
         assert_eq!(Leases::list(&store).await.unwrap(), []);
+    }
+
+    /// Holds up the end of leases for a second, and then fails once if the flag is set.
+    #[derive(Debug)]
+    struct LateToExpire(Machine, Env, AtomicBool);
+
+    #[async_trait]
+    impl Sequencer for LateToExpire {
+        async fn submit(&self, command: Command) -> Result<Answer> {
+            if matches!(command, Command::Expire(_)) {
+                self.1.sleep(SECOND).await;
+                if self.2.swap(false, Ordering::Relaxed) {
+                    return Err(Error::new(ErrorKind::Unavailable, "write"));
+                }
+            }
+            self.0.apply(&command)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_lease_of_a_name_has_its_own_time_whatever_comes_of_the_end_of_the_last() {
+        for fails in [false, true] {
+            let (env, machine, id) = (Env::simulated(1), Machine::default(), LeaseId(7));
+            let late = LateToExpire(machine.clone(), env.clone(), fails.into());
+            let store = LocalStore::with(&env, machine, late, Limits::default());
+            store.grant(SECOND, Some(id)).await.unwrap();
+            env.sleep(SECOND * 3 / 2).await;
+            store.revoke(id).await.unwrap();
+            store.grant(SECOND * 10, Some(id)).await.unwrap();
+            env.sleep(SECOND * 9).await;
+            assert_eq!(Leases::list(&store).await.unwrap(), [id]);
+            env.sleep(SECOND * 3).await;
+            assert_eq!(Leases::list(&store).await.unwrap(), []);
+        }
     }
 
     #[tokio::test(start_paused = true)]

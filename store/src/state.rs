@@ -23,8 +23,6 @@ pub struct State {
     pub(crate) compacted: Revision,
     pub(crate) versions: Versions,
     pub(crate) leases: OrdMap<LeaseId, Granted>,
-    /// The last [`Granted::serial`].
-    grants: u64,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
     pub(crate) no_space: bool,
 }
@@ -33,10 +31,8 @@ pub struct State {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Granted {
     pub(crate) seconds: u64,
-    /// How often a command has renewed it.
+    /// Counts the commands that have renewed it, from the number that it was granted with.
     pub(crate) renewed: u64,
-    /// Tells it from an earlier lease of the same name. It is not saved, and differs between members.
-    pub(crate) serial: u64,
 }
 
 /// Everything that changes a [`State`].
@@ -47,13 +43,14 @@ pub enum Command {
     Txn(Txn),
     /// [`Store::compact`](crate::Store::compact)
     Compact(Revision),
-    /// A new lease of so many seconds.
-    Grant(LeaseId, u64),
+    /// A new lease of so many seconds, and the number from which its renewals are counted. That is drawn at random, so that a late
+    /// [`Expire`](Self::Expire) for an earlier lease of the same name does not end this one.
+    Grant(LeaseId, u64, u32),
     /// Ends a lease and deletes its keys.
     Revoke(LeaseId),
     /// Begins the time of a lease anew, for whoever keeps the clock.
     Renew(LeaseId),
-    /// Ends those of these leases that there still are and that were renewed just so often: their time is over. Whoever keeps the
+    /// Ends those of these leases that there still are and whose count of renewals is just this: their time is over. Whoever keeps the
     /// clock says so.
     Expire(Vec<(LeaseId, u64)>),
     /// [`Quota::set_alarm`](crate::Quota::set_alarm)
@@ -105,7 +102,6 @@ impl State {
             compacted: Revision(0),
             versions: Versions::default(),
             leases: OrdMap::new(),
-            grants: 0,
             leased: OrdSet::new(),
             no_space: false,
         }
@@ -124,7 +120,7 @@ impl State {
             }
             Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
             Command::Compact(revision) => self.compact(*revision),
-            Command::Grant(id, seconds) => self.grant(*id, *seconds),
+            Command::Grant(id, seconds, first) => self.grant(*id, *seconds, *first),
             Command::Revoke(id) if !self.leases.contains_key(id) => Err(no_lease(*id, "revoke")),
             Command::Revoke(id) => Ok(self.end(&[*id])),
             Command::Renew(id) => {
@@ -327,19 +323,12 @@ impl State {
         Ok(Answer::Done(self.revision))
     }
 
-    fn grant(&mut self, id: LeaseId, seconds: u64) -> Result<Answer> {
+    fn grant(&mut self, id: LeaseId, seconds: u64, first: u32) -> Result<Answer> {
         if id == LeaseId::NONE || self.leases.contains_key(&id) {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
         }
-        self.grants += 1;
-        self.leases.insert(
-            id,
-            Granted {
-                seconds,
-                renewed: 0,
-                serial: self.grants,
-            },
-        );
+        let renewed = first.into();
+        self.leases.insert(id, Granted { seconds, renewed });
         Ok(Answer::Done(self.revision))
     }
 

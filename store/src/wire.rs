@@ -19,11 +19,11 @@ impl Command {
         match self {
             Self::Txn(t) => r.txn = Some(t.into()),
             Self::Compact(to) => r.compact = Some(to.0),
-            Self::Grant(id, seconds) => {
+            Self::Grant(id, seconds, first) => {
                 r.grant = Some(Grant {
                     id: id.0,
                     seconds: *seconds,
-                    renewed: 0,
+                    renewed: (*first).into(),
                 });
             }
             Self::Revoke(id) => r.revoke = Some(id.0),
@@ -47,7 +47,10 @@ impl Command {
             Record {
                 compact: Some(to), ..
             } => Ok(Self::Compact(Revision(to))),
-            Record { grant: Some(g), .. } => Ok(Self::Grant(LeaseId(g.id), g.seconds)),
+            Record { grant: Some(g), .. } => {
+                let first = u32::try_from(g.renewed).map_err(|_| unknown("lease"))?;
+                Ok(Self::Grant(LeaseId(g.id), g.seconds, first))
+            }
             Record {
                 revoke: Some(id), ..
             } => Ok(Self::Revoke(LeaseId(id))),

@@ -150,8 +150,8 @@ fn compares_over_ranges_hold_for_every_key() {
 fn the_end_of_a_lease_takes_its_keys_at_one_revision() {
     let mut s = State::new();
     let lease = LeaseId(7);
-    s.apply(&Command::Grant(lease, 10)).expect("new");
-    s.apply(&Command::Grant(lease, 10))
+    s.apply(&Command::Grant(lease, 10, 0)).expect("new");
+    s.apply(&Command::Grant(lease, 10, 0))
         .expect_err("there already");
     for k in ["a", "b", "c", "d"] {
         txn(&mut s, Txn::new().then(Put::new(k, "").with_lease(lease)));

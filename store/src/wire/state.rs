@@ -153,7 +153,6 @@ impl Loader {
         let granted = |g: &Grant| Granted {
             seconds: g.seconds,
             renewed: g.renewed,
-            serial: 0,
         };
         let leases = head.leases.iter();
         self.state.leases = leases.map(|g| (LeaseId(g.id), granted(g))).collect();

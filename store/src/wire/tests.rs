@@ -36,7 +36,7 @@ fn every_command() -> Vec<Command> {
     vec![
         Command::Txn(txn),
         Command::Compact(Revision(8)),
-        Command::Grant(LeaseId(1), 30),
+        Command::Grant(LeaseId(1), 30, 4),
         Command::Revoke(LeaseId(1)),
         Command::Renew(LeaseId(1)),
         Command::Expire(vec![(LeaseId(1), 0), (LeaseId(2), 7)]),
@@ -66,7 +66,9 @@ fn commands_are_read_as_they_were_written() {
 fn a_state_is_loaded_with_its_history_and_leases() {
     let mut state = State::new();
     let mut rng = luthier_env::Rng::new(2);
-    state.apply(&Command::Grant(LeaseId(1), 30)).expect("new");
+    state
+        .apply(&Command::Grant(LeaseId(1), 30, 4))
+        .expect("new");
     for i in 0..2000 {
         let key = format!("k{}", rng.below(50));
         let op = match rng.below(3) {
@@ -114,7 +116,7 @@ fn lived_in() -> State {
     let delete = Command::Txn(Txn::new().then(Delete::new("c")));
     let mut state = State::new();
     for command in [
-        Command::Grant(LeaseId(5), 9),
+        Command::Grant(LeaseId(5), 9, 4),
         put("b"),
         put("a"),
         Command::Compact(Revision(3)),
