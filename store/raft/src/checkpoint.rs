@@ -16,7 +16,7 @@ const HEAD: usize = 8;
 /// Bytes between two syncs where no commit of this member waits for the disk.
 const BULK: usize = 512 << 10;
 /// The same for a state that arrives: the members that serve meanwhile may share the disk.
-const ARRIVING: usize = 128 << 10;
+pub(crate) const ARRIVING: usize = 128 << 10;
 
 /// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
 /// superseded: so a state that came from another member replaces state and log in one step.
@@ -45,8 +45,7 @@ pub(crate) fn write(
     segment: u64,
     state: &State,
 ) -> io::Result<()> {
-    let mut writer = Writer::of_own_state(disk.clone(), cluster, place, segment)?;
-    writer.burst = BULK;
+    let mut writer = Writer::of_own_state(disk.clone(), cluster, place, segment, BULK)?;
     state.save().try_for_each(|piece| writer.add(&piece))?;
     writer.finish()?.publish(segment)
 }
@@ -59,8 +58,7 @@ pub(crate) async fn write_in_background(
     segment: u64,
     state: State,
 ) -> io::Result<()> {
-    let mut writer = Writer::of_own_state(files.disk.clone(), files.cluster, &place, segment)?;
-    writer.burst = BURST;
+    let writer = Writer::of_own_state(files.disk.clone(), files.cluster, &place, segment, BURST)?;
     // the lock goes where the file goes: a slice may outlive this task
     let mut locked = (writer, files);
     let mut pieces = state.stream(&env);
@@ -102,6 +100,7 @@ impl Writer {
         name: String,
         cluster: u64,
         place: &Place,
+        burst: usize,
     ) -> io::Result<Self> {
         let header = Header {
             kind: KIND,
@@ -121,7 +120,7 @@ impl Writer {
             file,
             half,
             buffer: header.encode().to_vec(),
-            burst: ARRIVING,
+            burst,
             at: 0,
             count: 0,
         };
@@ -134,12 +133,14 @@ impl Writer {
         cluster: u64,
         place: &Place,
         segment: u64,
+        burst: usize,
     ) -> io::Result<Self> {
         Self::new(
             disk,
             format!("{}{HALF}", name(place.index, segment)),
             cluster,
             place,
+            burst,
         )
     }
 

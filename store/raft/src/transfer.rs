@@ -2,7 +2,7 @@
 //! members go on.
 
 use crate::{
-    checkpoint::{Half, Writer},
+    checkpoint::{ARRIVING, Half, Writer},
     header::HALF,
     letter::{Letter, Piece, Received},
     member::Files,
@@ -115,7 +115,7 @@ pub(crate) struct Incoming {
 pub(crate) enum Then {
     Answer(Received),
     /// That was the last one.
-    Finish(Writer),
+    Finish(Box<Writer>),
     Wait,
 }
 
@@ -146,7 +146,7 @@ impl Incoming {
             }
             let name = format!("arriving-{from:016x}-{:016x}{HALF}", place.index);
             *this = None;
-            let writer = Writer::new(files.disk.clone(), name, files.cluster, &place)?;
+            let writer = Writer::new(files.disk.clone(), name, files.cluster, &place, ARRIVING)?;
             *this = Some(Self {
                 from,
                 term: piece.term,
@@ -159,7 +159,7 @@ impl Incoming {
             return Ok(Then::Wait);
         };
         if piece.number == i.next && piece.data.is_empty() {
-            return Ok(Then::Finish(writer));
+            return Ok(Then::Finish(Box::new(writer)));
         }
         let writer = i.writer.insert(writer);
         if piece.number == i.next {

@@ -24,7 +24,7 @@ impl Member {
             match Incoming::take(&mut self.incoming, &self.files, from, piece) {
                 Ok(Then::Answer(received)) => received,
                 Ok(Then::Wait) => return,
-                Ok(Then::Finish(writer)) => return self.finish(writer),
+                Ok(Then::Finish(writer)) => return self.finish(*writer),
                 Err(e) => {
                     self.incoming = None;
                     return tracing::warn!(error = %e, "a state that comes in cannot be written");
