@@ -117,6 +117,8 @@ pub enum MemberRefusal {
     NotLeader,
     /// The member that is to lead is no voter.
     NotVoter,
+    /// The member that is asked was removed itself.
+    Removed,
 }
 
 impl fmt::Display for MemberRefusal {
@@ -129,6 +131,7 @@ impl fmt::Display for MemberRefusal {
             Self::QuorumAtRisk => "without it, the voters that answer would be no majority",
             Self::NotLeader => "only the leader can hand over",
             Self::NotVoter => "it is no voter",
+            Self::Removed => "the others have removed this member",
         })
     }
 }

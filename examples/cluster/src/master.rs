@@ -221,6 +221,10 @@ pub(crate) async fn open_store(
             "the store cannot be opened: {e}. If all of it was put there on purpose, remove {}",
             record.display()
         ),
+        luthier::store::ErrorKind::Member(luthier::store::MemberRefusal::Removed) => format!(
+            "the store cannot be opened: {e}. To join again as a new member, move {} away",
+            data.join("store").display()
+        ),
         _ => format!("the store cannot be opened: {e}"),
     })?);
     if let Err(why) = write_whole(&record, &format!("{:x}\n", store.cluster())) {

@@ -176,18 +176,20 @@ const TERMS: u64 = 1_000_000;
 
 impl Remains {
     pub(crate) fn read(dir: &Path) -> Result<Self> {
-        let (disk, _lock) = existing(dir)?;
+        let (disk, _lock) = existing(dir, |dir| Ok(RealDisk::read_only(dir)))?;
         Ok(Self::find(disk)?.0)
     }
 
     pub(crate) fn recover(dir: &Path) -> Result<Self> {
-        let (disk, _lock) = existing(dir)?;
+        let (disk, _lock) = existing(dir, |dir| RealDisk::new(dir))?;
         let (mut this, mut place, newest) = Self::find(disk.clone())?;
         this.state.skip(SKIPPED);
         place.term += TERMS;
+        let others = this.members.iter().filter(|m| m.id != this.member);
+        others.for_each(|other| place.expel(other.id));
         place.voters = vec![this.member];
         place.learners.clear();
-        place.turns.retain(|t| t.member == this.member);
+        place.removed.retain(|id| *id != this.member);
         let written = checkpoint::write(&disk, this.cluster, &place, newest + 1, &this.state);
         written.map_err(|e| io_error("recover", &dir.display().to_string(), e))?;
         this.members = place.members(None);
@@ -233,7 +235,10 @@ impl Remains {
 }
 
 /// A directory that has a member, and the right to it.
-fn existing(dir: &Path) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
+fn existing(
+    dir: &Path,
+    open: fn(&Path) -> io::Result<RealDisk>,
+) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
     let name = dir.display().to_string();
     let none = || {
         let e = Error::new(ErrorKind::Invalid, "read");
@@ -242,15 +247,11 @@ fn existing(dir: &Path) -> Result<(Arc<dyn Disk>, luthier_env::DiskLock)> {
     if !dir.is_dir() {
         return Err(none());
     }
-    let disk = RealDisk::new(dir).map_err(|e| io_error("read", &name, e))?;
+    let disk = open(dir).map_err(|e| io_error("read", &name, e))?;
     if is_new(&disk)? {
         return Err(none());
     }
-    let lock = match disk.lock() {
-        // as after a failure of its disk: nobody writes there
-        Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => luthier_env::DiskLock::new(()),
-        lock => lock.map_err(|e| io_error("read", &name, e))?,
-    };
+    let lock = disk.lock().map_err(|e| io_error("read", &name, e))?;
     Ok((Arc::new(disk), lock))
 }
 

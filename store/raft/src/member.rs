@@ -17,7 +17,9 @@ use bytes::Bytes;
 pub(crate) use driver::{Driver, Parked, STREAK};
 use driver::{Pace, TICK};
 use luthier_env::{Cancel, Disk, DiskFile, DiskLock, Env, Mono, Task};
-use luthier_store::{Answer, ClusterStatus, Command, Error, ErrorKind, Machine, Result, State};
+use luthier_store::{
+    Answer, ClusterStatus, Command, Error, ErrorKind, Machine, MemberRefusal, Result, State,
+};
 use prost::Message;
 use std::{
     collections::BTreeMap,
@@ -167,7 +169,7 @@ impl Files {
 type Beside<T> = Task<io::Result<T>>;
 
 /// Why a member stops that is none any more.
-pub(crate) const REMOVED: &str = "the others have removed this member";
+pub(crate) const REMOVED: ErrorKind = ErrorKind::Member(MemberRefusal::Removed);
 /// What a record has beside its commands, for each of them and in all.
 const SLACK: usize = 64;
 /// How long a leader that is closed waits for another to lead.
@@ -436,8 +438,8 @@ impl Member {
             self.alone.store(true, Ordering::Release);
         }
         if out.removed {
-            let why = Error::new(ErrorKind::Unavailable, "write");
-            return Err(why.with_subject(REMOVED));
+            let id = format!("{:x}", self.node.id());
+            return Err(Error::new(REMOVED, "serve as member").with_subject(id));
         }
         Ok(())
     }

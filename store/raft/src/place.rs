@@ -24,6 +24,9 @@ pub struct Place {
     /// The last proposal of each member that was taken.
     #[prost(message, repeated, tag = "6")]
     pub turns: Vec<Turn>,
+    /// Those that were members, and never are again.
+    #[prost(uint64, repeated, tag = "7")]
+    pub removed: Vec<u64>,
 }
 
 /// A member, as the others know it.
@@ -200,6 +203,15 @@ impl Place {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 
+    /// Member `id` is none from now on, and cannot become one again.
+    pub(crate) fn expel(&mut self, id: u64) {
+        self.voters.retain(|other| *other != id);
+        self.learners.retain(|other| *other != id);
+        self.turns.retain(|t| t.member != id);
+        self.peers.retain(|p| p.id != id || !p.unstarted);
+        self.removed.push(id);
+    }
+
     /// What is known of `id`.
     pub fn peer(&self, id: u64) -> Option<&Peer> {
         self.peers.iter().find(|p| p.id == id)
@@ -261,8 +273,8 @@ impl Place {
             });
         }
         if let Some(peer) = &change.peer {
-            if !peer.former_address.is_empty() && !self.has(id) {
-                return refused(MemberRefusal::NotFound); // removed while it was being updated
+            if self.removed.contains(&id) {
+                return refused(MemberRefusal::NotFound); // a late request to join, or a late update
             }
             let same = |p: &Peer| p.address == peer.address && !p.address.is_empty();
             let mut others = self.peers.iter().filter(|p| p.id != id && same(p));
@@ -278,12 +290,11 @@ impl Place {
             _ if self.voters == [id] => return refused(MemberRefusal::QuorumAtRisk),
             _ => self.has(id),
         };
-        if step.kind == REMOVE {
-            // its turn stays: a late request to join can bring it back, and a late proposal would be applied again
-            self.peers.retain(|p| p.id != id || !p.unstarted);
-        }
         if !needed {
             return Ok(None);
+        }
+        if step.kind == REMOVE {
+            self.expel(id);
         }
         let kind = match step.kind {
             VOTE => ConfChangeType::AddNode,
@@ -346,15 +357,25 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_removed_and_comes_back_has_nothing_taken_twice() {
+    fn a_member_that_was_removed_stays_out() {
+        let add = |id| {
+            Change::add(Peer {
+                id,
+                address: "a".into(),
+                ..Peer::default()
+            })
+        };
         let mut place = Place::first(2);
+        place.change(&add(1)).expect("new");
         place.learners.push(1);
-        assert!(place.take(turn(1, 5)));
         place.change(&Change::remove(1)).expect("there");
-        place.learners.clear();
         assert!(!place.take(turn(1, 6)), "no member");
-        place.learners.push(1);
-        assert!(!place.take(turn(1, 5)), "sent twice");
+        place.change(&add(1)).expect_err("a late request to join");
+        place.change(&add(3)).expect("its address is free");
+        let late = place
+            .change(&add(1))
+            .expect_err("after its address was taken");
+        assert_eq!(late.kind(), &ErrorKind::Member(MemberRefusal::NotFound));
     }
 
     #[test]
@@ -389,7 +410,6 @@ mod tests {
                 .expect("there")
                 .is_some()
         );
-        place.learners.clear();
         assert!(place.peer(2).is_some(), "it has to be told");
         assert!(raft(&mut place, &same).expect("free again").is_some());
         assert_eq!(place.peers, [peer(3, "b")]);

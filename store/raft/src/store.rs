@@ -134,7 +134,7 @@ impl RaftStore {
     /// was written so far, and so not before a majority of the members is there.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// As [`open`](Self::open), and [`Removed`](luthier_store::MemberRefusal::Removed): only with an empty directory can it join again.
     pub async fn open_member(
         env: &Env,
         disk: Arc<dyn Disk>,
@@ -322,7 +322,8 @@ impl RaftStore {
         asks.send(ask).await.map_err(|_| closed(op))
     }
 
-    /// Waits until the store takes no more requests, and says why: it was closed, its disk has failed, or the others have removed it.
+    /// Waits until the store takes no more requests, and says why: it was closed, its disk has failed, or the others have
+    /// [removed](luthier_store::MemberRefusal::Removed) it.
     pub async fn stopped(&self) -> Error {
         self.store.sequencer().asks.closed().await;
         let told = self.store.machine().watch(WatchRequest::new("")).err();

@@ -80,7 +80,10 @@ impl Member {
             }
             return;
         }
-        if cluster != 0 && !place.has(peer.id) {
+        let mut answer = self.addresses(peer.id);
+        if place.removed.contains(&peer.id) {
+            answer.removed = Some(self.node.term()); // before its first state came
+        } else if cluster != 0 && !place.has(peer.id) {
             // whoever was found at its address before has lost all it had
             let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
             match place.peers.iter().find(same).map(|old| old.id) {
@@ -91,7 +94,7 @@ impl Member {
             }
         }
         if let Some(network) = &self.network {
-            network.transport.send(&peer, self.addresses(peer.id));
+            network.transport.send(&peer, answer);
         }
     }
 

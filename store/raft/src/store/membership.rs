@@ -50,7 +50,7 @@ impl Membership for RaftStore {
         self.find(id).await?;
         match self.change(Change::Remove(id)).await {
             // it may hear that it is out before it hears that its proposal was taken
-            Err(e) if id == self.member && source(&e).is_some_and(|s| s.subject() == REMOVED) => {
+            Err(e) if id == self.member && source(&e).is_some_and(|s| *s.kind() == REMOVED) => {
                 Ok(())
             }
             done => done,

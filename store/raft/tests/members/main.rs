@@ -135,7 +135,7 @@ async fn one_member_becomes_three_and_one_again_while_it_serves() {
         })
         .await;
         let why = env.timeout(LONG, gone.stopped()).await.expect("it is told");
-        assert!(why.subject().contains("removed"), "{why}");
+        assert_eq!(why.kind(), &ErrorKind::Member(MemberRefusal::Removed));
     }
     b.put("alone", "again").await.expect("writes");
     assert_eq!(voters(&b).await, 1);
@@ -157,13 +157,19 @@ async fn what_one_member_has_goes_on_when_the_others_are_lost() {
     until(&env, "both vote", async || voters(&a).await == 2).await;
     let last = b.put("k", "kept").await.expect("writes");
     let id = a.member();
+    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let third = free.local_addr().expect("bound");
+    let announced = a
+        .add_member(&third.to_string(), false)
+        .await
+        .expect("announced");
     b.close().await;
     a.close().await;
 
     let refused = RaftStore::open(&env, path("a"), small()).await;
     assert_eq!(refused.expect_err("two").kind(), &ErrorKind::Invalid);
     let found = RaftStore::read(&env, path("a")).await.expect("whole");
-    assert_eq!((found.member, found.members.len()), (id, 2));
+    assert_eq!((found.member, found.members.len()), (id, 3));
     assert_eq!(found.state.status().revision, last);
     let left = RaftStore::recover(&env, path("a")).await.expect("recovers");
     assert_eq!(left.members.len(), 1);
@@ -184,8 +190,24 @@ async fn what_one_member_has_goes_on_when_the_others_are_lost() {
     let disk = Arc::new(RealDisk::new(path("b")).expect("a directory"));
     let opens = RaftStore::open_member(&env, disk, small(), network);
     let opened = env.timeout(LONG, opens).await.expect("it is told");
-    assert!(opened.is_err());
+    assert_eq!(
+        opened.expect_err("no member").kind(),
+        &ErrorKind::Member(MemberRefusal::Removed)
+    );
     a.put("k", "newer").await.expect("it goes on");
+    // whoever starts where one was expected before is a new member
+    drop(free);
+    let transport = TcpTransport::bind(&env, third, tls()).await.expect("free");
+    let network = Network::new(transport, third.to_string()).with_join([first]);
+    let disk = Arc::new(RealDisk::new(path("c")).expect("a directory"));
+    let opens = RaftStore::open_member(&env, disk, small(), network);
+    let c = env
+        .timeout(LONG, opens)
+        .await
+        .expect("in time")
+        .expect("joins");
+    assert_ne!(c.member(), announced);
+    c.close().await;
     a.close().await;
 }
 

@@ -1,7 +1,7 @@
 //! What operators do to a cluster, under virtual time: forming it, changing its members, and running into its quota.
 
 use super::{LONG, until, voters};
-use luthier_env::{Env, MemoryDisk};
+use luthier_env::{Disk, Env, MemoryDisk};
 use luthier_store::{
     ErrorKind, Limits, MemberRefusal, Membership, Put, RangeRequest, Result, State, Store,
     StoreExt, Txn,
@@ -344,4 +344,33 @@ async fn a_lease_does_not_inherit_the_end_of_a_former_one_of_its_name() {
     leases.grant(ttl, Some(id)).await.unwrap();
     world.env.sleep(ttl * 3 / 4).await;
     leases.lease(id).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_removed_before_its_first_state_came_is_told_and_stays_out() {
+    let world = World::new();
+    let a = world.open(&world.disks[0], world.at("a")).await;
+    let (disk, network) = (
+        Arc::new(world.disks[1].clone()),
+        world.at("b").with_join(["a"]),
+    );
+    let node = world.env.node("b", None);
+    let joins = RaftStore::open_member(&node, disk, super::small(), network);
+    let remove = async {
+        while world.disks[1].list().expect("lists").is_empty() {
+            world.env.sleep(Duration::from_micros(100)).await;
+        }
+        world.wires.cut("a", "b");
+        let members = async || a.members().await.expect("answers");
+        until(&world.env, "it learns", async || members().await.len() == 2).await;
+        a.remove_member(members().await[1].id)
+            .await
+            .expect("removed");
+        world.env.sleep(LONG).await;
+        assert_eq!(members().await.len(), 1);
+        world.wires.mend("a", "b");
+    };
+    let (opened, ()) = futures::join!(world.env.timeout(LONG * 2, joins), remove);
+    let why = opened.expect("it is told").expect_err("it is no member");
+    assert_eq!(why.kind(), &ErrorKind::Member(MemberRefusal::Removed));
 }

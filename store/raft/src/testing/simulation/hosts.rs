@@ -141,7 +141,7 @@ impl World {
         };
         self.host(i).store = None;
         let what = format!("{} stops: {why}", address(i));
-        let expelled = why.subject() == REMOVED && !self.host(i).leaving;
+        let expelled = *why.kind() == REMOVED && !self.host(i).leaving;
         if expelled || *why.kind() == ErrorKind::Corrupt {
             return self.failed(what);
         }
