@@ -152,7 +152,7 @@ impl Core {
         let sides = [&txn.otherwise, &txn.then];
         let only_reads = sides.map(|ops| ops.iter().all(|op| matches!(op, Op::Range(_))));
         let writes = txn.writes();
-        let _turn = self.scans.of_txn(&txn).await;
+        let _turn = self.scans.of_txn(&txn, writes).await;
         let done = self.store.txn(txn).await.map_err(|e| refuse(&e))?;
         match self.replies.hold(size(&done)) {
             Err(_) if writes && !only_reads[usize::from(done.succeeded)] => {
@@ -160,6 +160,15 @@ impl Core {
             }
             held => Ok((done, held?)),
         }
+    }
+
+    /// Reads one page in its turn. Others wait until the future is polled to its end, or dropped.
+    pub(super) async fn page(
+        &self,
+        page: store::RangeRequest,
+    ) -> Result<store::RangeResponse, Status> {
+        let _turn = self.scans.of_range(&page).await;
+        self.store.range(page).await.map_err(|e| refuse(&e))
     }
 
     /// Reads in pages, so that an answer too large to be on the way is noticed before it is made, and others have their turn.
@@ -262,12 +271,9 @@ impl Parts {
         };
         // a task, so that a stream which nobody reads keeps no turn
         let (core, page) = (self.core.clone(), request.clone());
-        let read = self.core.env.spawn("etcd/range", async move {
-            let _turn = core.scans.of_range(&page).await;
-            core.store.range(page).await
-        });
-        let found = read.await.map_err(|e| Status::unavailable(e.to_string()))?;
-        let mut found = found.map_err(|e| refuse(&e))?;
+        let read = async move { core.page(page).await };
+        let found = self.core.env.spawn("etcd/range", read).await;
+        let mut found = found.map_err(|e| Status::unavailable(e.to_string()))??;
         let mut bytes = 0;
         let fit = found.kvs.iter().take_while(|kv| {
             bytes += kv.key.len() + kv.value.len();

@@ -33,8 +33,7 @@ impl Core {
         let mut keys = Keys::all();
         loop {
             let page = RangeRequest::new(keys).with_revision(at).with_limit(1000);
-            let _turn = self.scans.of_range(&page).await;
-            let page = self.store.range(page).await.map_err(|e| refuse(&e))?;
+            let page = self.page(page).await?;
             for kv in &page.kvs {
                 let figures = [kv.created.0, kv.modified.0, kv.version, kv.lease.0 as u64];
                 for part in [&kv.key[..], &kv.value[..]] {

@@ -3,7 +3,7 @@
 use luthier_store::{Keys, Op, RangeRequest, Txn};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// So many of a lane are under way at a time. One takes some 20 ms at a million keys, and together they must stay below an election's timeout.
+/// So many of a lane are under way at a time. Together they must stay below an election's timeout.
 const AT_A_TIME: usize = 8;
 
 /// The turns of a server, for each [`Lane`].
@@ -37,9 +37,9 @@ impl Scans {
         .await
     }
 
-    pub(super) async fn of_txn(&self, txn: &Txn) -> Turn<'_> {
+    pub(super) async fn of_txn(&self, txn: &Txn, writes: bool) -> Turn<'_> {
         scans(txn).then_some(())?;
-        let lane = match (txn.writes(), txn.may_be_stale()) {
+        let lane = match (writes, txn.may_be_stale()) {
             (true, _) => Lane::Commit,
             (_, true) => Lane::Nothing,
             _ => Lane::ReadIndex,
