@@ -44,6 +44,7 @@
 //! | large replies not yet read | [`ServerOptions::replies`] | `ResourceExhausted`; a stream of watches ends with `Unavailable`, and is resumed |
 //! | requests that read ranges of keys | 8 at a time each of the serializable, the linearizable and the writing ones | they wait for their turn |
 //! | snapshots | 4 at a time | `ResourceExhausted` |
+//! | watches | [`ServerOptions::watches`] | a new one is canceled: "too many requests" |
 //! | a watch that is not read | its place in the store's history | canceled as compacted, when history goes beyond it |
 //! | streams of a connection | 10,000 | the client waits |
 //! | an answer to [`EtcdStore`] | 5,000 keys | the next page is asked for |

@@ -68,6 +68,8 @@ pub(crate) struct Core {
     scans: Scans,
     snapshots: Arc<Semaphore>,
     totals: Totals,
+    /// The bytes of [`ServerOptions::watches`] that are free.
+    watches: Arc<Semaphore>,
 }
 
 /// How an [`EtcdServer`] introduces itself, and what it takes at most.
@@ -85,6 +87,9 @@ pub struct ServerOptions {
     /// Bytes of large replies that clients have yet to read, of all connections together: 512 MiB unless changed. Large requests
     /// that are still arriving have as much again.
     pub replies: usize,
+    /// Bytes of all watches together, each accounted 2 KiB and three times its keys: 1 GiB unless changed. A further one is canceled
+    /// when it is created, with etcd's text for too many requests.
+    pub watches: usize,
     /// How often a watch that asked for it hears that nothing happened: every 10 minutes unless changed, as with etcd.
     pub progress: Duration,
 }
@@ -132,6 +137,7 @@ impl Default for ServerOptions {
             request: 3 << 19,
             txn_ops: 128,
             replies: 512 << 20,
+            watches: 1 << 30,
             progress: Duration::from_secs(600),
         }
     }
@@ -163,6 +169,11 @@ impl ServerOptions {
         self.replies = bytes;
         self
     }
+    /// Bounds all watches together, in bytes.
+    pub fn with_watches(mut self, bytes: usize) -> Self {
+        self.watches = bytes;
+        self
+    }
     /// Sets how often quiet watches hear that they are.
     pub fn with_progress(mut self, every: Duration) -> Self {
         self.progress = every;
@@ -183,6 +194,7 @@ impl EtcdServer {
             scans: Scans::default(),
             snapshots: Arc::new(Semaphore::new(maintenance::SNAPSHOTS)),
             totals: Totals::default(),
+            watches: Arc::new(Semaphore::new(options.watches.min(Semaphore::MAX_PERMITS))),
             options,
         });
         Self { core }

@@ -362,3 +362,76 @@ async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
     assert_eq!(client.status().await.unwrap().revision, written);
     client.progress().await.unwrap();
 }
+
+/// Takes watches, says when, and ends them at once.
+#[derive(Debug)]
+struct Fickle(MemoryStore, tokio::sync::mpsc::UnboundedSender<()>);
+
+#[async_trait]
+impl Store for Fickle {
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        self.0.range(request).await
+    }
+    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
+        self.0.txn(txn).await
+    }
+    async fn watch(&self, _: WatchRequest) -> Result<WatchStream> {
+        let _ = self.1.send(());
+        let late = async {
+            Env::real().sleep(Duration::from_millis(5)).await;
+            Err(luthier_store::Error::new(ErrorKind::Unavailable, "watch"))
+        };
+        Ok(Box::pin(futures::stream::once(late)))
+    }
+    async fn compact(&self, revision: Revision) -> Result<()> {
+        self.0.compact(revision).await
+    }
+    async fn status(&self) -> Result<StoreStatus> {
+        self.0.status().await
+    }
+}
+
+#[tokio::test]
+async fn a_watch_that_is_ended_again_and_again_waits_ever_longer() {
+    let (env, (took, mut taken)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
+    let fickle = Fickle(MemoryStore::new(&env), took);
+    let served = serve_with(&env, fickle, ServerOptions::default(), None).await;
+    let (client, began) = (served.connect().await, env.now());
+    let mut watch = client.watch(WatchRequest::new("k")).await.expect("watches");
+    let six_times = async {
+        for _ in 0..6 {
+            taken.recv().await;
+        }
+    };
+    luthier_env::select! {
+        ended = watch.next() => panic!("it gave up: {ended:?}"),
+        () = six_times => assert!(env.now() - began >= Duration::from_millis(50 + 100 + 200 + 400)),
+    }
+}
+
+#[tokio::test]
+async fn a_server_with_too_many_watches_is_unavailable_and_the_next_one_is_asked() {
+    let full = serve(ServerOptions::default().with_watches(0)).await;
+    let refused = full.connect().await.watch(WatchRequest::new("k")).await;
+    assert_eq!(
+        refused.err().expect("no room").kind(),
+        &ErrorKind::Unavailable
+    );
+    let other = serve(ServerOptions::default()).await;
+    let client = EtcdStore::connect(&full.env, ClientOptions::new([full.url(), other.url()])).await;
+    let mut watch = client
+        .expect("connects")
+        .watch(WatchRequest::new("k"))
+        .await
+        .expect("watches");
+    let written = other.store.put("k", "").await.expect("writes");
+    assert_eq!(
+        watch
+            .next()
+            .await
+            .expect("goes on")
+            .expect("no error")
+            .revision,
+        written
+    );
+}

@@ -4,7 +4,7 @@ use crate::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest as Ask, WatchResponse,
         watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
     },
-    status::understand,
+    status::{TOO_MANY_REQUESTS, understand},
     wire,
 };
 use futures::{future::BoxFuture, stream};
@@ -104,6 +104,10 @@ async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Stat
     let mut responses = client.watch(request).await?.into_inner();
     let created = responses.message().await?;
     let created = created.ok_or_else(|| Status::unavailable("the server closed the stream"))?;
+    let busy = Status::from(TOO_MANY_REQUESTS);
+    if created.cancel_reason == busy.message() {
+        return Err(busy);
+    }
     if created.canceled || !created.created {
         return Err(Status::invalid_argument(created.cancel_reason));
     }

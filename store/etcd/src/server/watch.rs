@@ -12,7 +12,7 @@ use crate::{
         WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
         watch_request::RequestUnion,
     },
-    status::{COMPACTED, refuse},
+    status::{COMPACTED, TOO_MANY_REQUESTS, refuse},
     wire,
 };
 use bytes::Bytes;
@@ -26,10 +26,13 @@ use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Status, Streaming, body::Body};
 
 /// Stands for no watch, or for all of a stream.
 const ALL: i64 = -1;
+/// See [`ServerOptions::watches`](crate::ServerOptions::watches).
+const OVERHEAD: usize = 2 << 10;
 
 /// A response, and events of it that are encoded already.
 type Reply = (WatchResponse, Bytes);
@@ -93,6 +96,7 @@ struct Known {
     /// It begins after this revision, which was still to come when last looked at.
     ahead: Option<Revision>,
     report: Report,
+    _room: OwnedSemaphorePermit,
 }
 
 /// For what it matters how far a watch has seen.
@@ -124,6 +128,14 @@ fn topic(r: &WatchCreateRequest) -> Topic {
 }
 
 impl Core {
+    fn room_for(&self, topic: &Topic) -> Option<OwnedSemaphorePermit> {
+        let bytes = OVERHEAD + 3 * (topic.key.len() + topic.range_end.len());
+        self.watches
+            .clone()
+            .try_acquire_many_owned(bytes.try_into().ok()?)
+            .ok()
+    }
+
     async fn open_watch(&self, topic: &Topic, after: Revision) -> store::Result<Reader> {
         let keys = wire::keys(topic.key.clone(), topic.range_end.clone());
         let mut request = store::WatchRequest::new(keys)
@@ -211,22 +223,24 @@ impl Talk {
         if opened.as_ref().is_err_and(|e| self.breaks(e)) {
             return;
         }
-        let id = match &opened {
+        let admitted = match (&opened, core.room_for(&topic)) {
             _ if r.start_revision < 0 => Err(Status::from(COMPACTED).message().to_owned()),
             _ if wire::is_empty(&topic.key, &topic.range_end) => {
                 Err("mvcc: watcher range is empty".to_owned())
             }
-            Err(e) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
-            _ => self
+            (Err(e), _) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
+            (_, None) => Err(Status::from(TOO_MANY_REQUESTS).message().to_owned()),
+            (_, Some(room)) => self
                 .new_id(r.watch_id)
+                .map(|id| (id, room))
                 .ok_or_else(|| "mvcc: duplicate watch ID provided on the WatchStream".to_owned()),
         };
         let created = WatchResponse {
             created: true,
-            ..self.response(id.as_ref().copied().unwrap_or(ALL), now)
+            ..self.response(admitted.as_ref().map_or(ALL, |(id, _)| *id), now)
         };
-        let id = match id {
-            Ok(id) => id,
+        let (id, room) = match admitted {
+            Ok(admitted) => admitted,
             Err(cancel_reason) => {
                 return self.send(WatchResponse {
                     canceled: true,
@@ -261,6 +275,7 @@ impl Talk {
             told: false,
             ahead,
             report,
+            _room: room,
         };
         self.known.insert(id, known);
     }
