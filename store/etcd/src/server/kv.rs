@@ -118,7 +118,7 @@ impl Kv for KvService {
         &self,
         r: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let to = Revision(wire::unsigned(r.into_inner().revision));
+        let to = Revision(r.into_inner().revision.try_into().map_err(|_| COMPACTED)?);
         let status = self.0.store.status().await.map_err(|e| refuse(&e))?;
         if to <= status.compacted && status.compacted != Revision(0) {
             return Err(COMPACTED.into());

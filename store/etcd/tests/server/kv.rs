@@ -500,3 +500,16 @@ async fn a_transaction_that_is_nested_too_deep_has_too_many_operations() {
         "{refused}"
     );
 }
+
+#[tokio::test]
+async fn a_compaction_to_a_negative_revision_is_refused() {
+    let s = serve(ServerOptions::default()).await;
+    let request = CompactionRequest {
+        revision: -4,
+        physical: true,
+    };
+    assert_eq!(
+        s.kv().compact(request).await.unwrap_err().code(),
+        Code::OutOfRange
+    );
+}
