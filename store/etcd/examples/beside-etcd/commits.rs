@@ -12,6 +12,9 @@ use luthier_store_etcd::proto::{MemberListRequest, cluster_client::ClusterClient
 use luthier_store_raft::{Options, RaftStore};
 use std::{os::unix::fs::FileExt, time::Duration};
 
+/// The speed of a disk can change by half from one second to the next, so store and bare syncs take short turns.
+const TURNS: u32 = 20;
+
 /// One writer in the store's own process.
 pub(crate) async fn serial(env: &Env, report: &mut Report) -> Outcome {
     const NAME: &str = "serial commits, in process";
@@ -21,18 +24,20 @@ pub(crate) async fn serial(env: &Env, report: &mut Report) -> Outcome {
     let (dir, mut rng) = (folder()?, Rng::new(1));
     let store = RaftStore::open(env, dir.path(), Options::default()).await?;
     let (mut ours, mut bare) = (vec![], vec![]);
-    for _ in 0..report.rounds {
-        let put = async |_| {
+    let mut syncs = bare_syncs()?;
+    for _ in 0..report.rounds * TURNS {
+        let put = async || {
             Ok(store
                 .put(load::name(rng.below(KEYS)), VALUE)
                 .await
                 .map(drop)?)
         };
-        ours.push(rate(env, put).await?);
-        bare.push(bare_syncs(env).await?);
+        ours.push(rate(env, TIME / TURNS, put).await?);
+        bare.push(rate(env, TIME / TURNS, &mut syncs).await?);
     }
     store.close().await;
-    let (ours, bare) = (median(ours), median(bare));
+    // a median would leave out the turns in which a segment is made
+    let [ours, bare] = [ours, bare].map(|all| all.iter().sum::<f64>() / all.len() as f64);
     report.row(
         NAME,
         &[
@@ -75,7 +80,7 @@ pub(crate) async fn replicated(env: &Env, report: &mut Report) -> Outcome {
             rates.push(load::load(env, server, 64, load::put).await?);
             server.settled(env).await?;
         }
-        rates[2].push(bare_syncs(env).await?);
+        rates[2].push(rate(env, TIME, bare_syncs()?).await?);
     }
     let [three, one, bare] = rates.map(median);
     let figures = [
@@ -88,25 +93,26 @@ pub(crate) async fn replicated(env: &Env, report: &mut Report) -> Outcome {
     Ok(())
 }
 
-/// Appends of one sector to a file of zeros, each with an fdatasync, a second.
-async fn bare_syncs(env: &Env) -> Outcome<f64> {
+/// Appends of one sector to a file of zeros, each with an fdatasync.
+fn bare_syncs() -> Outcome<impl AsyncFnMut() -> Outcome> {
     const SIZE: u64 = 16 << 20;
     let file = tempfile::tempfile_in(".")?;
     (0..SIZE)
         .step_by(4096)
         .try_for_each(|at| file.write_all_at(&[0; 4096], at))?;
     file.sync_all()?;
-    let append = async |n| {
-        file.write_all_at(&[1; 512], n * 512 % SIZE)?;
+    let mut at = 0;
+    Ok(async move || {
+        at = (at + 512) % SIZE;
+        file.write_all_at(&[1; 512], at)?;
         Ok(file.sync_data()?)
-    };
-    rate(env, append).await
+    })
 }
 
-async fn rate(env: &Env, mut step: impl AsyncFnMut(u64) -> Outcome) -> Outcome<f64> {
+async fn rate(env: &Env, time: Duration, mut step: impl AsyncFnMut() -> Outcome) -> Outcome<f64> {
     let (begun, mut done) = (env.now(), 0);
-    while env.now() < begun + TIME {
-        step(done).await?;
+    while env.now() < begun + time {
+        step().await?;
         done += 1;
     }
     Ok(done as f64 / (env.now() - begun).as_secs_f64())
