@@ -47,6 +47,11 @@ pub trait DiskFile: Debug + Send {
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()>;
     /// Writes `data` at `at`, beyond the end too.
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()>;
+    /// [`write`](Self::write) for data that is synced next and not read soon. Whole pages of 4 KiB may go past the system's cache
+    /// (`O_DIRECT` on Linux), which takes less time and processor.
+    fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
+        self.write(at, data)
+    }
     /// Makes content and length last. After an error nothing is known of what was written since the last one.
     fn sync(&mut self) -> io::Result<()>;
 }

@@ -31,6 +31,8 @@ struct Segment {
     /// Where the next record goes.
     at: u64,
     end: u64,
+    /// What the page of `at` has before it. Pages are written whole, as the system's cache would.
+    page: Vec<u8>,
     /// Up to here there are remains of a torn record.
     torn: u64,
 }
@@ -69,12 +71,12 @@ pub(crate) fn prepare(
     number: u64,
     size: u64,
 ) -> io::Result<Box<dyn DiskFile>> {
-    let burst = if number == 1 { usize::MAX } else { BURST }; // no commit runs beside the first
+    let zeros = vec![0; BURST.min(size as usize)];
     publish(disk, &name(number), |file| {
-        // A page at a time: of larger writes the kernel makes larger folios, and each commit would sync a whole one.
-        for at in (0..size).step_by(PAGE) {
-            file.write(at, &[0; PAGE][..PAGE.min((size - at) as usize)])?;
-            if (at as usize + PAGE).is_multiple_of(burst) {
+        for at in (0..size).step_by(BURST) {
+            file.write_direct(at, &zeros[..BURST.min((size - at) as usize)])?;
+            // no commit runs beside the first
+            if number > 1 && at + (BURST as u64) < size {
                 file.sync()?;
             }
         }
@@ -219,6 +221,7 @@ impl Log {
                 file,
                 at: at as u64,
                 end: data.len() as u64,
+                page: data[at / PAGE * PAGE..at].to_vec(),
                 torn: remains.map_or(0, |last| (at + last + 1) as u64),
             });
         }
@@ -277,7 +280,10 @@ impl Log {
         if self.now.at == SECTOR as u64 {
             self.append(self.revision, &[], None)?;
         }
+        let mut page = vec![0; SECTOR];
+        next.read(0, &mut page)?;
         let next = Segment {
+            page,
             number: self.now.number + 1,
             at: SECTOR as u64,
             end: next.len()?,
@@ -315,11 +321,8 @@ impl Log {
         body: &[u8],
         last_index: Option<u64>,
     ) -> io::Result<()> {
-        let sectors = frame(revision, body);
-        self.now.file.write(self.now.at, &sectors)?;
-        self.now.file.sync()?;
+        self.now.append(&frame(revision, body))?;
         self.revision = revision;
-        self.now.at += sectors.len() as u64;
         self.last_index = last_index.unwrap_or(self.last_index);
         Ok(())
     }
@@ -371,6 +374,23 @@ fn later(data: &[u8], at: usize) -> Option<Revision> {
 }
 
 impl Segment {
+    fn append(&mut self, sectors: &[u8]) -> io::Result<()> {
+        let from = self.at - self.page.len() as u64;
+        let used = self.page.len() + sectors.len();
+        let length = used.next_multiple_of(PAGE).min((self.end - from) as usize);
+        let mut pages = Vec::with_capacity(length);
+        pages.extend_from_slice(&self.page);
+        pages.extend_from_slice(sectors);
+        pages.resize(length, 0);
+        self.file.write_direct(from, &pages)?;
+        self.file.sync()?;
+        self.at += sectors.len() as u64;
+        self.page.clear();
+        self.page
+            .extend_from_slice(&pages[used / PAGE * PAGE..used]);
+        Ok(())
+    }
+
     /// Refuses a segment that did not end in order before segment `next` was written to.
     fn check_followed_by(&self, next: u64, stake: String) -> Result<()> {
         let what = if self.number + 1 != next {

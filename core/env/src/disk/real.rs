@@ -165,6 +165,27 @@ impl DiskFile for File {
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
         self.write_all_at(data, at)
     }
+    #[cfg(target_os = "linux")]
+    fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
+        use rustix::fs::{OFlags, fcntl_setfl};
+        const PAGE: usize = 4096;
+        let whole = at.is_multiple_of(PAGE as u64) && data.len().is_multiple_of(PAGE);
+        if !whole || fcntl_setfl(&*self, OFlags::DIRECT).is_err() {
+            return self.write_all_at(data, at);
+        }
+        // the memory has to be aligned too
+        let mut buffer = Vec::<u8>::with_capacity(PAGE + data.len());
+        let start = buffer.as_ptr().addr().wrapping_neg() % PAGE;
+        buffer.resize(start, 0);
+        buffer.extend_from_slice(data);
+        let written = self.write_all_at(&buffer[start..], at);
+        fcntl_setfl(&*self, OFlags::empty())?;
+        match written {
+            // the file system wants larger blocks
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.write_all_at(data, at),
+            written => written,
+        }
+    }
     fn sync(&mut self) -> io::Result<()> {
         self.sync_data()
     }
@@ -195,6 +216,28 @@ mod tests {
         for (first, second) in [(&writer, &reader), (&reader, &writer)] {
             let _lock = first.lock().unwrap();
             assert_eq!(second.lock().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        }
+    }
+
+    #[test]
+    fn direct_writes_mix_with_others_whether_they_are_whole_pages_or_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = RealDisk::new(&dir).unwrap().create("a").unwrap();
+        let mut expected = vec![0; 20_480];
+        for (n, (at, length)) in (1..).zip([
+            (0, 20_480),
+            (100, 7),
+            (0, 4096),
+            (8192, 512),
+            (12_288, 8192),
+        ]) {
+            file.write_direct(at as u64, &vec![n; length]).unwrap();
+            expected[at..at + length].fill(n);
+            file.write(at as u64 + 1, &[9]).unwrap();
+            expected[at + 1] = 9;
+            let mut found = vec![0; expected.len() - 1];
+            file.read(1, &mut found).unwrap();
+            assert!(found == expected[1..], "after write {n}");
         }
     }
 
