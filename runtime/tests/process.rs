@@ -53,9 +53,9 @@ async fn lines(place: &Place, count: usize) -> Vec<String> {
 }
 
 fn is_alive(pid: &str) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // A zombie has ended
-    !stat.is_empty() && !stat.contains(") Z ")
+    let memory = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
+    // One that has given up its memory has ended, a moment before it is a zombie
+    !memory.is_empty() && !memory.starts_with("0 ")
 }
 
 fn shim(place: &Place) -> i32 {
