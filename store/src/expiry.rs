@@ -24,7 +24,7 @@ impl Expiry {
 
     /// A lease that was [taken](Self::take) ends at `end`, unless it was renewed or granted again meanwhile.
     pub(crate) fn put_back(&mut self, id: LeaseId, end: Mono, lease: Granted) {
-        if !self.ends.contains_key(&id) {
+        if self.ends.get(&id).is_none_or(|(_, known)| *known == lease) {
             self.set(id, end, lease);
         }
     }

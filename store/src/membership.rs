@@ -117,7 +117,7 @@ pub enum MemberRefusal {
     NotLeader,
     /// The member that is to lead is no voter.
     NotVoter,
-    /// The member that is asked was removed itself.
+    /// Why a member stops, or does not start: the others have removed it.
     Removed,
 }
 

@@ -222,7 +222,7 @@ pub(crate) async fn open_store(
             record.display()
         ),
         luthier::store::ErrorKind::Member(luthier::store::MemberRefusal::Removed) => format!(
-            "the store cannot be opened: {e}. To join again as a new member, move {} away",
+            "the store cannot be opened: {e}. To join again, move {} away and start as `luthier member add` or `etcdctl member add` says: else it begins a cluster of its own",
             data.join("store").display()
         ),
         _ => format!("the store cannot be opened: {e}"),

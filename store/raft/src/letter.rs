@@ -31,7 +31,7 @@ pub struct Letter {
     /// How far a state has come in.
     #[prost(message, optional, tag = "6")]
     pub(crate) received: Option<Received>,
-    /// You are no member any more, as of this term. The leader says so, or any member to one that asks to join.
+    /// You are no member any more, as of this term. The leader answers raft messages so, and any member other letters.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) removed: Option<u64>,
     /// The sender's cluster. 0: it wants to know which one it has found.

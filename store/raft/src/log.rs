@@ -165,8 +165,13 @@ impl Log {
     ) -> Result<Self> {
         let mut numbers = numbers(&*disk).map_err(|e| io_error("open", "log", e))?;
         if numbers.is_empty() {
-            prepare(&*disk, cluster, 1, size.min(FIRST_SEGMENT))
-                .map_err(|e| io_error("open", &name(1), e))?;
+            prepare(
+                &*disk,
+                cluster,
+                1,
+                size.clamp(Self::needs(0), FIRST_SEGMENT),
+            )
+            .map_err(|e| io_error("open", &name(1), e))?;
             numbers.push(1);
         }
         let (mut full, mut now) = (VecDeque::new(), None::<Segment>);

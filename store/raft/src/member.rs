@@ -343,6 +343,7 @@ impl Member {
         }
         if let Some(welcome) = letter.welcome.take() {
             self.learn_addresses(from, welcome.peers);
+            self.dismiss_if_removed(from);
         }
         if let Some(piece) = letter.piece.take() {
             self.piece(from, *piece);

@@ -121,6 +121,17 @@ impl Member {
         self.strangers.extend(peers.into_iter().map(|p| (p.id, p)));
     }
 
+    /// A learner that was away at its removal sends raft nothing, and so would never hear of it.
+    pub(super) fn dismiss_if_removed(&self, id: u64) {
+        if self.node.place().removed.contains(&id) {
+            let removed = Some(self.node.term());
+            self.post(vec![Letter {
+                removed,
+                ..self.letter(id)
+            }]);
+        }
+    }
+
     fn addresses(&self, to: u64) -> Letter {
         let peers = self.node.place().peers.clone();
         Letter {

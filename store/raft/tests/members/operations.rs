@@ -374,3 +374,22 @@ async fn a_member_that_is_removed_before_its_first_state_came_is_told_and_stays_
     let why = opened.expect("it is told").expect_err("it is no member");
     assert_eq!(why.kind(), &ErrorKind::Member(MemberRefusal::Removed));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_that_was_away_at_its_removal_is_told_when_it_starts() {
+    let world = World::new();
+    let a = world.open(&world.disks[0], world.at("a")).await;
+    let mut network = world.at("b").with_join(["a"]);
+    network.learns = true;
+    let b = world.open(&world.disks[1], network).await;
+    b.close().await;
+    a.remove_member(b.member()).await.expect("removed");
+    world.env.sleep(LONG).await;
+    let (node, disk) = (
+        world.env.node("b again", None),
+        Arc::new(world.disks[1].clone()),
+    );
+    let opens = RaftStore::open_member(&node, disk, super::small(), world.at("b"));
+    let opened = world.env.timeout(LONG, opens).await.expect("it is told");
+    refused(opened, MemberRefusal::Removed);
+}
