@@ -77,7 +77,7 @@ fn start() -> mpsc::Sender<Slice> {
     let (slices, mut taken) = mpsc::channel::<Slice>(16);
     let serve = move || {
         #[cfg(target_os = "linux")]
-        enter_idle_class();
+        crate::linux::enter_idle_class();
         while let Some(slice) = taken.blocking_recv() {
             let _ = catch_unwind(AssertUnwindSafe(slice)); // whoever waits for it is told
         }
@@ -87,29 +87,6 @@ fn start() -> mpsc::Sender<Slice> {
         .name("background".to_owned())
         .spawn(serve);
     slices
-}
-
-/// Where a sandbox forbids it, the thread keeps its priority.
-///
-/// Its I/O stays in the best-effort class, which it would leave too. The disk's scheduler holds idle I/O back, and with it any sync that
-/// needs the same block of inodes or the same commit of the file system's journal.
-#[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "the standard library has no scheduling classes")]
-fn enter_idle_class() {
-    // of ioprio_set(2)
-    const WHO_PROCESS: libc::c_long = 1;
-    const THIS_THREAD: libc::c_long = 0;
-    const LOWEST_BEST_EFFORT: libc::c_long = 2 << 13 | 7;
-    // SAFETY: the first call takes integers. `sched_param` is plain integers, and the second only reads it.
-    unsafe {
-        libc::syscall(
-            libc::SYS_ioprio_set,
-            WHO_PROCESS,
-            THIS_THREAD,
-            LOWEST_BEST_EFFORT,
-        );
-        libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &std::mem::zeroed());
-    }
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ mod cancel;
 mod clock;
 mod disk;
 mod hash;
+#[cfg(target_os = "linux")]
+mod linux;
 mod panics;
 mod rng;
 mod tasks;

@@ -167,10 +167,10 @@ impl DiskFile for File {
     }
     #[cfg(target_os = "linux")]
     fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
-        use rustix::fs::{OFlags, fcntl_setfl};
+        use crate::linux::set_direct;
         const PAGE: usize = 4096;
         let whole = at.is_multiple_of(PAGE as u64) && data.len().is_multiple_of(PAGE);
-        if !whole || fcntl_setfl(&*self, OFlags::DIRECT).is_err() {
+        if !whole || set_direct(self, true).is_err() {
             return self.write_all_at(data, at);
         }
         // the memory has to be aligned too
@@ -179,7 +179,7 @@ impl DiskFile for File {
         buffer.resize(start, 0);
         buffer.extend_from_slice(data);
         let written = self.write_all_at(&buffer[start..], at);
-        fcntl_setfl(&*self, OFlags::empty())?;
+        set_direct(self, false)?;
         match written {
             // the file system wants larger blocks
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.write_all_at(data, at),
