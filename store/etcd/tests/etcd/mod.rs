@@ -2,9 +2,10 @@
 #![allow(dead_code, reason = "each test takes what it needs")]
 
 use std::{
-    net::TcpListener,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::atomic::{AtomicU16, Ordering},
 };
 
 /// A program of etcd, such as `etcdctl-3.5`, where the tools of the end-to-end tests are.
@@ -28,9 +29,11 @@ pub(crate) struct Etcd {
     process: Child,
 }
 
+/// On a loopback address of this process, below the ephemeral ports: one of those could be taken before etcd binds it.
 fn free_url() -> String {
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr());
-    format!("http://{}", free.expect("a port is free"))
+    static PORT: AtomicU16 = AtomicU16::new(21_000);
+    let address = Ipv4Addr::from(0x7f80_0000 | std::process::id());
+    format!("http://{address}:{}", PORT.fetch_add(1, Ordering::Relaxed))
 }
 
 impl Etcd {

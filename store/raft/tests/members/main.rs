@@ -16,9 +16,14 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{BufRead, BufReader, Write},
+    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering},
+        mpsc,
+    },
     time::Duration,
 };
 
@@ -43,9 +48,17 @@ fn tls(env: &Env, authority: &Authority, group: &str) -> Tls {
     Tls::new(server, Arc::new(client), name, is_master)
 }
 
+/// One that nobody else takes while its member is closed: on a loopback address of this process, below the ephemeral ports.
+fn new_address() -> SocketAddr {
+    static PORT: AtomicU16 = AtomicU16::new(21_000);
+    let host = Ipv4Addr::from(0x7f80_0000 | std::process::id());
+    (host, PORT.fetch_add(1, Ordering::Relaxed)).into()
+}
+
 async fn transport(env: &Env, tls: Tls) -> Arc<TcpTransport> {
-    let any = "127.0.0.1:0".parse().expect("an address");
-    TcpTransport::bind(env, any, tls).await.expect("a port")
+    TcpTransport::bind(env, new_address(), tls)
+        .await
+        .expect("a port")
 }
 
 async fn open(env: &Env, dir: &Path, tls: Tls, join: &[String]) -> (Arc<RaftStore>, String) {
@@ -157,8 +170,7 @@ async fn what_one_member_has_goes_on_when_the_others_are_lost() {
     until(&env, "both vote", async || voters(&a).await == 2).await;
     let last = b.put("k", "kept").await.expect("writes");
     let id = a.member();
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let third = free.local_addr().expect("bound");
+    let third = new_address();
     let announced = a
         .add_member(&third.to_string(), false)
         .await
@@ -196,7 +208,6 @@ async fn what_one_member_has_goes_on_when_the_others_are_lost() {
     );
     a.put("k", "newer").await.expect("it goes on");
     // whoever starts where one was expected before is a new member
-    drop(free);
     let transport = TcpTransport::bind(&env, third, tls()).await.expect("free");
     let network = Network::new(transport, third.to_string()).with_join([first]);
     let disk = Arc::new(RealDisk::new(path("c")).expect("a directory"));
