@@ -55,6 +55,8 @@ mod options;
 mod os;
 #[cfg(feature = "process")]
 mod process;
+#[cfg(feature = "process")]
+mod procfs;
 mod runtime;
 mod sandbox;
 #[cfg(feature = "process")]

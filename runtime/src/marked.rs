@@ -1,15 +1,11 @@
 //! Finding the processes of a container where there are no control groups: they carry a mark in their environment.
 
+use crate::procfs::{Stat, processes, threads};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use std::{
-    fs,
-    io::{self, Read},
-    path::Path,
-    time::Duration,
-};
+use std::{fs, io::Read, path::Path, time::Duration};
 
 /// The variable. Its value is the path of the container's folder.
 pub(crate) const MARK: &str = "LUTHIER_CONTAINER";
@@ -23,7 +19,10 @@ pub(crate) fn marked(folder: &Path) -> Vec<i32> {
     let wanted = format!("{MARK}={}", folder.display()).into_bytes();
     let mut buffer = vec![0; ENVIRONMENT];
     let is_marked = |pid: &i32| {
-        let length = read_environment(*pid, &mut buffer).unwrap_or(0);
+        let mut read = |id| read_environment(id, &mut buffer);
+        // the first thread may have ended before the others
+        let length = read(*pid).or_else(|| threads(*pid).skip(1).find_map(read));
+        let length = length.unwrap_or(0);
         buffer[..length].split(|b| *b == 0).any(|variable| {
             variable
                 .strip_prefix(&*wanted)
@@ -33,29 +32,25 @@ pub(crate) fn marked(folder: &Path) -> Vec<i32> {
     processes().filter(is_marked).collect()
 }
 
-/// Returns its length. During an exec a process seems to have none, so that is waited for.
+/// Returns its length, unless the thread has ended or is another user's. During an exec a process seems to have none, so that is waited for.
 #[expect(
     clippy::disallowed_methods,
     reason = "waits for a real process, of which the kernel tells nothing"
 )]
-fn read_environment(pid: i32, buffer: &mut [u8]) -> io::Result<usize> {
+fn read_environment(id: i32, buffer: &mut [u8]) -> Option<usize> {
     for _ in 0..EXEC {
-        let length = fs::File::open(format!("/proc/{pid}/environ"))?.read(buffer)?;
-        if length > 0 || has_no_environment(&fs::read(format!("/proc/{pid}/stat"))?) {
-            return Ok(length);
+        let mut file = fs::File::open(format!("/proc/{id}/environ")).ok()?;
+        let length = file.read(buffer).ok()?;
+        if length > 0 {
+            return Some(length);
+        }
+        let stat = Stat::read(id).ok().filter(Stat::has_memory)?;
+        if stat.has_empty_environment() {
+            break;
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    Ok(0)
-}
-
-/// Whether a process has no memory, or a program that is loaded and was given no variables. The numbers are those of proc_pid_stat(5).
-fn has_no_environment(stat: &[u8]) -> bool {
-    let stat = String::from_utf8_lossy(stat);
-    let after_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-    let field = |number: usize| after_name.split(' ').nth(number - 3);
-    let (size, code, start, end) = (field(23), field(26), field(50), field(51));
-    size == Some("0") || code != Some("0") && start == end
+    Some(0)
 }
 
 /// The shims whose pod's folder is `folder` or lies below it.
@@ -72,11 +67,6 @@ pub(crate) fn shims(folder: &Path) -> Vec<i32> {
     processes().filter(is_shim).collect()
 }
 
-fn processes() -> impl Iterator<Item = i32> {
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
 /// Kills them. One that is gone is no error.
 pub(crate) fn kill_all(pids: &[i32]) {
     for pid in pids {
@@ -87,12 +77,13 @@ pub(crate) fn kill_all(pids: &[i32]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::Command;
 
     #[test]
     fn a_process_is_found_while_it_becomes_another_program() {
         const AGAIN: &str = r#"exec /bin/sh -c "$0" "$0""#;
         let folder = tempfile::tempdir().unwrap();
-        let mut shell = std::process::Command::new("/bin/sh");
+        let mut shell = Command::new("/bin/sh");
         shell.args(["-c", AGAIN, AGAIN]).env(MARK, folder.path());
         let mut child = shell.spawn().unwrap();
         let pid = [child.id() as i32];
@@ -100,5 +91,29 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(missed, 0);
+    }
+
+    #[test]
+    fn a_process_is_found_after_its_first_thread_has_ended() {
+        const SOURCE: &str = "
+            #include <pthread.h>
+            #include <unistd.h>
+            static void *stay(void *unused) { for (;;) pause(); }
+            int main(void) { pthread_t other; pthread_create(&other, 0, stay, 0); pthread_exit(0); }";
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("main.c"), SOURCE).unwrap();
+        let mut compiler = Command::new("cc");
+        compiler.args(["-pthread", "main.c"]).current_dir(&folder);
+        assert!(compiler.status().unwrap().success());
+        let mut program = Command::new(folder.path().join("a.out"));
+        let mut child = program.env(MARK, folder.path()).spawn().unwrap();
+        let pid = child.id() as i32;
+        while Stat::read(pid).unwrap().has_memory() {
+            std::thread::yield_now();
+        }
+        let found = marked(folder.path());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(found, [pid]);
     }
 }

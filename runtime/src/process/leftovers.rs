@@ -4,10 +4,11 @@ use super::{client, group_root, record};
 use crate::{
     cgroup::{Group, Usage},
     marked::{kill_all, marked, shims},
+    procfs::Stat,
     shim::wire::{Ended, Request, Statuses},
 };
 use luthier_env::Env;
-use std::{fs, io, path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
 /// How long to wait before looking again whether killed processes are gone.
 const SOON: Duration = Duration::from_millis(2);
@@ -110,23 +111,11 @@ pub(super) fn usage(dir: &Path, group: &Path) -> Usage {
     let group = Group::find(group).and_then(|g| g.usage());
     group.unwrap_or_else(|| {
         let mut sum = Usage::default();
-        for pid in marked(dir) {
-            let Some((cpu, memory)) = of_process(pid) else {
-                continue;
-            };
-            sum.cpu += cpu;
-            sum.memory += memory;
+        for stat in marked(dir).into_iter().flat_map(Stat::read) {
+            sum.cpu += stat.cpu();
+            sum.memory += stat.resident();
             sum.pids += 1;
         }
         sum
     })
-}
-
-/// Nanoseconds of processor time and bytes in memory (proc(5); a tick is a hundredth of a second on Linux).
-fn of_process(pid: i32) -> Option<(u64, u64)> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let number = |i: usize| fields.get(i)?.parse::<u64>().ok();
-    let ticks = number(11)? + number(12)?;
-    Some((ticks * 10_000_000, number(21)? * 4096))
 }

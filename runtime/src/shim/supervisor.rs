@@ -7,7 +7,10 @@ use super::{
     log::Stream,
     wire::{Kind, Reply, Statuses, VERSION},
 };
-use crate::marked::kill_all;
+use crate::{
+    marked::kill_all,
+    procfs::{Stat, processes},
+};
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -336,15 +339,8 @@ fn children() -> Vec<i32> {
         return list.split(' ').filter_map(|pid| pid.parse().ok()).collect();
     }
     // Not every kernel has that file
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| {
-        let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        // After the name, which may hold anything: state, then the parent
-        let parent = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?;
-        (parent.parse() == Ok(own)).then_some(pid)
-    })
-    .collect()
+    let is_child = |pid: &i32| Stat::read(*pid).is_ok_and(|s| s.parent() == u64::from(own));
+    processes().filter(is_child).collect()
 }
 
 /// Monotonic time, and wall time in nanoseconds since 1970.
