@@ -170,8 +170,13 @@ impl DiskFile for File {
         use crate::linux::set_direct;
         const PAGE: usize = 4096;
         let whole = at.is_multiple_of(PAGE as u64) && data.len().is_multiple_of(PAGE);
+        // one large write would be cached as one folio, and all of it be synced for each later change
+        let by_pages = |file: &Self| {
+            let mut pages = data.chunks(PAGE).zip((at..).step_by(PAGE));
+            pages.try_for_each(|(page, at)| file.write_all_at(page, at))
+        };
         if !whole || set_direct(self, true).is_err() {
-            return self.write_all_at(data, at);
+            return by_pages(self);
         }
         // the memory has to be aligned too
         let mut buffer = Vec::<u8>::with_capacity(PAGE + data.len());
@@ -182,7 +187,7 @@ impl DiskFile for File {
         set_direct(self, false)?;
         match written {
             // the file system wants larger blocks
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.write_all_at(data, at),
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => by_pages(self),
             written => written,
         }
     }
