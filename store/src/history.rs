@@ -33,6 +33,14 @@ impl Change {
         }
     }
 
+    /// The version that it wrote, or those that it deleted.
+    pub(crate) fn subjects(&self) -> &[Record] {
+        match self {
+            Self::Put(new, _) => slice::from_ref(new),
+            deletion => deletion.ended(),
+        }
+    }
+
     /// The first and the last key that it changed.
     pub(crate) fn keys(&self) -> (&[u8], &[u8]) {
         match self {
@@ -47,11 +55,10 @@ impl Change {
         keys: &'a Keys,
         prev: bool,
     ) -> impl Iterator<Item = Event> + 'a {
-        let records = match self {
-            Self::Put(new, _) => slice::from_ref(new),
-            deletion => deletion.ended(),
-        };
-        let wanted = records.iter().filter(|record| keys.contains(record.key()));
+        let wanted = self
+            .subjects()
+            .iter()
+            .filter(|record| keys.contains(record.key()));
         wanted.map(move |record| match self {
             Self::Put(_, old) => Event::put(
                 record.to_kv(),

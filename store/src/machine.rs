@@ -99,7 +99,7 @@ impl Machine {
         if let Some(e) = &core.ended {
             return Err(e.clone());
         }
-        let (now, oldest) = (core.state.revision, core.state.compacted);
+        let (now, oldest) = (core.state.revision, core.oldest_for(&request));
         let after = request.after.unwrap_or(now);
         if after < oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
@@ -115,6 +115,7 @@ impl Machine {
             id,
             request,
             ready: VecDeque::new(),
+            bare: Revision(0),
             progress: None,
             ended: false,
         }))
@@ -222,6 +223,12 @@ fn is_short_txn(txn: &Txn) -> bool {
 }
 
 impl Core {
+    /// The oldest revision after which it can have all changes.
+    fn oldest_for(&self, request: &WatchRequest) -> Revision {
+        let one_more = request.at_compaction && self.state.at_compaction.is_some();
+        Revision(self.state.compacted.0.saturating_sub(one_more.into()))
+    }
+
     fn publish(&mut self, before: Revision) -> Vec<Waker> {
         let mut wake = Vec::new();
         if before < self.state.revision && !self.watchers.is_empty() {
@@ -241,6 +248,8 @@ struct Watch {
     request: WatchRequest,
     /// Copied from the history and not yet asked for.
     ready: VecDeque<Change>,
+    /// The revision among those that was compacted, and has no previous values.
+    bare: Revision,
     /// To be reported after those.
     progress: Option<Revision>,
     ended: bool,
@@ -248,11 +257,16 @@ struct Watch {
 
 impl Watch {
     /// Copies what comes next; whether it came to the end of the history.
-    fn copy(&mut self, core: &mut Core, from: Revision) -> Result<bool> {
-        let oldest = core.state.compacted;
+    fn copy(&mut self, core: &mut Core, mut from: Revision) -> Result<bool> {
+        let oldest = core.oldest_for(&self.request);
         if from <= oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
             return Err(e.with_key(self.request.keys.start()));
+        }
+        if from == core.state.compacted {
+            let kept = core.state.at_compaction.as_deref().unwrap_or_default();
+            self.ready.extend(kept.iter().cloned());
+            (self.bare, from) = (from, from.next());
         }
         let (mut seen, mut bytes, mut last) = (0, 0, Revision(0));
         for change in core.state.versions.history().since(from) {
@@ -299,9 +313,9 @@ impl Watch {
     /// The next revision of what was copied. Events are made here, while nobody waits for the machine.
     fn take(&mut self) -> Option<Changes> {
         while let Some(at) = self.ready.front().map(Change::revision) {
-            let mut events = Vec::with_capacity(1);
+            let (mut events, prev) = (Vec::with_capacity(1), self.request.prev && at != self.bare);
             while let Some(change) = self.ready.pop_front_if(|c| c.revision() == at) {
-                events.extend(change.events(&self.request.keys, self.request.prev));
+                events.extend(change.events(&self.request.keys, prev));
             }
             if !events.is_empty() {
                 return Some(Changes::new(at, events));

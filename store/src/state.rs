@@ -1,14 +1,17 @@
 mod budget;
+pub(crate) mod compaction;
 mod read;
 
 use crate::{
     Compare, Delete, Error, ErrorKind, Figure, KeyValue, Keys, LeaseId, Op, OpResponse, Put,
     Result, Revision, StoreStatus, Txn, TxnResponse,
+    history::Change,
     record::{Meta, OVERHEAD, Record},
     versions::Versions,
 };
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
+use std::sync::Arc;
 
 /// The store as a pure state machine: the same commands in the same order give the same answers and the same state.
 ///
@@ -21,6 +24,8 @@ use imbl::{OrdMap, OrdSet};
 pub struct State {
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
+    /// The changes of that revision without what they replaced, if they are kept.
+    pub(crate) at_compaction: Option<Arc<[Change]>>,
     pub(crate) versions: Versions,
     pub(crate) leases: OrdMap<LeaseId, Granted>,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
@@ -100,6 +105,7 @@ impl State {
         Self {
             revision: Revision(1),
             compacted: Revision(0),
+            at_compaction: None,
             versions: Versions::default(),
             leases: OrdMap::new(),
             leased: OrdSet::new(),
@@ -179,6 +185,7 @@ impl State {
     pub fn skip(&mut self, revisions: u64) {
         self.revision.0 += revisions;
         self.compacted = self.revision;
+        self.at_compaction = None;
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
@@ -314,15 +321,6 @@ impl State {
         }
     }
 
-    fn compact(&mut self, revision: Revision) -> Result<Answer> {
-        if revision > self.revision {
-            let current = self.revision;
-            return Err(Error::new(ErrorKind::Future { current }, "compact"));
-        }
-        self.compacted = self.compacted.max(revision);
-        Ok(Answer::Done(self.revision))
-    }
-
     fn grant(&mut self, id: LeaseId, seconds: u64, first: u32) -> Result<Answer> {
         if id == LeaseId::NONE || self.leases.contains_key(&id) {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
@@ -356,7 +354,7 @@ fn side(txn: &Txn, holds: bool) -> &[Op] {
     if holds { &txn.then } else { &txn.otherwise }
 }
 
-fn no_lease(id: LeaseId, op: &'static str) -> Error {
+pub(crate) fn no_lease(id: LeaseId, op: &'static str) -> Error {
     Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))
 }
 

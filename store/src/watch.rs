@@ -14,6 +14,10 @@ pub struct WatchRequest {
     pub prev: bool,
     /// Take part in [`Store::progress`](crate::Store::progress).
     pub progress: bool,
+    /// Take the changes of the compacted revision itself, if the store still has them, though without what was there before: so
+    /// etcd's clients expect. A store may ignore this. One that heeds it names the revision before in
+    /// [`Compacted`](crate::ErrorKind::Compacted).
+    pub at_compaction: bool,
 }
 
 impl WatchRequest {
@@ -24,6 +28,7 @@ impl WatchRequest {
             after: None,
             prev: false,
             progress: false,
+            at_compaction: false,
         }
     }
     /// Changes after `revision`, for instance that of a range response.

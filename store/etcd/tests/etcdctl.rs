@@ -73,6 +73,8 @@ get a --rev 4
 get a --rev 5
 get a --rev 500
 1| watch a --rev 3
+1| watch a --rev 3 -w json
+3| watch c/1 --rev 5
 alarm list
 alarm disarm
 defrag
@@ -107,7 +109,7 @@ fn common(line: &str, lease: &str) -> String {
     }
     // how long something took, where it listens, the name of a session
     let words = line.split(' ').map(|word| match word {
-        w if w.contains("127.0.0.1:") => "URL".to_owned(),
+        w if w.contains("127.") && w.contains(':') => "URL".to_owned(),
         w if w.starts_with("name/") => "name/SESSION".to_owned(),
         w if w.ends_with("ms") || w.ends_with("µs") => "TIME".to_owned(),
         w => w.to_owned(),

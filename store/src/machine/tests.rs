@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Delete, Op, Put, Txn};
+use crate::{Delete, Event, KeyValue, Op, Put, Txn};
 use futures::{FutureExt, StreamExt};
 
 fn write(m: &Machine, ops: impl IntoIterator<Item = Op>) -> Revision {
@@ -180,4 +180,68 @@ fn the_end_comes_after_what_was_written() {
     assert!(m.watch(WatchRequest::new("a")).is_err());
     drop(w);
     assert!(m.lock().watchers.is_empty());
+}
+
+fn watch_at_compaction(m: &Machine, first: Revision) -> Result<WatchStream> {
+    let mut request = WatchRequest::new(Keys::all()).with_after(Revision(first.0 - 1));
+    request.at_compaction = true;
+    m.watch(request.with_prev())
+}
+
+#[test]
+fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
+    let m = Machine::default();
+    put(&m, "a");
+    put(&m, "b");
+    let at = write(&m, [Put::new("b", "new").into(), Delete::new("a").into()]);
+    let mut slow = watch_at_compaction(&m, at).expect("watches");
+    let later = put(&m, "b");
+    compact(&m, at);
+    while m.prune(10) {}
+    let restored = Machine::new(State::load(m.state().save().map(Ok)).expect("whole"));
+    assert_eq!(ready(&mut slow), [(at.0, 2), (later.0, 1)]);
+    for m in [m, restored] {
+        let mut w = watch_at_compaction(&m, at).expect("watches");
+        let mut next = || {
+            w.next()
+                .now_or_never()
+                .flatten()
+                .expect("ready")
+                .expect("no error")
+                .events
+        };
+        let new = KeyValue::new("b", "new", at).with_history(Revision(at.0 - 1), 2);
+        assert_eq!(
+            next(),
+            [
+                Event::put(new.clone(), None),
+                Event::delete("a".into(), at, None)
+            ]
+        );
+        assert_eq!(next()[0].prev, Some(new));
+
+        let before = Revision(at.0 - 1);
+        let too_old = watch_at_compaction(&m, before).err().expect("gone");
+        assert_eq!(too_old.kind(), &ErrorKind::Compacted { oldest: before });
+        let plain = m.watch(WatchRequest::new("a").with_after(before));
+        assert_eq!(
+            plain.err().expect("gone").kind(),
+            &ErrorKind::Compacted { oldest: at }
+        );
+    }
+}
+
+#[test]
+fn a_compacted_revision_that_is_very_large_or_was_skipped_is_refused() {
+    let m = Machine::default();
+    let small = put(&m, "a");
+    compact(&m, small);
+    let mut skipped = m.state();
+    skipped.skip(1);
+    let large = write(&m, (0..5000).map(|n| Put::new(format!("k{n}"), "").into()));
+    compact(&m, large);
+    for m in [m, Machine::new(skipped)] {
+        let refused = watch_at_compaction(&m, large).err().expect("not kept");
+        assert_eq!(refused.kind(), &ErrorKind::Compacted { oldest: large });
+    }
 }

@@ -5,7 +5,7 @@ use crate::{
     BackupStream, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Result, Revision, State,
     history::Change,
     record::{Meta, Record},
-    state::Granted,
+    state::{Granted, compaction::bare_deletion},
 };
 use bytes::Bytes;
 use luthier_env::Env;
@@ -16,7 +16,7 @@ const PIECE: usize = 256 << 10;
 
 impl State {
     /// The whole state as it is now, history included, in pieces of some 256 KiB, or larger where a value is. Each is made when it
-    /// is asked for.
+    /// is asked for. The same commands give the same pieces, whatever was pruned.
     pub fn save(&self) -> impl Iterator<Item = Bytes> + Send + use<> {
         let state = self.clone();
         let head = std::iter::once_with(move || Piece {
@@ -76,7 +76,14 @@ impl State {
             seconds: lease.seconds,
             renewed: lease.renewed,
         };
+        let touch = |change: &Change| Touch {
+            key: Bytes::copy_from_slice(change.keys().0),
+            put: matches!(change, Change::Put(..)),
+        };
         Head {
+            at_compaction: self.at_compaction.as_ref().map(|changes| Touches {
+                all: changes.iter().map(touch).collect(),
+            }),
             revision: self.revision.0,
             compacted: self.compacted.0,
             leases: self.leases.iter().map(grant).collect(),
@@ -114,6 +121,7 @@ pub struct Loader {
     /// The revision and the number of entries that the first piece announced.
     expected: Option<(Revision, u64)>,
     entries: u64,
+    at_compaction: Option<Touches>,
 }
 
 impl Loader {
@@ -140,6 +148,10 @@ impl Loader {
             return Err(unknown("state, which is not whole"));
         }
         self.state.revision = revision;
+        if let Some(Touches { all }) = self.at_compaction {
+            let changes = all.into_iter().map(|touch| touch.change_in(&self.state));
+            self.state.at_compaction = Some(changes.collect::<Result<_>>()?);
+        }
         Ok(self.state)
     }
 
@@ -159,6 +171,7 @@ impl Loader {
         self.state.compacted = Revision(head.compacted);
         self.state.revision = self.state.compacted;
         self.state.no_space = head.no_space;
+        self.at_compaction = head.at_compaction;
         self.expected = Some((Revision(head.revision), head.entries));
         Ok(())
     }
@@ -221,6 +234,35 @@ struct Head {
     entries: u64,
     #[prost(bool, tag = "5")]
     no_space: bool,
+    #[prost(message, optional, tag = "6")]
+    at_compaction: Option<Touches>,
+}
+
+/// The changes of the compacted revision, in their order.
+#[derive(Clone, PartialEq, Message)]
+struct Touches {
+    #[prost(message, repeated, tag = "1")]
+    all: Vec<Touch>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Touch {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    /// Else it was deleted.
+    #[prost(bool, tag = "2")]
+    put: bool,
+}
+
+impl Touch {
+    fn change_in(self, state: &State) -> Result<Change> {
+        let (keys, at) = (Keys::One(self.key), state.compacted);
+        match state.versions.at(&keys, at).next() {
+            Some(new) if self.put && new.modified() == at => Ok(Change::Put(new.clone(), None)),
+            None if !self.put => Ok(bare_deletion(keys.start(), at)),
+            _ => Err(unknown("state, whose history contradicts itself")),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -141,7 +141,7 @@ impl Core {
         let mut request = store::WatchRequest::new(keys)
             .with_after(after)
             .with_progress();
-        request.prev = topic.prev;
+        (request.prev, request.at_compaction) = (topic.prev, true);
         Ok(self
             .feeds
             .read(topic, after, self.store.watch(request).await?))
@@ -253,7 +253,7 @@ impl Talk {
         let end = match opened {
             Ok(reader) => self.follow(id, reader),
             // clients expect it of a watch that is there
-            Err(e) => return self.send(self.ended(id, now, &e)),
+            Err(e) => return self.send(self.ended(id, &e)),
         };
         self.furthest = self.furthest.max(now);
         let ahead = Some(begins_after(&r, now)).filter(|after| *after > now);
@@ -346,18 +346,18 @@ impl Talk {
             return;
         }
         self.forget(id);
-        self.send(self.ended(id, Revision(0), why));
+        self.send(self.ended(id, why));
         self.answer_progress();
     }
 
-    fn ended(&self, id: i64, revision: Revision, error: &store::Error) -> WatchResponse {
+    fn ended(&self, id: i64, error: &store::Error) -> WatchResponse {
         let oldest = compacted(error);
         let reason = oldest.map_or_else(|| refuse(error).message().to_owned(), |_| String::new());
         WatchResponse {
             canceled: true,
             compact_revision: oldest.unwrap_or(0),
             cancel_reason: reason,
-            ..self.response(id, revision)
+            ..self.response(id, Revision(0))
         }
     }
 

@@ -226,18 +226,16 @@ async fn a_slow_watch_is_canceled_when_a_deletion_is_compacted() -> Outcome {
     Ok(())
 }
 
-/// etcd keeps the events of the compacted revision itself. Here they are gone, which the client has to be told.
 #[tokio::test]
 async fn a_watch_from_the_compacted_revision_does_not_skip_its_deletion() -> Outcome {
     let (served, mut stream) = open().await?;
     served.store.put("k", "v").await?;
     let deleted = compact_at_a_deletion(&served).await?;
     stream.watch(b'k', deleted).await?;
-    let end = stream.next().await?;
-    assert!(end.canceled && end.events.is_empty(), "{end:?}");
-    stream.watch(b'k', end.compact_revision as u64).await?;
-    stream.next().await?;
-    assert_eq!(stream.events, [deleted + 1]);
+    while stream.events.last() != Some(&(deleted + 1)) {
+        assert!(!stream.next().await?.canceled);
+    }
+    assert_eq!(stream.events, [deleted, deleted + 1]);
     Ok(())
 }
 

@@ -150,13 +150,14 @@ async fn a_watch_from_the_past_gets_all_of_it_without_what_it_filters() {
     assert!(created.created && !created.canceled);
     let ended = t.next().await;
     assert!(ended.canceled && ended.watch_id == created.watch_id);
-    assert_eq!(ended.compact_revision, first + 2);
+    assert_eq!(ended.compact_revision, first + 1);
     let again = WatchCreateRequest {
         start_revision: ended.compact_revision,
         ..watch("a")
     };
     t.create(again).await;
-    assert_eq!(t.next().await.events.len(), 2, "one can go on from there");
+    let kv = t.next().await.events.remove(0).kv.expect("set");
+    assert_eq!(kv.mod_revision, first + 1, "one can go on from there");
 }
 
 #[tokio::test]
