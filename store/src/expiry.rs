@@ -6,6 +6,9 @@ use std::{
     time::Duration,
 };
 
+/// Seconds that no process lives to see, and that a clock can still add: 300 years.
+const FOR_EVER: u64 = 10_000_000_000;
+
 /// When leases end, by the clock of whoever gives out commands. The state machine has no clock and knows only for how long.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
@@ -15,11 +18,12 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// A lease that is known has its whole time from `now`.
-    pub(crate) fn renew(&mut self, id: LeaseId, now: Mono) {
-        if let Some(lease) = self.forget(id) {
-            self.follow_one(id, lease, now);
-        }
+    /// Whether the lease is known: then it has its whole time from `now`.
+    pub(crate) fn renew(&mut self, id: LeaseId, now: Mono) -> bool {
+        let lease = self.forget(id);
+        lease
+            .inspect(|lease| self.follow_one(id, *lease, now))
+            .is_some()
     }
 
     /// A lease that was [taken](Self::take) ends at `end`, unless it was renewed or granted again meanwhile.
@@ -51,7 +55,11 @@ impl Expiry {
 
     pub(crate) fn follow_one(&mut self, id: LeaseId, lease: Granted, now: Mono) {
         if self.ends.get(&id).is_none_or(|(_, known)| *known != lease) {
-            self.set(id, now + Duration::from_secs(lease.seconds), lease);
+            self.set(
+                id,
+                now + Duration::from_secs(lease.seconds.min(FOR_EVER)),
+                lease,
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 use crate::{
     Answer, Command, Error, ErrorKind, Lease, LeaseId, Leases, Machine, Quota, RangeRequest,
     RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
-    WatchStream, expiry::Expiry,
+    WatchStream, expiry::Expiry, state::no_lease,
 };
 use async_trait::async_trait;
 use luthier_env::{Env, Mono, Rng, Task};
@@ -33,6 +33,11 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
     /// [`LocalStore::expect_others`].
     fn leads(&self) -> Option<bool> {
         None
+    }
+
+    /// Changes with each election. Whoever [leads](Self::leads) in another term than before may have been without a majority meanwhile.
+    fn term(&self) -> u64 {
+        0
     }
 }
 
@@ -192,18 +197,18 @@ impl<S: Sequencer> Inner<S> {
         Ok(())
     }
 
-    /// Ends the leases whose time is over; when to look again. `followed`: whether it led when it last looked at all leases for what others
+    /// Ends the leases whose time is over; when to look again. `followed`: in which term it led, if it did, when it last looked at all leases for what others
     /// have changed, and when the next such look is due.
-    async fn end_leases(&self, followed: &mut Option<(bool, Mono)>) -> Option<Mono> {
+    async fn end_leases(&self, followed: &mut Option<(Option<u64>, Mono)>) -> Option<Mono> {
         let now = self.env.now();
         let leads = self.sequencer.leads();
-        if let Some(leads) = leads
-            && followed.is_none_or(|(led, due)| led != leads || now >= due)
+        if let Some(term) = leads.map(|leads| leads.then(|| self.sequencer.term()))
+            && followed.is_none_or(|(led, due)| led != term || now >= due)
         {
             let leases = self.machine.read(|state| state.leases.clone());
             let mut expiry = self.expiry();
-            let before = followed.replace((leads, now + AGAIN));
-            if leads && before.is_none_or(|(led, _)| !led) {
+            let before = followed.replace((term, now + AGAIN));
+            if term.is_some() && before.is_none_or(|(led, _)| led != term) {
                 *expiry = Expiry::default(); // without a leader nobody could keep a lease alive
             }
             expiry.follow(&leases, now);
@@ -288,7 +293,7 @@ impl<S: Sequencer> Inner<S> {
                 remaining,
                 vec![],
             )),
-            _ => Err(Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))),
+            _ => Err(no_lease(id, op)),
         }
     }
 }
@@ -386,7 +391,10 @@ impl<S: Sequencer> crate::Backup for LocalStore<S> {
 impl<S: Sequencer> Leases for LocalStore<S> {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
         let id = id.unwrap_or_else(|| self.0.new_lease());
-        let seconds = (ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)).max(1);
+        let seconds = ttl
+            .as_secs()
+            .saturating_add((ttl.subsec_nanos() > 0).into())
+            .max(1);
         let command = Command::Grant(id, seconds, self.0.first_count());
         self.0.check_quota(command.growth()).await?;
         // on a task of its own: a caller who leaves must not leave a lease without an end
@@ -413,7 +421,9 @@ impl<S: Sequencer> Leases for LocalStore<S> {
         }
         // one that is being ended has no time remaining, and cannot be kept
         let lease = self.0.of(id, "keep_alive")?;
-        self.0.expiry().renew(id, self.0.env.now());
+        if !self.0.expiry().renew(id, self.0.env.now()) {
+            return Err(no_lease(id, "keep_alive"));
+        }
         Ok(Lease {
             remaining: lease.ttl,
             ..lease

@@ -138,6 +138,22 @@ async fn the_store_over_a_journal_keeps_the_whole_contract() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lease_without_an_end_does_not_keep_others_from_theirs() {
+    use std::time::Duration;
+    let env = Env::simulated(1);
+    let store = MemoryStore::new(&env);
+    let leases = store.leases().expect("it has them");
+    let endless = leases.grant(Duration::MAX, None).await.expect("grants");
+    env.sleep(Duration::from_secs(1)).await;
+    leases
+        .grant(Duration::from_secs(1), None)
+        .await
+        .expect("grants");
+    env.sleep(Duration::from_secs(2)).await;
+    assert_eq!(leases.list().await.expect("lists"), [endless.id]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_clause_of_the_contract_catches_its_liar() {
     let lies = lies();
     for clause in testing::clauses() {

@@ -132,11 +132,11 @@ pub(crate) fn load(
     let (start, mut log) = (node.hard().encode_to_vec(), found.log);
     // what is written to an earlier segment would count as superseded at the next start
     while log.newest() < found.begins {
-        let next = log.next(options.segment, start.len())().map_err(failed)?;
+        let next = log.next(options.segment, start.len())(&true.into()).map_err(failed)?;
         log.renew(next).map_err(failed)?;
     }
     if !log.fits(start.len()) {
-        let next = log.next(options.segment, start.len())().map_err(failed)?;
+        let next = log.next(options.segment, start.len())(&true.into()).map_err(failed)?;
         log.advance(next).map_err(failed)?;
     }
     log.append(found.revision, &start, None).map_err(failed)?;

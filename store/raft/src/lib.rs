@@ -53,7 +53,7 @@
 //! [form a cluster together](Network::with_initial_cluster). [`Membership`](luthier_store::Membership) announces, updates, promotes and
 //! removes members through any of them, and moves the leader. The leader refuses a change that would cost the majority.
 //! A member that was removed never is one again: to come back, it starts with an empty directory.
-//! When a majority is lost, one that is left can [go on alone](RaftStore::recover).
+//! When a majority is lost, any directory that is left can [go on alone](RaftStore::recover), also that of a removed member.
 //!
 //! `docs/store.md` in the repository is about sizing, backups and disasters.
 //!

@@ -1,7 +1,14 @@
 use crate::header::{BURST, HALF, Header, SECTOR, io_error, publish, u32_at, u64_at};
 use luthier_env::{Disk, DiskFile};
 use luthier_store::{Error, ErrorKind, Result, Revision};
-use std::{collections::VecDeque, io, sync::Arc};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 /// The records of a member, in segments on a disk.
 ///
@@ -65,18 +72,20 @@ fn number_of(name: &str) -> Option<u64> {
 }
 
 /// A new segment, ready for use: its zeros are on the disk. Takes some milliseconds.
-pub(crate) fn prepare(
+///
+/// They are synced a little at a time, so that no commit waits behind much of them, until the segment itself is `awaited`.
+fn prepare(
     disk: &dyn Disk,
     cluster: u64,
     number: u64,
     size: u64,
+    awaited: &AtomicBool,
 ) -> io::Result<Box<dyn DiskFile>> {
     let zeros = vec![0; BURST.min(size as usize)];
     publish(disk, &name(number), |file| {
         for at in (0..size).step_by(BURST) {
             file.write_direct(at, &zeros[..BURST.min((size - at) as usize)])?;
-            // no commit runs beside the first
-            if number > 1 && at + (BURST as u64) < size {
+            if !awaited.load(Ordering::Relaxed) && at + (BURST as u64) < size {
                 file.sync()?;
             }
         }
@@ -170,6 +179,7 @@ impl Log {
                 cluster,
                 1,
                 size.clamp(Self::needs(0), FIRST_SEGMENT),
+                &true.into(),
             )
             .map_err(|e| io_error("open", &name(1), e))?;
             numbers.push(1);
@@ -268,16 +278,16 @@ impl Log {
         SECTOR as u64 + framed(length)
     }
 
-    /// Makes the next segment, which is to hold at least `length` bytes. To be called beside, and then given to
+    /// Makes the next segment, which is to hold at least `length` bytes. To be called beside, with whether somebody waits for it, and then given to
     /// [`advance`](Self::advance).
     pub(crate) fn next(
         &self,
         size: u64,
         length: usize,
-    ) -> impl FnOnce() -> io::Result<Box<dyn DiskFile>> + Send + 'static {
+    ) -> impl FnOnce(&AtomicBool) -> io::Result<Box<dyn DiskFile>> + Send + 'static {
         let (disk, cluster, number) = (self.disk.clone(), self.cluster, self.now.number + 1);
         let size = size.max(Self::needs(length));
-        move || prepare(&*disk, cluster, number, size)
+        move |awaited| prepare(&*disk, cluster, number, size, awaited)
     }
 
     /// Goes on in the next segment. One that is left unused gets an empty record, or it would be read as a gap.

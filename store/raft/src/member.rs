@@ -107,6 +107,8 @@ pub(crate) struct Member {
     setback: Option<(Mono, u64)>,
     /// The disk had no room for the next segment.
     disk_full: bool,
+    /// The member stands still until the next segment is made.
+    awaits_segment: Arc<AtomicBool>,
     /// The removal of what a checkpoint made superfluous.
     sweep: Option<Beside<()>>,
     /// Members that are being sent the state.
@@ -212,6 +214,7 @@ impl Member {
             checkpointed: 0,
             setback: None,
             disk_full: false,
+            awaits_segment: Arc::default(),
             sweep: None,
             sending: BTreeMap::new(),
             incoming: None,
@@ -386,8 +389,8 @@ impl Member {
             // before anybody else can be told of something that is not applied here
             self.alone.store(false, Ordering::Release);
         }
-        self.leads.store(self.node.leads(), Ordering::Release);
         self.term.store(self.node.term(), Ordering::Relaxed);
+        self.leads.store(self.node.leads(), Ordering::Release);
         if self.node.leader().is_some() && self.led_term != self.node.term() {
             self.led_term = self.node.term();
             self.counted.leader_changes += 1;
@@ -413,6 +416,7 @@ impl Member {
             let now = self.env.now();
             self.counted.log_syncs.record(now - began);
             self.pace.record(now);
+            self.look_ahead(0);
             inputs.push(Input::Written(number));
         }
         if let Some(place) = out.install {

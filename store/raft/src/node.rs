@@ -15,7 +15,7 @@ use raft::{
     Config, RawNode, SnapshotStatus, StateRole,
     eraftpb::{Entry, EntryType, Message, MessageType},
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One member's part in raft as a pure function: inputs in, outputs out. It has no clock, disk or network, and its chance is
 /// given; whoever drives it has those, a thread in production and tests.
@@ -43,7 +43,9 @@ pub struct Node {
     place: Place,
     proposals: Proposals,
     /// Proposals of other members for this one, who leads.
-    forwarded: Vec<Entry>,
+    forwarded: Vec<(Turn, Entry)>,
+    /// Those that it has appended in that term, until they are committed. They are told again when that takes long.
+    appended: (u64, BTreeSet<Turn>),
     reads: Reads,
     /// A state that came in, until it is known to last: the number of its output, and its index.
     installing: Option<(u64, u64)>,
@@ -168,6 +170,7 @@ impl Node {
             place,
             proposals: Proposals::new(id, life),
             forwarded: vec![],
+            appended: Default::default(),
             reads: Reads::new(id, life),
             installing: None,
             kept,
@@ -332,10 +335,7 @@ impl Node {
 
     /// Tells the leader of the proposals made here; it may be this member.
     fn propose(&mut self, out: &mut Output) {
-        let forwarded = std::mem::take(&mut self.forwarded);
-        if !forwarded.is_empty() {
-            self.append(forwarded); // or they come again
-        }
+        self.append_forwarded();
         let (id, term) = (self.id(), self.term());
         let Some(leader) = self.leader().filter(|_| !self.proposals.is_empty()) else {
             return;
@@ -474,6 +474,7 @@ impl Node {
         (self.place.index, self.place.term) = (entry.index, entry.term);
         let turn = Turn::decode(&entry.context).unwrap_or_default();
         let taken = self.place.take(turn);
+        self.appended.1.remove(&turn);
         let ticket = self.proposals.settle(turn, taken);
         if is_change(&entry) {
             if taken {

@@ -56,7 +56,7 @@ pub struct Peer {
 }
 
 /// Names a proposal: what a member sent twice is applied once.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Turn {
     /// Whose it is. 0: nobody's, and always taken.
     #[prost(uint64, tag = "1")]
@@ -245,18 +245,20 @@ impl Place {
         if turn.member == 0 {
             return true;
         }
-        if !self.has(turn.member) {
+        if !self.has(turn.member) || self.has_passed(turn) {
             return false;
         }
-        if let Some(last) = self.turns.iter_mut().find(|t| t.member == turn.member) {
-            let newer = (turn.life, turn.number) > (last.life, last.number);
-            if newer {
-                *last = turn;
-            }
-            return newer;
+        match self.turns.iter_mut().find(|t| t.member == turn.member) {
+            Some(last) => *last = turn,
+            None => self.turns.push(turn),
         }
-        self.turns.push(turn);
         true
+    }
+
+    /// Whether that proposal was taken, or a later one of its member.
+    pub(crate) fn has_passed(&self, turn: Turn) -> bool {
+        let mut own = self.turns.iter().filter(|t| t.member == turn.member);
+        own.any(|last| (last.life, last.number) >= (turn.life, turn.number))
     }
 
     /// Takes note of a change, which all members do in the same way; what the raft library is to do, if it is to do something.

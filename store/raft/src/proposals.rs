@@ -18,6 +18,8 @@ pub(crate) struct Proposals {
     at: u64,
     /// One was settled since.
     moved: bool,
+    /// How often they were told again in vain.
+    repeats: u32,
 }
 
 #[derive(Debug)]
@@ -31,8 +33,10 @@ struct Open {
     tried: bool,
 }
 
-/// Ticks after which a leader that is another member is told again.
+/// Ticks after which a leader that is another member is told again. It may be only slow, so the wait doubles,
 const AGAIN: u64 = 5;
+/// so many times.
+const DOUBLINGS: u32 = 2;
 
 impl Proposals {
     pub(crate) fn new(member: u64, life: u64) -> Self {
@@ -70,14 +74,14 @@ impl Proposals {
         leader: u64,
         now: u64,
     ) -> impl Iterator<Item = Proposal> {
-        let late = leader != self.member && now >= self.at + AGAIN;
+        let late = leader != self.member && now >= self.at + (AGAIN << self.repeats.min(DOUBLINGS));
         if std::mem::take(&mut self.moved) || self.told == 0 {
-            self.at = now;
+            (self.at, self.repeats) = (now, 0);
         } else if late {
-            (self.told, self.at) = (0, now);
+            (self.told, self.at, self.repeats) = (0, now, self.repeats + 1);
         }
         if self.leader != (term, leader) {
-            (self.told, self.leader) = (0, (term, leader));
+            (self.told, self.repeats, self.leader) = (0, 0, (term, leader));
         }
         self.open.range(self.told..).map(|p| Proposal {
             number: p.number,
@@ -190,7 +194,9 @@ mod tests {
         assert_eq!(numbers(&mut p, 2, 3, 1), [1]);
         assert!(numbers(&mut p, 2, 3, 2).is_empty());
         assert_eq!(numbers(&mut p, 2, 3, 1 + AGAIN), [1]);
-        assert_eq!(numbers(&mut p, 3, 1, 7), [1], "itself");
+        assert!(numbers(&mut p, 2, 3, 3 * AGAIN).is_empty());
+        assert_eq!(numbers(&mut p, 2, 3, 1 + 3 * AGAIN), [1]);
+        assert_eq!(numbers(&mut p, 3, 1, 17), [1], "itself");
         assert!(numbers(&mut p, 3, 1, 99).is_empty(), "it has its own word");
         assert_eq!(p.expire(1), [(10, true)]);
     }

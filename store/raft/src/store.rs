@@ -44,7 +44,6 @@ pub struct RaftStore {
     store: LocalStore<Ordered>,
     cluster: u64,
     member: u64,
-    term: Arc<AtomicU64>,
     env: Env,
 }
 
@@ -203,6 +202,7 @@ impl RaftStore {
             alone,
             connected: connected.into(),
             leads,
+            term,
             letters,
         };
         // everything in the log is applied, and what the others have beyond it
@@ -218,7 +218,6 @@ impl RaftStore {
             store: LocalStore::with(env, machine, ordered, options.limits),
             cluster,
             member,
-            term,
             env: env.clone(),
         })
     }
@@ -349,6 +348,8 @@ fn new_number(env: &Env, name: &str) -> u64 {
 
 /// Bytes of commands that may wait at a time; whoever brings more waits before it is taken.
 const ROOM: usize = 4 << 20;
+/// Bytes of a command, whatever the [limits](luthier_store::Limits) say: it has to fit into a letter, with others.
+const LARGEST: usize = 32 << 20;
 /// Letters that may wait. Beyond, they are lost, and sent again.
 const POST: usize = 4096;
 
@@ -366,6 +367,7 @@ struct Ordered {
     /// It has a network.
     connected: AtomicBool,
     leads: Arc<AtomicBool>,
+    term: Arc<AtomicU64>,
     /// As long as it is there, letters are taken.
     letters: mpsc::Sender<Box<Letter>>,
 }
@@ -416,6 +418,10 @@ impl Sequencer for Ordered {
             return self.machine.apply(&command); // nothing to keep
         }
         let encoded = command.encode();
+        if encoded.len() > LARGEST {
+            let subject = format!("of more than {LARGEST} bytes, which members cannot pass on");
+            return Err(Error::new(ErrorKind::TooLarge, "write").with_subject(subject));
+        }
         let size = encoded.len().clamp(1, ROOM) as u32;
         let room = self.room.clone().acquire_many_owned(size).await;
         let serial = self.is_serial(size).await;
@@ -450,6 +456,10 @@ impl Sequencer for Ordered {
     fn leads(&self) -> Option<bool> {
         let connected = self.connected.load(Ordering::Acquire);
         connected.then(|| self.leads.load(Ordering::Acquire))
+    }
+
+    fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
     }
 }
 

@@ -85,7 +85,8 @@ impl Parcel {
                 loop {
                     match answers.recv().await? {
                         a if a.done => return Some(true),
-                        a if a.next == number + 1 => return Some(false),
+                        // further, if an earlier attempt has sent the same pieces
+                        a if a.next > number => return Some(false),
                         a if a.next == 0 && number > 0 => return None,
                         _ => {} // an old one
                     }

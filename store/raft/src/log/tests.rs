@@ -22,7 +22,7 @@ fn fill(log: &mut Log, from: u64, to: u64) {
     for i in from..to {
         let body = body(i);
         if !log.fits(body.len()) {
-            let next = log.next(SIZE, body.len())().expect("space");
+            let next = log.next(SIZE, body.len())(&true.into()).expect("space");
             log.advance(next).expect("space");
         }
         log.append(Revision(i), &body, Some(i)).expect("space");
@@ -42,7 +42,7 @@ fn records_are_read_back_over_segments_and_forgotten() {
     check(&none, 0);
     fill(&mut log, 1, 200);
     assert!(log.full.len() > 2);
-    let ahead = log.next(SIZE, 0)().expect("space");
+    let ahead = log.next(SIZE, 0)(&true.into()).expect("space");
     drop(ahead); // never used
     let (mut again, found) = open(&disk).expect("its own");
     check(&found, 199);
@@ -64,7 +64,7 @@ fn a_record_larger_than_a_segment_gets_its_own() {
     let mut log = open(&disk).expect("new").0;
     let large = vec![1; 3 * SIZE as usize];
     assert!(!log.fits(large.len()));
-    let next = log.next(SIZE, large.len())().expect("space");
+    let next = log.next(SIZE, large.len())(&true.into()).expect("space");
     log.advance(next).expect("space");
     assert!(log.fits(large.len()));
     log.append(Revision(1), &large, Some(1)).expect("space");
@@ -146,7 +146,7 @@ fn a_segment_that_was_left_unused_is_no_gap() {
     let mut log = open(&disk).expect("new").0;
     fill(&mut log, 1, 2);
     for _ in 0..2 {
-        log.advance(log.next(SIZE, 0)().expect("space"))
+        log.advance(log.next(SIZE, 0)(&true.into()).expect("space"))
             .expect("space");
     }
     fill(&mut log, 2, 3);

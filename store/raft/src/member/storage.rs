@@ -11,7 +11,7 @@ use crate::{
 use futures::{TryFutureExt, future::OptionFuture};
 use luthier_env::{DiskFile, Task};
 use luthier_store::{Command, Error, ErrorKind, Result};
-use std::{io, time::Duration};
+use std::{io, sync::atomic::Ordering, time::Duration};
 
 /// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
 const RESERVE: u64 = 16;
@@ -29,9 +29,7 @@ impl Member {
     /// Sees to it that the next record finds room, before anything is promised.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
         if self.has_room(length) {
-            if self.needs_ahead(length) {
-                self.make_ahead();
-            }
+            self.look_ahead(length);
             return Ok(());
         }
         let made = self.next_segment(self.with_reserve(length)).await;
@@ -71,16 +69,31 @@ impl Member {
         Ok(())
     }
 
+    /// Not on a full disk, where a checkpoint needs what room there is.
+    pub(super) fn look_ahead(&mut self, length: usize) {
+        if self.needs_ahead(length) && !self.disk_full {
+            self.make_ahead();
+        }
+    }
+
     fn make_ahead(&mut self) {
         self.ahead = Some(self.begin_segment(0));
     }
 
     fn begin_segment(&self, length: usize) -> Beside<Box<dyn DiskFile>> {
         let make = self.log.next(self.options.segment, length);
-        self.beside("segment", async { make() })
+        let awaited = self.awaits_segment.clone();
+        self.beside("segment", async move { make(&awaited) })
     }
 
     pub(super) async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
+        self.awaits_segment.store(true, Ordering::Relaxed);
+        let next = self.await_segment(length).await;
+        self.awaits_segment.store(false, Ordering::Relaxed);
+        next
+    }
+
+    async fn await_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
         let next = match self.ahead.take() {
             // a failure is old news: the disk may have room by now
             Some(made) => made.await.ok().and_then(io::Result::ok),

@@ -3,6 +3,7 @@
 use super::{Node, Output, entry};
 use crate::{entries::CHANGE, letter::Letter, place::Place};
 use raft::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
+use std::collections::BTreeSet;
 
 impl Node {
     pub(super) fn receive(&mut self, letter: Letter, out: &mut Output) {
@@ -17,7 +18,7 @@ impl Node {
             for p in forward.proposals {
                 let turn = p.turn(from, forward.life);
                 if p.kind != CHANGE {
-                    self.forwarded.push(entry(p.kind, p.data, turn));
+                    self.forwarded.push((turn, entry(p.kind, p.data, turn)));
                 } else if let Some(data) = self.review(&p.data) {
                     self.append(vec![entry(CHANGE, data, turn)]);
                 }
@@ -53,6 +54,25 @@ impl Node {
         }
         if let Err(e) = self.raft.step(m) {
             tracing::debug!(error = %e, from, "raft did not take a message");
+        }
+    }
+
+    /// Appends each once, or a slow log would fill with copies. What cannot be appended comes again.
+    pub(super) fn append_forwarded(&mut self) {
+        if self.appended.0 != self.term() {
+            self.appended = (self.term(), BTreeSet::new());
+        }
+        let (mut turns, mut new) = (BTreeSet::new(), vec![]);
+        for (turn, entry) in self.forwarded.drain(..) {
+            if !self.place.has_passed(turn)
+                && !self.appended.1.contains(&turn)
+                && turns.insert(turn)
+            {
+                new.push(entry);
+            }
+        }
+        if !new.is_empty() && self.append(new) {
+            self.appended.1.extend(turns);
         }
     }
 

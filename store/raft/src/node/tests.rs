@@ -182,6 +182,24 @@ fn the_last_voter_goes_on_whenever_it_crashes_in_the_removal_of_the_other() {
 }
 
 #[test]
+fn a_proposal_that_is_told_again_and_again_is_appended_once() {
+    let mut m = Members::new(1);
+    m.step(1, Input::Campaign);
+    m.tick();
+    m.step(2, Input::Propose(1, "x".into()));
+    let forward = m.network.pop().expect("to the leader");
+    for _before_and_after_its_commit in 0..2 {
+        for _ in 0..3 {
+            m.step(1, Input::Letter(Box::new(forward.clone())));
+        }
+        m.tick();
+    }
+    let written = m.disks[&1].iter().flat_map(|batch| &batch.entries);
+    assert_eq!(written.filter(|e| e.data == "x").count(), 1);
+    assert_eq!(m.applied[&2], ["x"]);
+}
+
+#[test]
 fn a_seed_gives_one_history() {
     assert_eq!(history(3), history(3));
 }

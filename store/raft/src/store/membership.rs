@@ -21,7 +21,7 @@ const ASK: Duration = Duration::from_millis(500);
 #[async_trait]
 impl Membership for RaftStore {
     fn term(&self) -> u64 {
-        self.term.load(Ordering::Relaxed)
+        self.store.sequencer().term()
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus> {

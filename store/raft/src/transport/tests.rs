@@ -140,6 +140,42 @@ async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
 }
 
 /// An input is what comes over a connection of a peer, inside TLS.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
+    let tap = Arc::new(Tap::default());
+    let parcel = crate::transfer::Parcel {
+        network: Network::new(tap.clone(), "1"),
+        cluster: CLUSTER,
+        from: 1,
+        to: peer(2),
+        term: 1,
+        place: Place::first(1),
+    };
+    let (answer, answers) = tokio::sync::mpsc::channel(4);
+    // it has both pieces, and lacks the end
+    for (next, done) in [(2, false), (2, false), (0, true)] {
+        answer
+            .try_send(Received {
+                next,
+                done,
+                ..Received::default()
+            })
+            .unwrap();
+    }
+    let pieces = futures::stream::iter(["a", "b"].map(|piece| Ok(piece.into())));
+    assert!(
+        parcel
+            .send(Env::simulated(1), Box::pin(pieces), answers)
+            .await
+    );
+    let sent = tap.sent.lock().unwrap();
+    assert!(
+        sent.iter()
+            .map(|l| l.piece.as_ref().unwrap().number)
+            .eq(0..3)
+    );
+}
+
 #[test]
 fn fuzz_peers() {
     let joining = vec![

@@ -321,6 +321,76 @@ async fn without_a_majority_leases_wait_and_stale_reads_go_on() {
     assert!(a.get("lock").await.unwrap().is_none());
 }
 
+/// Its place among [`NAMES`].
+async fn leader(store: &RaftStore) -> usize {
+    let all = store.members().await.expect("answers");
+    let leads = |name: &&str| all.iter().any(|m| m.leads && m.name == *name);
+    NAMES.iter().position(leads).expect("one leads")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_elected_again_while_it_ends_a_lease_gives_the_others_their_time() {
+    let world = World::new();
+    let all = world.three().await;
+    let i = leader(&all[0]).await;
+    let grant = |seconds| {
+        all[i]
+            .leases()
+            .unwrap()
+            .grant(Duration::from_secs(seconds), None)
+    };
+    let lock = Put::new("lock", "").with_lease(grant(7).await.unwrap().id);
+    all[i].txn(Txn::new().then(lock)).await.unwrap();
+    grant(1).await.unwrap();
+    world.env.sleep(Duration::from_millis(950)).await;
+    for from in NAMES {
+        NAMES.iter().for_each(|to| world.wires.cut(from, to));
+    }
+    world.env.sleep(Duration::from_secs(7)).await;
+    // of these two it has the longer log
+    let (own, other) = (NAMES[i], NAMES[(i + 1) % 3]);
+    world.wires.mend(own, other);
+    world.wires.mend(other, own);
+    world.env.sleep(Duration::from_secs(4)).await;
+    assert_eq!(leader(&all[i]).await, i);
+    assert!(all[i].get("lock").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_has_its_next_segment_before_it_needs_it() {
+    let world = World::new();
+    let all = world.three().await;
+    let i = leader(&all[0]).await;
+    let segments = || {
+        let names = world.disks[(i + 1) % 3].list().unwrap();
+        names.iter().filter(|n| n.starts_with("log-")).count()
+    };
+    let before = segments();
+    while segments() == before {
+        all[i].put("k", vec![0; 1000]).await.unwrap();
+        world.env.sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(
+        segments(),
+        before + 1,
+        "one that is in use has another after it"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_no_letter_could_hold_is_refused_whatever_the_limits() {
+    let options = Options::default().with_limits(Limits::default().with_txn(usize::MAX));
+    let world = World::new();
+    let store = RaftStore::open_member(
+        &world.env,
+        Arc::new(MemoryDisk::new()),
+        options,
+        world.at("a"),
+    );
+    let refused = store.await.unwrap().put("k", vec![0; 64 << 20]).await;
+    assert_eq!(refused.unwrap_err().kind(), &ErrorKind::TooLarge);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_with_a_full_disk_takes_deletions_through_a_follower() {
     let world = World::new();
