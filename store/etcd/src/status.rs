@@ -7,6 +7,12 @@ use tonic::{Code, Status};
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal(Code, &'static str);
 
+impl Refusal {
+    pub(crate) fn is(self, status: &Status) -> bool {
+        (status.code(), status.message()) == (self.0, self.1)
+    }
+}
+
 impl From<Refusal> for Status {
     fn from(Refusal(code, text): Refusal) -> Self {
         Self::new(code, text)
@@ -120,5 +126,5 @@ pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Erro
 pub(crate) fn wants_login(status: &Status) -> bool {
     [AUTH_TOKEN, AUTH_OLD, AUTH_NO_USER]
         .iter()
-        .any(|r| (status.code(), status.message()) == (r.0, r.1))
+        .any(|r| r.is(status))
 }

@@ -103,21 +103,39 @@ async fn another_endpoint_takes_over_and_a_watch_misses_nothing() {
     }
 }
 
-/// Takes writes and never answers.
 #[derive(Debug)]
-struct Silent(MemoryStore);
+struct Faulty(MemoryStore, Fault);
+
+#[derive(Debug)]
+enum Fault {
+    /// Takes writes and never answers.
+    Silent,
+    /// Takes watches, says when, and ends them at once.
+    Fickle(tokio::sync::mpsc::UnboundedSender<()>),
+}
 
 #[async_trait]
-impl Store for Silent {
+impl Store for Faulty {
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         self.0.range(request).await
     }
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
-        self.0.txn(txn).await?;
-        std::future::pending().await
+        let answer = self.0.txn(txn).await?;
+        match self.1 {
+            Fault::Silent => std::future::pending().await,
+            Fault::Fickle(_) => Ok(answer),
+        }
     }
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
-        self.0.watch(request).await
+        let Fault::Fickle(took) = &self.1 else {
+            return self.0.watch(request).await;
+        };
+        let _ = took.send(());
+        let late = async {
+            Env::real().sleep(Duration::from_millis(5)).await;
+            Err(luthier_store::Error::new(ErrorKind::Unavailable, "watch"))
+        };
+        Ok(Box::pin(futures::stream::once(late)))
     }
     async fn compact(&self, revision: Revision) -> Result<()> {
         self.0.compact(revision).await
@@ -130,7 +148,7 @@ impl Store for Silent {
 #[tokio::test]
 async fn a_write_that_was_never_sent_is_told_from_one_that_may_have_happened() {
     let env = Env::real();
-    let silent = Silent(MemoryStore::new(&env));
+    let silent = Faulty(MemoryStore::new(&env), Fault::Silent);
     let served = serve_with(&env, silent, ServerOptions::default(), None).await;
     let (listener, address) = listen().await;
     let wire = wire(&env, listener, served.address.clone()).await;
@@ -286,9 +304,19 @@ async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
 }
 
 #[tokio::test]
+async fn a_password_does_no_harm_where_auth_is_off() {
+    let served = serve(ServerOptions::default()).await;
+    let options = ClientOptions::new([served.url()]).with_user("root", "secret");
+    let client = EtcdStore::connect(&served.env, options)
+        .await
+        .expect("connects");
+    client.put("k", "v").await.expect("writes");
+}
+
+#[tokio::test]
 async fn writes_that_get_no_answer_together_lead_to_the_next_endpoint() {
     let good = serve(ServerOptions::default()).await;
-    let silent = Silent(MemoryStore::new(&good.env));
+    let silent = Faulty(MemoryStore::new(&good.env), Fault::Silent);
     let silent = serve_with(&good.env, silent, ServerOptions::default(), None).await;
     let options =
         ClientOptions::new([silent.url(), good.url()]).with_timeout(Duration::from_secs(2));
@@ -363,38 +391,10 @@ async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
     client.progress().await.unwrap();
 }
 
-/// Takes watches, says when, and ends them at once.
-#[derive(Debug)]
-struct Fickle(MemoryStore, tokio::sync::mpsc::UnboundedSender<()>);
-
-#[async_trait]
-impl Store for Fickle {
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
-        self.0.range(request).await
-    }
-    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
-        self.0.txn(txn).await
-    }
-    async fn watch(&self, _: WatchRequest) -> Result<WatchStream> {
-        let _ = self.1.send(());
-        let late = async {
-            Env::real().sleep(Duration::from_millis(5)).await;
-            Err(luthier_store::Error::new(ErrorKind::Unavailable, "watch"))
-        };
-        Ok(Box::pin(futures::stream::once(late)))
-    }
-    async fn compact(&self, revision: Revision) -> Result<()> {
-        self.0.compact(revision).await
-    }
-    async fn status(&self) -> Result<StoreStatus> {
-        self.0.status().await
-    }
-}
-
 #[tokio::test]
 async fn a_watch_that_is_ended_again_and_again_waits_ever_longer() {
     let (env, (took, mut taken)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
-    let fickle = Fickle(MemoryStore::new(&env), took);
+    let fickle = Faulty(MemoryStore::new(&env), Fault::Fickle(took));
     let served = serve_with(&env, fickle, ServerOptions::default(), None).await;
     let (client, began) = (served.connect().await, env.now());
     let mut watch = client.watch(WatchRequest::new("k")).await.expect("watches");

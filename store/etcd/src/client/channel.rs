@@ -1,6 +1,7 @@
 use crate::{
     cork::{Corked, Socket},
     proto::AuthenticateRequest,
+    status::AUTH_OFF,
     streams::Streams,
 };
 use futures::{FutureExt, future::BoxFuture, future::Shared};
@@ -183,16 +184,20 @@ impl Channel {
         }
     }
 
-    /// Shows who we are from now on.
+    /// Shows who we are from now on, unless the server does not care.
     pub(crate) async fn login(&self, user: &str, password: &str) -> Result<(), Status> {
         let request = AuthenticateRequest {
             name: user.to_owned(),
             password: password.to_owned(),
         };
         let mut auth = crate::proto::auth_client::AuthClient::new(self.clone());
-        let token = auth.authenticate(request).await?.into_inner().token;
-        let token = HeaderValue::try_from(token);
-        self.0.state().token = Some(token.map_err(|e| Status::internal(e.to_string()))?);
+        let token = match auth.authenticate(request).await {
+            Err(status) if AUTH_OFF.is(&status) => None,
+            answer => Some(HeaderValue::try_from(answer?.into_inner().token)),
+        };
+        self.0.state().token = token
+            .transpose()
+            .map_err(|e| Status::internal(e.to_string()))?;
         Ok(())
     }
 }

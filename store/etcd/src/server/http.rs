@@ -25,13 +25,18 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Status, body::Body, server::NamedService};
 use tower::{Service, ServiceExt};
 
 /// How long a client may take for the handshake, and for its first bytes.
 const HANDSHAKE: Duration = Duration::from_secs(10);
+/// After a handshake that failed, so long no other is logged.
+const QUIET: Duration = Duration::from_secs(1);
 /// At the end, answers under way have so long.
 const DRAIN: Duration = Duration::from_secs(5);
 /// Streams of one connection at a time.
@@ -70,7 +75,7 @@ pub(super) async fn serve<S: Socket>(
     let env = core.env.clone();
     let acceptor = tls.map(TlsAcceptor::from);
     let services = Arc::new(Services::new(core, offer));
-    let closing = Cancel::new();
+    let (closing, warnings) = (Cancel::new(), Arc::new(Semaphore::new(1)));
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     loop {
         let accepted = luthier_env::select! {
@@ -87,14 +92,21 @@ pub(super) async fn serve<S: Socket>(
             }
         };
         let (services, closing, alive) = (services.clone(), closing.clone(), alive.clone());
-        let (acceptor, own) = (acceptor.clone(), env.clone());
+        let (acceptor, own, warnings) = (acceptor.clone(), env.clone(), warnings.clone());
         let work = async move {
             let _alive = alive;
             let Some(acceptor) = acceptor else {
                 return converse(&own, services, stream, closing).await;
             };
-            if let Ok(Ok(stream)) = own.timeout(HANDSHAKE, acceptor.accept(stream)).await {
-                converse(&own, services, stream, closing).await;
+            match own.timeout(HANDSHAKE, acceptor.accept(stream)).await {
+                Ok(Ok(stream)) => converse(&own, services, stream, closing).await,
+                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                    if let Ok(_turn) = warnings.try_acquire() {
+                        tracing::warn!(%error, "a client's TLS handshake failed");
+                        own.timeout(QUIET, closing.cancelled()).await.ok();
+                    }
+                }
+                _ => {} // a probe of the port, mostly
             }
         };
         env.spawn("etcd/connection", work).detach();

@@ -54,7 +54,7 @@ impl Core {
 impl Maintenance for MaintenanceService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let cluster = self.0.cluster().await?;
-        let size = wire::signed(cluster.store.bytes);
+        let size = wire::signed(cluster.store.bytes.max(1)); // clients divide by it
         let mut errors = vec![];
         if cluster.leader().is_none() {
             errors.push(Status::from(NO_LEADER).message().to_owned());
@@ -75,6 +75,7 @@ impl Maintenance for MaintenanceService {
             raft_index: cluster.committed,
             raft_applied_index: cluster.applied,
             errors,
+            downgrade_info: Some(Default::default()),
         }))
     }
 
