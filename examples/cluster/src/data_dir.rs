@@ -22,6 +22,11 @@ pub(crate) struct DataDir {
 /// The file that says to which cluster the store in the folder belongs.
 pub(crate) const CLUSTER: &str = "cluster";
 
+/// What [`CLUSTER`] says, given its path.
+pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
+    u64::from_str_radix(std::fs::read_to_string(file).ok()?.trim(), 16).ok()
+}
+
 /// Why a data directory cannot be used, and what to do.
 pub(crate) type Problem = String;
 

@@ -41,6 +41,7 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     };
     let data = DataDir::open(&args.data.data_dir)?;
     let limits = args.quota.limits().with_history(args.max_history_bytes);
+    let limits = limits.with_txn(limits.txn.max(args.max_request_bytes));
     let network = peers::network(&env, &args.name, &args.peers).await?;
     let network = network.map(|n| n.with_client_urls(urls.clone()));
     if let Some(Network { address, .. }) = &network {

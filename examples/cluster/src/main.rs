@@ -27,13 +27,16 @@ use std::process::ExitCode;
 /// Why a command ended, in words for the one who typed it.
 type Outcome<T = ()> = Result<T, String>;
 
+/// Unless `LUTHIER_LOG` says otherwise. A client whose certificate is refused is told little of why.
+const LOGGED: &str = "error,luthier_store_etcd::server=warn";
+
 fn main() -> ExitCode {
     // Pods are held by this program too, started anew as a shim for each.
     luthier_runtime_oci::run_if_asked();
     let cli = Cli::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
     tracing_subscriber::fmt()
-        .with_env_filter(filter.unwrap_or_else(|_| "error".into()))
+        .with_env_filter(filter.unwrap_or_else(|_| LOGGED.into()))
         .with_writer(std::io::stderr)
         .init();
     // Fails only where it is installed already

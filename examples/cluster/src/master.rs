@@ -3,7 +3,7 @@
 use crate::{
     Outcome,
     args::{LoopOptions, Quota, Server, StoreKind},
-    data_dir::{CLUSTER, DataDir, write_whole},
+    data_dir::{CLUSTER, DataDir, recorded_cluster, write_whole},
     datastore, parts, peers,
     worker::Identity,
 };
@@ -204,8 +204,7 @@ pub(crate) async fn open_store(
 ) -> Outcome<Arc<RaftStore>> {
     let (dir, record) = (data.join("store"), data.join(CLUSTER));
     if data.has_store() {
-        let known = std::fs::read_to_string(&record).unwrap_or_default();
-        options.cluster = u64::from_str_radix(known.trim(), 16).ok();
+        options.cluster = recorded_cluster(&record);
     } else {
         let _ = std::fs::remove_file(&record); // a new store is of a new cluster, or of the one that it joins
     }

@@ -3,6 +3,7 @@
 use crate::{
     Outcome, admin_socket,
     args::{DataDir, Kubeconfig, Member},
+    data_dir::{CLUSTER, recorded_cluster},
     machine,
     parts::client,
     peers::{self, LABEL, PROMOTE, keys_for, name},
@@ -21,7 +22,7 @@ use kube::{
     runtime::{conditions::is_deleted, wait::await_condition},
 };
 use luthier::{env::Env, pki::MasterKeys};
-use luthier_store_raft::{MemberStatus, RaftStore};
+use luthier_store_raft::{MemberStatus, RaftStore, Remains};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::{
@@ -40,16 +41,20 @@ pub(crate) async fn run(command: Member) -> Outcome {
     }
 }
 
-async fn masters(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
+/// What is said of a cluster that has no list of masters.
+const UNLISTED: &str = "this cluster has no list of masters: `luthier member add` begins one, on a master that runs with --store raft";
+
+async fn listed(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
     let maps = Api::namespaced(client(api)?, "kube-system");
     let all = maps.list(&ListParams::default().labels(LABEL)).await;
-    let all = all.map_err(|e| e.to_string())?.items;
-    match all.is_empty() {
-        true => Err(
-            "this cluster has no list of masters: `luthier member add` begins one, on a master that runs with --store raft"
-                .to_owned(),
-        ),
-        false => Ok((maps, all)),
+    Ok((maps, all.map_err(|e| e.to_string())?.items))
+}
+
+/// One or more.
+async fn masters(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
+    match listed(api).await? {
+        (_, all) if all.is_empty() => Err(UNLISTED.to_owned()),
+        found => Ok(found),
     }
 }
 
@@ -59,8 +64,12 @@ fn said<'a>(master: &'a ConfigMap, what: &str) -> &'a str {
 }
 
 async fn list(api: &Kubeconfig) -> Outcome {
+    let (_, all) = listed(api).await?;
     println!("{:18} {:24} {:8} LEADS", "ID", "STORE", "VOTES");
-    for master in masters(api).await?.1 {
+    if all.is_empty() {
+        eprintln!("{UNLISTED}");
+    }
+    for master in all {
         let id = master.name_any().replace("master-", "");
         let of = |what| said(&master, what);
         println!(
@@ -195,11 +204,27 @@ fn client_address(api: &Kubeconfig, own: IpAddr) -> Outcome<String> {
 }
 
 /// Where a master keeps its store.
-pub(crate) fn store(dir: &Path) -> Outcome<PathBuf> {
+fn store(dir: &Path) -> Outcome<PathBuf> {
     let store = dir.join("store");
     match store.is_dir() {
         true => Ok(store),
         false => Err(format!("{} is no master's data directory", dir.display())),
+    }
+}
+
+/// What a master that does not run has in its store, unless that is of another cluster.
+pub(crate) async fn remains(dir: &Path) -> Outcome<Remains> {
+    let found = RaftStore::read(&Env::real(), store(dir)?).await;
+    let found = found.map_err(|e| e.to_string())?;
+    let record = dir.join(CLUSTER);
+    match recorded_cluster(&record).filter(|own| *own != found.cluster) {
+        None => Ok(found),
+        Some(own) => Err(format!(
+            "the store in {} is of another cluster: {:x}, not {own:x}. If all of it was put there on purpose, remove {}",
+            dir.display(),
+            found.cluster,
+            record.display()
+        )),
     }
 }
 
@@ -222,8 +247,7 @@ async fn recover(dir: &Path, dry_run: bool) -> Outcome {
 }
 
 pub(crate) async fn check(dir: &Path) -> Outcome {
-    let found = RaftStore::read(&Env::real(), store(dir)?).await;
-    let found = found.map_err(|e| e.to_string())?;
+    let found = remains(dir).await?;
     let status = found.state.status();
     println!("{} is whole", dir.display());
     if let Some((file, at)) = &found.torn {

@@ -36,14 +36,12 @@ pub(crate) async fn run(command: Snapshot) -> Outcome {
 }
 
 async fn save(dir: &Path, file: &Path) -> Outcome {
-    let (env, store) = (Env::real(), member::store(dir)?);
+    let env = Env::real();
     let stopped;
     let mut parts = if DataDir::user(dir).is_some() {
         admin_socket::snapshot(&env, dir).await?
     } else {
-        stopped = RaftStore::read(&env, store)
-            .await
-            .map_err(|e| e.to_string())?;
+        stopped = member::remains(dir).await?;
         snapshot::write(&env, stream::iter(stopped.state.save().map(Ok))).boxed()
     };
     let failed = |e: io::Error| format!("{}: {e}", file.display());

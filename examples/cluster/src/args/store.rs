@@ -1,7 +1,7 @@
 //! The commands for a store alone. Names and meanings follow etcd.
 
 use super::{DataDir, duration};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum, builder::RangedU64ValueParser};
 use luthier::store::Limits;
 use std::{path::PathBuf, time::Duration};
 
@@ -38,8 +38,8 @@ pub(crate) struct Etcd {
     /// Ask clients for a certificate, as --trusted-ca-file alone does
     #[arg(long, requires_if("true", "trusted_ca_file"), value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) client_cert_auth: Option<bool>,
-    /// Bytes of a request
-    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864)]
+    /// Bytes of a request, up to 16 MiB
+    #[arg(long, value_name = "BYTES", default_value_t = 1_572_864, value_parser = RangedU64ValueParser::<usize>::new().range(1..=16 << 20))]
     pub(crate) max_request_bytes: usize,
     /// Bytes of history beyond which its older half is compacted
     #[arg(long, value_name = "BYTES", default_value_t = Limits::default().history)]
@@ -81,7 +81,7 @@ impl Quota {
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Several members")]
 pub(crate) struct EtcdPeers {
-    /// Where to listen for other members, as https://ip:port. Without it this member stays alone
+    /// Where to listen for other members, as https://ip:port. Without it this member stays alone, as it does with http://
     #[arg(long, value_name = "URL")]
     pub(crate) listen_peer_urls: Option<String>,
     /// Where other members reach this one; as --initial-cluster says, or where it listens, if not given

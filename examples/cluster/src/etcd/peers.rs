@@ -18,6 +18,13 @@ pub(super) async fn network(env: &Env, name: &str, args: &EtcdPeers) -> Outcome<
     let Some(url) = &args.listen_peer_urls else {
         return Ok(None);
     };
+    // as scripts start a single etcd, to keep it off the usual port
+    let single =
+        args.initial_cluster.len() <= 1 && matches!(args.initial_cluster_state, ClusterState::New);
+    if single && url.starts_with("http://") {
+        println!("this member stays alone, and nothing listens at {url}: members always use TLS");
+        return Ok(None);
+    }
     let listen = address("--listen-peer-urls", url)?;
     let (own, all) = members(name, listen, args)?;
     let failed = |why: String| format!("--listen-peer-urls: {url}: {why}");

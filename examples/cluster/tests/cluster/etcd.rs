@@ -57,6 +57,7 @@ fn etcdctl_is_served_and_what_it_wrote_survives_a_kill() {
     place.sh(&format!("{ETCDCTL} put a 1; {ETCDCTL} put a 2"));
     let refused = place.fails("etcdctl-3.5 --endpoints https://$IP:2379 --cacert ca.pem --dial-timeout 2s --command-timeout 2s get a");
     assert!(!refused.is_empty(), "no certificate, no entry");
+    place.sh("grep 'TLS handshake failed.*no certificates' etcd.log");
     served.signal("KILL");
     drop(served);
     let _served = ours(&place);
@@ -75,6 +76,18 @@ fn etcdctl_is_served_and_what_it_wrote_survives_a_kill() {
             "{status}"
         );
     }
+}
+
+#[test]
+fn a_single_member_starts_with_the_flags_of_an_etcd_and_has_a_size() {
+    let Some(place) = Place::new().filter(|_| tool("etcdctl-3.5").is_some()) else {
+        return;
+    };
+    let args = "etcd --data-dir store --listen-peer-urls http://127.0.0.1:1234 \
+        --initial-advertise-peer-urls http://127.0.0.1:1234 --initial-cluster default=http://127.0.0.1:1234";
+    let args: Vec<_> = args.split(' ').collect();
+    let _served = place.run("etcd", &args, "clients of etcd are served");
+    place.sh("etcdctl-3.5 endpoint status -w json | grep '\"dbSize\":1,'");
 }
 
 fn over_our_etcd() -> Option<Place> {

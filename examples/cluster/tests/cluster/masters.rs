@@ -19,8 +19,8 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     // it began alone, as every cluster does
     let mut alone = a.master(&[]);
     a.sh("kubectl create configmap old --from-literal=k=v");
-    let refused = a.fails("luthier member list");
-    assert!(refused.contains("member add"), "{refused}");
+    let told = a.sh("luthier member list 2>&1");
+    assert!(told.contains("member add"), "{told}");
     alone.signal("TERM");
     assert!(alone.ended());
     let whole = a.sh("luthier check data");

@@ -123,7 +123,10 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
 fn wrong_flags_for_members_are_named() {
     let Some(p) = place() else { return };
     for (flags, why) in [
-        ("http://$IP:2380", "always use TLS"),
+        (
+            "http://$IP:2380 --initial-cluster-state existing",
+            "always use TLS",
+        ),
         ("https://$IP:2380", "needs --peer-cert-file"),
         ("https://0.0.0.0:2380", "--initial-advertise-peer-urls"),
         ("https://$IP:2380 --initial-cluster a", "no name=URL"),
@@ -302,7 +305,13 @@ fn the_store_or_the_folder_of_another_cluster_is_refused() {
         "rm -r data/store; cp -a {} data/",
         foreign.display()
     ));
-    refused(&b, server, "another cluster");
+    for command in [
+        server,
+        "luthier check data",
+        "luthier snapshot save backup.db -d data",
+    ] {
+        refused(&b, command, "another cluster");
+    }
 }
 
 #[test]
@@ -321,5 +330,8 @@ fn a_master_comes_back_from_a_snapshot_and_its_keys() {
         "v"
     );
     refused(&p, "kubectl get secret later", "NotFound");
-    refused(&p, "luthier member list", "no list of masters");
+    assert!(
+        p.sh("luthier member list 2>&1")
+            .contains("no list of masters")
+    );
 }
