@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use luthier_store::{Error, ErrorKind, Lease, LeaseId, Leases, Result};
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 fn leases(channel: Channel) -> LeaseClient<Channel> {
     LeaseClient::new(channel).max_decoding_message_size(usize::MAX)
@@ -26,7 +27,9 @@ fn none(id: LeaseId, op: &'static str) -> Error {
 #[async_trait]
 impl Leases for EtcdStore {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
-        let whole = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
+        let whole = ttl
+            .as_secs()
+            .saturating_add((ttl.subsec_nanos() > 0).into());
         let request = LeaseGrantRequest {
             ttl: wire::signed(whole.max(1)),
             id: id.unwrap_or_default().0,
@@ -40,8 +43,9 @@ impl Leases for EtcdStore {
 
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease> {
         let send = |c, r| async move {
-            // the stream stays open until the answer is there: a server may take its end for ours
-            let one = stream::iter([r]).chain(stream::pending());
+            // Open until the answer is there, since a server may take its end for ours. No longer: dropping the answers does not close it.
+            let (_open, closed) = oneshot::channel::<()>();
+            let one = stream::iter([r]).chain(stream::pending().take_until(closed));
             let mut answers = leases(c).lease_keep_alive(one).await?.into_inner();
             let answer = answers.message().await?;
             answer.ok_or_else(|| tonic::Status::unavailable("the server closed the stream"))
