@@ -154,6 +154,7 @@ fn the_quota_raises_an_alarm_that_survives_a_kill_until_etcdctl_disarms_it() {
     let _served = start();
     refused(&p, "ctl 1 put small v", FULL);
     assert!(get(&p, 1, "/health").contains("ALARM NOSPACE"));
+    assert!(get(&p, 1, "/health?exclude=NOSPACE&serializable=true").contains(" 200 "));
     assert_eq!(metric(&p, 1, "etcd_server_quota_backend_bytes"), 100_000);
     assert!(metric(&p, 1, "etcd_mvcc_db_total_size_in_bytes") > 60_000);
     let syncs = || {

@@ -172,7 +172,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
         if self.0.offer == Offer::Probes
             || !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"))
         {
-            return Box::pin(async move { Ok(core.probe(request.uri().path()).await) });
+            return Box::pin(async move { Ok(core.probe(request.uri()).await) });
         }
         match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
             Some("Range") => unary(core, request, |kv, r| kv.range(r)),

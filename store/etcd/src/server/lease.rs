@@ -5,7 +5,7 @@ use crate::{
         LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server::Lease,
     },
-    status::{LEASE_TOO_LONG, refuse},
+    status::{LEASE_TOO_LONG, TIMED_OUT, refuse},
     wire,
 };
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -33,6 +33,12 @@ impl Core {
     async fn now(&self) -> Result<Revision, Status> {
         let status = self.store.status().await;
         status.map(|s| s.revision).map_err(|e| refuse(&e))
+    }
+
+    /// The revision, without asking other members. A failure must not make the client take the write for refused.
+    async fn after_write(&self) -> Result<Revision, Status> {
+        let here = self.cluster().await.map_err(|_| TIMED_OUT)?;
+        Ok(here.store.revision)
     }
 
     /// Begins a lease's time anew; 0 seconds if there is none.
@@ -67,7 +73,7 @@ impl Lease for LeaseService {
         let lease = self.0.leases()?.grant(ttl, id).await;
         let lease = lease.map_err(|e| refuse(&e))?;
         Ok(Response::new(LeaseGrantResponse {
-            header: self.0.header(self.0.now().await?),
+            header: self.0.header(self.0.after_write().await?),
             id: lease.id.0,
             ttl: seconds(lease.ttl),
             error: String::new(),
@@ -107,7 +113,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let revoked = self.0.leases()?.revoke(LeaseId(r.into_inner().id)).await;
         revoked.map_err(|e| refuse(&e))?;
-        let header = self.0.header(self.0.now().await?);
+        let header = self.0.header(self.0.after_write().await?);
         Ok(Response::new(LeaseRevokeResponse { header }))
     }
 

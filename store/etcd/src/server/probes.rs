@@ -1,7 +1,7 @@
 //! What load balancers, scripts and monitoring ask of an etcd without gRPC.
 
 use super::{Core, VERSION};
-use http::{HeaderValue, Response, StatusCode, header::CONTENT_TYPE};
+use http::{HeaderValue, Response, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body_util::Full;
 use tonic::{Status, body::Body};
 
@@ -10,10 +10,10 @@ const METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-
 const TEXT: &str = "text/plain; charset=utf-8";
 
 impl Core {
-    pub(super) async fn probe(&self, path: &str) -> Response<Body> {
+    pub(super) async fn probe(&self, uri: &Uri) -> Response<Body> {
         let ok = || answer(StatusCode::OK, TEXT, "ok\n");
-        let answered = match path {
-            "/health" => Ok(self.health().await),
+        let answered = match uri.path() {
+            "/health" => Ok(self.health(uri.query().unwrap_or_default()).await),
             // without a majority too: a restart would not bring one back
             "/livez" => self.cluster().await.map(|_| ok()),
             "/readyz" => self.status().await.map(|_| ok()),
@@ -31,9 +31,15 @@ impl Core {
             .unwrap_or_else(|e: Status| answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, e.message()))
     }
 
-    async fn health(&self) -> Response<Body> {
-        let (code, reason) = match self.status().await {
-            Ok(status) if !status.no_space => (StatusCode::OK, ""),
+    /// With `serializable=true&exclude=NOSPACE` it is the probe of liveness that kubeadm gives an etcd.
+    async fn health(&self, query: &str) -> Response<Body> {
+        let has = |wanted| query.split('&').any(|parameter| parameter == wanted);
+        let status = match has("serializable=true") {
+            true => self.cluster().await.map(|here| here.store),
+            false => self.status().await,
+        };
+        let (code, reason) = match status {
+            Ok(status) if !status.no_space || has("exclude=NOSPACE") => (StatusCode::OK, ""),
             Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "ALARM NOSPACE"),
             Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "RAFT NO LEADER"),
         };

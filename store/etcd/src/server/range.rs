@@ -51,10 +51,10 @@ pub(crate) fn read(r: proto::RangeRequest) -> Result<(RangeRequest, Option<Shape
     if r.count_only {
         return Ok((request.with_count_only(), None)); // what is left out is counted too
     }
+    request.keys_only = r.keys_only && by != SortTarget::Value;
     if shape.needed() {
         return Ok((request, Some(shape)));
     }
-    request.keys_only = r.keys_only;
     Ok((request.with_limit(limit), None))
 }
 
