@@ -49,7 +49,7 @@ const ANEW: usize = 3;
 /// [`Store::progress`] needs an etcd that answers it truly: 3.4.31, 3.5.13 or later. [`Leases::keep_alive`] does not say which
 /// keys a lease has. A backup is in etcd's own format. [`Store::status`] and progress need a user who may read all keys; the size is 0
 /// where etcd tells it to root alone. A watch
-/// that is not read holds up to 2 MiB.
+/// that is not read holds up to 2 MiB. etcd may apply the write that exceeds its quota, and still answer [`NoSpace`](ErrorKind::NoSpace).
 #[derive(Clone, Debug)]
 pub struct EtcdStore(Arc<Shared>);
 
@@ -80,7 +80,7 @@ pub struct ClientOptions {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// Name and password, where the cluster has users.
     pub user: Option<(String, String)>,
-    /// How long one request may take at one endpoint: 10 s unless changed.
+    /// How long one request may take at one endpoint, and how long connecting before it: 10 s unless changed.
     pub timeout: Duration,
 }
 
@@ -203,7 +203,8 @@ impl Shared {
     {
         let (mut left, mut logged_in) = (self.options.endpoints.len(), false);
         loop {
-            let connection = self.channel.connection_number();
+            let connection = self.channel.connect(self.options.timeout).await;
+            let connection = connection.map_err(|why| understand(why.into(), op, false))?;
             let sent = send(self.channel.clone(), request.clone());
             let mut status = match self.in_time(sent).await {
                 Ok(answer) => return Ok(answer),
@@ -345,8 +346,13 @@ impl Store for EtcdStore {
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         for _ in 0..ANEW {
             match self.0.pages(&request).await {
+                // compacted between two pages, or the next was asked of a member that is behind
                 Err(e)
-                    if request.at.is_none() && matches!(e.kind(), ErrorKind::Compacted { .. }) => {}
+                    if request.at.is_none()
+                        && matches!(
+                            e.kind(),
+                            ErrorKind::Compacted { .. } | ErrorKind::Future { .. }
+                        ) => {}
                 Err(e) => return Err(self.0.complete(e.with_key(request.keys.start())).await),
                 found => return found,
             }

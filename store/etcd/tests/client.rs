@@ -435,3 +435,70 @@ async fn a_server_with_too_many_watches_is_unavailable_and_the_next_one_is_asked
         written
     );
 }
+
+#[tokio::test]
+async fn a_lease_is_kept_alive_more_often_than_a_connection_has_streams() {
+    let served = serve(ServerOptions::default()).await;
+    let client = served.connect().await;
+    let leases = client.leases().expect("it has them");
+    let lease = leases
+        .grant(Duration::from_secs(600), None)
+        .await
+        .expect("grants");
+    for _ in 0..101 {
+        let renewals = (0..100).map(|_| leases.keep_alive(lease.id));
+        futures::future::try_join_all(renewals)
+            .await
+            .expect("renews");
+    }
+}
+
+#[tokio::test]
+async fn a_watch_that_has_seen_the_last_write_tells_of_progress_though_the_server_does_not() {
+    let (env, store) = (Env::real(), MemoryStore::new(&Env::real()));
+    let written = store.put("k", "v").await.expect("writes");
+    let served = serve_with(
+        &env,
+        Faulty(store, Fault::Silent),
+        ServerOptions::default(),
+        None,
+    )
+    .await;
+    let client = served.connect().await;
+    let request = WatchRequest::new("k").with_after(written).with_progress();
+    let mut watch = client.watch(request).await.expect("watches");
+    client.progress().await.expect("asks");
+    let told = env.timeout(Duration::from_secs(30), watch.next()).await;
+    assert_eq!(
+        told.expect("in time")
+            .expect("goes on")
+            .expect("no error")
+            .revision,
+        written
+    );
+}
+
+#[tokio::test]
+async fn a_write_goes_past_an_endpoint_that_never_ends_its_handshake() {
+    let (env, served) = (Env::real(), serve(ServerOptions::default()).await);
+    let (listener, address) = listen().await;
+    let wire = wire(&env, listener, served.address.clone()).await;
+    let (_mute, second) = listen().await;
+    let authority = Authority::create(&env, "etcd").expect("an authority");
+    let tls = luthier_pki::client_config(&env, authority.certificate_pem(), None).expect("good");
+    let options = ClientOptions::new([
+        format!("http://{address}"),
+        format!("https://{second}"),
+        served.url(),
+    ]);
+    let options = options
+        .with_tls(Arc::new(tls))
+        .with_timeout(Duration::from_secs(2));
+    let client = EtcdStore::connect(&env, options).await.expect("connects");
+    drop(wire);
+    // if it was sent before the cut was noticed, it is the next that meets the second endpoint
+    if let Err(e) = client.put("k", "v").await {
+        assert!(!e.subject().contains("in time"), "{}", e.subject());
+    }
+    client.put("k", "v").await.expect("the third answers");
+}

@@ -28,6 +28,7 @@ const CONNECT: Duration = Duration::from_secs(5);
 const ALIVE: Duration = Duration::from_secs(6);
 /// What a server may send before it is read: on one stream, on the connection. Watches that nobody reads must not use up the second.
 const WINDOWS: (u32, u32) = (2 << 20, i32::MAX as u32);
+const ALL_BROKE: &str = "every connection broke at once";
 
 /// A connection to one of several endpoints, for the clients in [`proto`](crate::proto). Clones share it.
 ///
@@ -167,10 +168,20 @@ impl Channel {
         })))
     }
 
-    /// The number of the connection that the next request takes.
-    pub(crate) fn connection_number(&self) -> u64 {
-        let state = self.0.state();
-        state.count + u64::from(state.connection.is_none())
+    /// Waits for the connection that the next request takes, up to `timeout` at each endpoint, and returns its number.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<u64, NotSent> {
+        // also puts aside one that broke, so that the number below is of the one that is waited for
+        if let Some(live) = self.0.live().now_or_never() {
+            return live.map(|(number, _)| number);
+        }
+        for _ in &self.0.endpoints {
+            let (number, _) = self.0.connection();
+            match self.0.env.timeout(timeout, self.0.live()).await {
+                Ok(live) => return live.map(|(number, _)| number),
+                Err(_) => self.leave(number),
+            }
+        }
+        Err(NotSent("no endpoint answers in time".to_owned()))
     }
 
     /// Goes on with the endpoint after that of connection `number`, however many requests have failed there.
@@ -218,6 +229,19 @@ impl Inner {
         state.count += 1;
         state.connection = Some(connection.clone());
         (state.count, connection)
+    }
+
+    /// A connection with its number. One that broke while nobody used it is noticed now, and the next one is made.
+    async fn live(self: &Arc<Self>) -> Result<(u64, Connected), NotSent> {
+        for _ in 0..=self.endpoints.len() {
+            let (number, connection) = self.connection();
+            let connected = connection.await.inspect_err(|_| self.broken(number, 0))?;
+            if !connected.requests.is_closed() {
+                return Ok((number, connected));
+            }
+            self.broken(number, connected.endpoint + 1);
+        }
+        Err(NotSent(ALL_BROKE.to_owned()))
     }
 
     /// Connection `number` is of no use any more.
@@ -299,16 +323,8 @@ impl Inner {
             request.headers_mut().insert("token", token);
         }
         let path = request.uri().path_and_query().cloned();
-        // a connection that broke while nobody used it is noticed now, and the next one is tried
         for _ in 0..=self.endpoints.len() {
-            let (number, connection) = self.connection();
-            let mut connected = match connection.await {
-                Ok(connected) => connected,
-                Err(why) => {
-                    self.broken(number, 0);
-                    return Err(why.into());
-                }
-            };
+            let (number, mut connected) = self.live().await?;
             let endpoint = &self.endpoints[connected.endpoint % self.endpoints.len()];
             let mut uri = Uri::builder()
                 .scheme(if endpoint.tls { "https" } else { "http" })
@@ -319,15 +335,10 @@ impl Inner {
             *request.uri_mut() = uri
                 .build()
                 .map_err(|e| Status::internal(format!("a request without a path: {e}")))?;
-            let next = connected.endpoint + 1;
-            if connected.requests.ready().await.is_err() {
-                self.broken(number, next);
-                continue;
-            }
             match connected.requests.try_send_request(request).await {
                 Ok(response) => return Ok(response),
                 Err(mut e) => {
-                    self.broken(number, next);
+                    self.broken(number, connected.endpoint + 1);
                     match e.take_message() {
                         Some(unsent) => request = unsent,
                         None => return Err(Status::unavailable(e.into_error().to_string())),
@@ -335,7 +346,7 @@ impl Inner {
                 }
             }
         }
-        Err(NotSent("every connection broke at once".to_owned()).into())
+        Err(NotSent(ALL_BROKE.to_owned()).into())
     }
 }
 

@@ -69,7 +69,11 @@ pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<
     let mut watch = Watch::new(shared, request, after);
     watch.connect().await?;
     if watch.request.progress {
-        watch.shared.watches().push(Arc::downgrade(&watch.wanted));
+        let mut all = watch.shared.watches();
+        if all.len() == all.capacity() {
+            all.retain(|other| other.strong_count() > 0);
+        }
+        all.push(Arc::downgrade(&watch.wanted));
     }
     let items = stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
@@ -142,6 +146,8 @@ impl Watch {
             range_end,
             start_revision: wire::signed(self.seen.next().0),
             prev_kv: self.request.prev,
+            // so that a quiet one can go on after a compaction
+            progress_notify: self.shared.progress,
             ..WatchCreateRequest::default()
         };
         if wire::is_empty(&create.key, &create.range_end) {
@@ -160,6 +166,12 @@ impl Watch {
             if let Some(changes) = self.ready.pop_front() {
                 return Ok(changes);
             }
+            let wanted = Revision(self.wanted.revision.load(Ordering::Acquire));
+            // etcd says nothing to a watch that begins after its last write
+            if self.reported < wanted && wanted <= self.seen && self.request.after <= Some(wanted) {
+                self.reported = self.seen;
+                return Ok(Changes::new(self.seen, vec![]));
+            }
             let Some(open) = &mut self.stream else {
                 if let Some(wait) = wait {
                     self.shared.env.sleep(wait).await;
@@ -173,7 +185,6 @@ impl Watch {
                 }
                 continue;
             };
-            let wanted = Revision(self.wanted.revision.load(Ordering::Acquire));
             let late: BoxFuture<'_, ()> = if wanted > self.reported {
                 let ask = Ask {
                     request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
