@@ -54,6 +54,12 @@ struct State {
     token: Option<HeaderValue>,
 }
 
+impl State {
+    fn is_current(&self, number: u64) -> bool {
+        self.count == number && self.connection.is_some()
+    }
+}
+
 type Connection = Shared<BoxFuture<'static, Result<Connected, NotSent>>>;
 
 #[derive(Clone)]
@@ -236,6 +242,9 @@ impl Inner {
         for _ in 0..=self.endpoints.len() {
             let (number, connection) = self.connection();
             let connected = connection.await.inspect_err(|_| self.broken(number, 0))?;
+            if !self.state().is_current(number) {
+                continue; // another request has left it meanwhile
+            }
             if !connected.requests.is_closed() {
                 return Ok((number, connected));
             }
