@@ -124,7 +124,7 @@ fn wrong_flags_for_members_are_named() {
     let Some(p) = place() else { return };
     for (flags, why) in [
         (
-            "http://$IP:2380 --initial-cluster-state existing",
+            "http://$IP:2380 --initial-cluster a=http://a:1,b=http://b:1",
             "always use TLS",
         ),
         ("https://$IP:2380", "needs --peer-cert-file"),
