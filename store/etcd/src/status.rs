@@ -92,23 +92,22 @@ pub(crate) fn refuse(error: &Error) -> Status {
 /// What an answer of etcd means to the user of a store. `writes`: the request may have changed something, so that an outcome
 /// which is not known is told from one that never was.
 pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Error {
-    let said = |refusal: Refusal| status.message() == refusal.1;
     let oldest = Revision::default(); // whoever asked finds out which
     let kind = match status.code() {
-        Code::OutOfRange if said(COMPACTED) => ErrorKind::Compacted { oldest },
-        Code::OutOfRange if said(FUTURE) => ErrorKind::Future { current: oldest },
-        Code::ResourceExhausted if said(NO_SPACE) => ErrorKind::NoSpace,
-        Code::ResourceExhausted if said(ANSWER_DROPPED) => ErrorKind::Indeterminate,
+        _ if COMPACTED.is(&status) => ErrorKind::Compacted { oldest },
+        _ if FUTURE.is(&status) => ErrorKind::Future { current: oldest },
+        _ if NO_SPACE.is(&status) => ErrorKind::NoSpace,
+        _ if ANSWER_DROPPED.is(&status) => ErrorKind::Indeterminate,
         // refused before it was tried
-        Code::ResourceExhausted if said(TOO_MANY_REQUESTS) => ErrorKind::Unavailable,
-        Code::Unavailable if said(NO_LEADER) => ErrorKind::Unavailable,
+        _ if TOO_MANY_REQUESTS.is(&status) => ErrorKind::Unavailable,
+        _ if NO_LEADER.is(&status) => ErrorKind::Unavailable,
         Code::ResourceExhausted => ErrorKind::TooLarge,
-        Code::InvalidArgument if said(TOO_LARGE) || said(TOO_MANY_OPS) => ErrorKind::TooLarge,
-        Code::InvalidArgument if said(KEY_NOT_FOUND) => ErrorKind::KeyNotFound,
-        Code::InvalidArgument if said(AUTH_FAILED) => ErrorKind::Unavailable,
+        _ if TOO_LARGE.is(&status) || TOO_MANY_OPS.is(&status) => ErrorKind::TooLarge,
+        _ if KEY_NOT_FOUND.is(&status) => ErrorKind::KeyNotFound,
+        _ if AUTH_FAILED.is(&status) => ErrorKind::Unavailable,
         Code::InvalidArgument => ErrorKind::Invalid,
-        Code::FailedPrecondition if said(LEASE_EXISTS) => ErrorKind::Invalid,
-        Code::NotFound if said(LEASE_NOT_FOUND) => ErrorKind::LeaseNotFound,
+        _ if LEASE_EXISTS.is(&status) => ErrorKind::Invalid,
+        _ if LEASE_NOT_FOUND.is(&status) => ErrorKind::LeaseNotFound,
         Code::DataLoss => ErrorKind::Corrupt,
         Code::Unimplemented => ErrorKind::Unsupported,
         Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition => {

@@ -31,8 +31,7 @@ impl Core {
     }
 
     async fn now(&self) -> Result<Revision, Status> {
-        let status = self.store.status().await;
-        status.map(|s| s.revision).map_err(|e| refuse(&e))
+        Ok(self.status().await?.revision)
     }
 
     /// The revision, without asking other members. A failure must not make the client take the write for refused.
