@@ -156,8 +156,13 @@ async fn a_watch_from_the_past_gets_all_of_it_without_what_it_filters() {
         ..watch("a")
     };
     t.create(again).await;
-    let kv = t.next().await.events.remove(0).kv.expect("set");
-    assert_eq!(kv.mod_revision, first + 1, "one can go on from there");
+    let events = t.next().await.events.into_iter();
+    let seen: Vec<_> = events.map(|e| e.kv.expect("set").mod_revision).collect();
+    assert_eq!(
+        seen,
+        [first + 1, first + 2, first + 3],
+        "one can go on from there"
+    );
 }
 
 #[tokio::test]

@@ -139,7 +139,6 @@ async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
     assert!(!replaces(vec![]).await);
 }
 
-/// An input is what comes over a connection of a peer, inside TLS.
 #[tokio::test(start_paused = true)]
 async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
     let tap = Arc::new(Tap::default());
@@ -176,6 +175,7 @@ async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
     );
 }
 
+/// An input is what comes over a connection of a peer, inside TLS.
 #[test]
 fn fuzz_peers() {
     let joining = vec![
