@@ -1,0 +1,1 @@
+//! A cluster DNS server and caching forwarder.

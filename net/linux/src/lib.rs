@@ -1,0 +1,1 @@
+//! Pod networks and Services on Linux, through netlink and nftables.
