@@ -36,6 +36,7 @@ mod identity;
 mod images;
 mod launcher;
 mod layer;
+mod prepare;
 mod spec;
 
 pub use images::{Images, reference};
