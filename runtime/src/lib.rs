@@ -80,7 +80,7 @@ pub use process::{Kind, Prepared, Preparing, ProcessOptions, ProcessRuntime};
 pub use runtime::{
     Capabilities, ContainerRuntime, ContainerRuntimeExt, NetworkOwner, RuntimeStatus,
 };
-pub use sandbox::{Dns, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
+pub use sandbox::{Dns, IdRange, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
 #[cfg(feature = "process")]
 pub use shim::Shim;
 #[cfg(feature = "simulated")]

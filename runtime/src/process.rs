@@ -40,6 +40,10 @@ options! {
         shim / with_shim: Shim,
         /// What else this machine refuses, to be said in the status.
         limitations / with_limitations: Vec<String>,
+        /// Whether a sandbox without `host_network` gets a network namespace, which
+        /// `create_sandbox` returns as [`AttachTo`](crate::SandboxNetwork::AttachTo). Needs root.
+        /// Otherwise all pods use the node's network.
+        pod_network / with_pod_network: bool,
     }
 }
 

@@ -4,7 +4,12 @@ use crate::{
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::{
+    fmt::Debug,
+    net::{SocketAddr, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
 
 /// Runs the containers of one node.
 ///
@@ -91,6 +96,20 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
     /// Opens bytes both ways: to a new program, to the container's own, or to a port.
     async fn open(&self, request: StreamRequest) -> Result<Session>;
 
+    /// Opens a TCP connection to `address` from the sandbox's network namespace, which is the
+    /// node's for a sandbox on the host's network. The stream is connected and non-blocking, as
+    /// `tokio::net::TcpStream::from_std` needs it. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] by default; the caller may then connect from the node.
+    /// [`ErrorKind::NotFound`] if the sandbox is not ready, and [`ErrorKind::Failed`] with the
+    /// system's message if the connection fails.
+    async fn dial(&self, sandbox: &SandboxId, address: SocketAddr) -> Result<TcpStream> {
+        let _ = address;
+        let kind = ErrorKind::Unsupported("connections from inside a pod".into());
+        Err(Error::new(kind, "dial from", &sandbox.0))
+    }
+
     /// Begins a new log file at the container's log path, after the caller renamed the old one.
     async fn reopen_log(&self, id: &ContainerId) -> Result<()>;
 
@@ -127,6 +146,10 @@ pub struct Capabilities {
     pub adopts_after_restart: bool,
     /// How image names begin that it takes; an empty one is any.
     pub images: Vec<String>,
+    /// Whether [`SandboxConfig::share_pids`] is supported.
+    pub shared_pids: bool,
+    /// Whether [`SandboxConfig::user_namespace`] is supported.
+    pub user_namespaces: bool,
 }
 
 impl Capabilities {
@@ -143,7 +166,23 @@ impl Capabilities {
             limits: false,
             adopts_after_restart: false,
             images: vec![String::new()],
+            shared_pids: false,
+            user_namespaces: false,
         }
+    }
+
+    /// Sets whether a pod's containers can share a PID namespace.
+    #[must_use]
+    pub fn with_shared_pids(mut self, supported: bool) -> Self {
+        self.shared_pids = supported;
+        self
+    }
+
+    /// Sets whether a pod can have a user namespace.
+    #[must_use]
+    pub fn with_user_namespaces(mut self, supported: bool) -> Self {
+        self.user_namespaces = supported;
+        self
     }
 }
 
@@ -259,6 +298,9 @@ macro_rules! forward {
             }
             async fn open(&self, request: StreamRequest) -> Result<Session> {
                 (**self).open(request).await
+            }
+            async fn dial(&self, sandbox: &SandboxId, address: SocketAddr) -> Result<TcpStream> {
+                (**self).dial(sandbox, address).await
             }
             async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
                 (**self).reopen_log(id).await

@@ -43,6 +43,35 @@ options! {
         sysctls / with_sysctls: BTreeMap<String, String>,
         /// What `/etc/resolv.conf` says inside; the node's own when `None`.
         dns / with_dns: Option<Dns>,
+        /// Whether the containers share one PID namespace (`shareProcessNamespace`). Needs
+        /// [`Capabilities::shared_pids`](crate::Capabilities), and excludes `host_pid`.
+        share_pids / with_share_pids: bool,
+        /// The ID range of the pod's user namespace (`hostUsers: false`). Needs
+        /// [`Capabilities::user_namespaces`](crate::Capabilities), and excludes the host's
+        /// network, PID and IPC namespaces. The caller allocates and persists the ranges.
+        user_namespace / with_user_namespace: Option<IdRange>,
+        /// Whether any container of the pod is privileged.
+        privileged / with_privileged: bool,
+    }
+}
+
+/// A range of host IDs. User and group IDs `0..count` in the pod are `first_host_id..` on the host.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IdRange {
+    /// The host ID of the pod's root user and group.
+    pub first_host_id: u32,
+    /// The number of IDs.
+    pub count: u32,
+}
+
+impl IdRange {
+    /// Creates the range of `count` IDs that starts at `first_host_id`.
+    pub fn new(first_host_id: u32, count: u32) -> Self {
+        Self {
+            first_host_id,
+            count,
+        }
     }
 }
 
