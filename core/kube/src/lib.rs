@@ -47,12 +47,14 @@
 //! begin before all it reads has been read once, so a kind that the server does not know holds it up, unless it is [`Informers::optional`].
 
 mod amount;
+mod decoders;
 mod error;
 mod events;
 mod fence;
 mod informer;
 mod key;
 mod lease;
+mod reflector;
 mod sources;
 
 pub use amount::Amount;

@@ -40,6 +40,13 @@
 //! # Not here yet
 //! Limits on the number of volumes of plugins that were part of Kubernetes before CSI.
 
+k8s_openapi::k8s_if_le_1_35! {
+    compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and an older one is enabled");
+}
+k8s_openapi::k8s_if_ge_1_37! {
+    compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and a newer one is enabled");
+}
+
 mod allocating;
 mod config;
 mod devices;

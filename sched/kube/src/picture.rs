@@ -2,7 +2,7 @@ use crate::{
     DEFAULT_SCHEDULER, Profiles, devices, dispatcher::Dispatcher, node_info, pod::scheduler_name,
     pod_info, storage, terms::budget, workloads::Workloads,
 };
-use futures::try_join;
+use futures::{future::BoxFuture, try_join};
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},
     core::v1::{
@@ -107,6 +107,16 @@ impl Picture {
     /// # Errors
     /// When the server does not answer, or does not let this client read it all.
     pub async fn take(client: &Client) -> Result<Self, kube::Error> {
+        Self::read_boxed(client).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it; a boxed future only in this one.
+    #[inline(never)]
+    fn read_boxed(client: &Client) -> BoxFuture<'_, Result<Self, kube::Error>> {
+        Box::pin(Self::read(client))
+    }
+
+    async fn read(client: &Client) -> Result<Self, kube::Error> {
         let (nodes, namespaces, pods, budgets) =
             try_join!(list(client), list(client), list(client), list(client))?;
         let (claims, volumes, classes, drivers) =

@@ -1,0 +1,157 @@
+//! Container images of one layer, made from this machine's programs.
+
+use crate::{Outcome, find_program, output};
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use tar::{Builder, EntryType, Header};
+
+/// An image that is being put together.
+#[derive(Clone, Debug)]
+pub struct Image {
+    /// By path, without the leading slash.
+    entries: BTreeMap<String, Entry>,
+    command: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+enum Entry {
+    Directory { mode: u32 },
+    File(Vec<u8>),
+    Link(String),
+}
+
+impl Image {
+    /// Starts with busybox, its applets, and the users root and nobody.
+    ///
+    /// # Errors
+    /// When busybox is not installed.
+    pub fn busybox() -> Outcome<Self> {
+        let mut image = Self {
+            entries: BTreeMap::new(),
+            command: vec!["sh".to_owned()],
+        };
+        let busybox = find_program("busybox").ok_or("busybox is not installed")?;
+        for applet in output(Command::new(busybox).arg("--list"))?.lines() {
+            image.add(&format!("bin/{applet}"), Entry::Link("busybox".to_owned()));
+        }
+        image.add("tmp", Entry::Directory { mode: 0o1777 });
+        let users = "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n";
+        image
+            .with_file("/etc/passwd", users)
+            .with_file("/etc/group", "root:x:0:\nnogroup:x:65534:\n")
+            .with_program("busybox")
+    }
+
+    /// Adds an installed program as `/bin/NAME`, with its shared libraries.
+    ///
+    /// # Errors
+    /// When it is not installed.
+    pub fn with_program(mut self, name: &str) -> Outcome<Self> {
+        let program = find_program(name).ok_or_else(|| format!("{name} is not installed"))?;
+        // ldd fails on a static program, and prints no library then.
+        let libraries = Command::new("ldd").arg(&program).output()?.stdout;
+        let libraries = String::from_utf8(libraries)?;
+        for library in libraries.split_whitespace().filter(|w| w.starts_with('/')) {
+            let content = fs::read(library)?;
+            // A library found through the program's own directory moves with the program.
+            let beside = library.split_once("/../").map(|(_, relative)| relative);
+            self.add(beside.unwrap_or(library), Entry::File(content));
+        }
+        Ok(self.with_file(&format!("/bin/{name}"), fs::read(program)?))
+    }
+
+    /// Adds a file with mode 0755.
+    pub fn with_file(mut self, path: &str, content: impl Into<Vec<u8>>) -> Self {
+        self.add(path, Entry::File(content.into()));
+        self
+    }
+
+    /// Sets the default command.
+    pub fn with_command(mut self, words: &[&str]) -> Self {
+        self.command = words.iter().map(|&word| word.to_owned()).collect();
+        self
+    }
+
+    /// Returns the image as an archive in the OCI layout, under a full name with tag.
+    ///
+    /// # Errors
+    /// When a path does not fit into a tar header.
+    pub fn archive(&self, name: &str) -> Outcome<Vec<u8>> {
+        let mut files = BTreeMap::new();
+        let mut blob = |kind: &str, content: Vec<u8>| -> Value {
+            let hash = digest(&SHA256, &content);
+            let hash: String = hash.as_ref().iter().map(|b| format!("{b:02x}")).collect();
+            let descriptor = json!({
+                "mediaType": format!("application/vnd.oci.image.{kind}"),
+                "digest": format!("sha256:{hash}"),
+                "size": content.len(),
+            });
+            files.insert(format!("blobs/sha256/{hash}"), Entry::File(content));
+            descriptor
+        };
+        let layer = blob("layer.v1.tar", tar(&self.entries)?);
+        let config = json!({
+            "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+            "os": "linux",
+            "config": { "Env": ["PATH=/bin"], "Cmd": self.command },
+            "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
+        });
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "config": blob("config.v1+json", config.to_string().into()),
+            "layers": [layer],
+        });
+        let mut manifest = blob("manifest.v1+json", manifest.to_string().into());
+        manifest["annotations"] = json!({ "io.containerd.image.name": name });
+        for (path, content) in [
+            (
+                "index.json",
+                json!({ "schemaVersion": 2, "manifests": [manifest] }),
+            ),
+            ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
+        ] {
+            files.insert(path.to_owned(), Entry::File(content.to_string().into()));
+        }
+        tar(&files)
+    }
+
+    fn add(&mut self, path: &str, entry: Entry) {
+        let path = path.trim_start_matches('/');
+        let parents = Path::new(path).ancestors().skip(1);
+        for parent in parents.filter_map(Path::to_str).filter(|p| !p.is_empty()) {
+            let directory = Entry::Directory { mode: 0o755 };
+            self.entries.entry(parent.to_owned()).or_insert(directory);
+        }
+        self.entries.insert(path.to_owned(), entry);
+    }
+}
+
+fn tar(entries: &BTreeMap<String, Entry>) -> Outcome<Vec<u8>> {
+    let mut archive = Builder::new(vec![]);
+    for (path, entry) in entries {
+        let mut header = Header::new_gnu();
+        header.set_mode(0o755);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(0);
+        header.set_size(0);
+        match entry {
+            Entry::Directory { mode } => {
+                header.set_entry_type(EntryType::Directory);
+                header.set_mode(*mode);
+                archive.append_data(&mut header, path, &[][..])?;
+            }
+            Entry::File(content) => {
+                header.set_size(content.len() as u64);
+                archive.append_data(&mut header, path, &content[..])?;
+            }
+            Entry::Link(target) => {
+                header.set_entry_type(EntryType::Symlink);
+                archive.append_link(&mut header, path, target)?;
+            }
+        }
+    }
+    Ok(archive.into_inner()?)
+}

@@ -1,0 +1,19 @@
+//! Hosts in network namespaces, images made from this machine's programs, and a registry.
+//!
+//! The end-to-end tests, the benchmarks and the conformance runner build their clusters from
+//! these. Nothing here has a route out of its namespaces, or changes the machine's own network.
+
+mod cluster;
+mod image;
+mod network;
+mod process;
+mod registry;
+
+pub use cluster::Cluster;
+pub use image::Image;
+pub use network::{Network, isolate};
+pub use process::{Daemon, find_program, output};
+pub use registry::Registry;
+
+/// The result of a step whose failure ends the run.
+pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

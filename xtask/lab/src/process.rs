@@ -1,0 +1,107 @@
+//! Child processes.
+
+use crate::Outcome;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use std::{
+    env,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+/// Finds a program in `$LUTHIER_TOOLS`, on the path, or in the `sbin` directories.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let tools = env::var_os("LUTHIER_TOOLS").map(PathBuf::from);
+    let path = env::var_os("PATH").unwrap_or_default();
+    let sbin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    let directories = tools.into_iter().chain(env::split_paths(&path)).chain(sbin);
+    directories.map(|d| d.join(name)).find(|p| p.is_file())
+}
+
+/// Runs a command and returns its standard output.
+///
+/// # Errors
+/// When it does not exit with 0; the error has its standard error.
+pub fn output(command: &mut Command) -> Outcome<String> {
+    let output = command.output().map_err(|e| format!("{command:?}: {e}"))?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{command:?}: {}: {stderr}", output.status).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// A server process with a log file. It is killed when dropped, and a panic prints its log.
+#[derive(Debug)]
+pub struct Daemon {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Daemon {
+    /// Starts `command`, and returns once it has printed a line that contains `ready`.
+    ///
+    /// # Errors
+    /// When it exits before that; the error has its output.
+    pub fn start(mut command: Command, log: &Path, ready: &str) -> Outcome<Self> {
+        let mut file = File::create(log)?;
+        let (reader, writer) = io::pipe()?;
+        command.stdin(Stdio::null());
+        let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
+        let daemon = Self {
+            child: child.map_err(|e| format!("{command:?}: {e}"))?,
+            log: log.to_owned(),
+        };
+        // It holds the pipe's write end, which would hide the child's exit.
+        drop(command);
+        let mut lines = BufReader::new(reader);
+        let mut line = String::new();
+        while !line.contains(ready) {
+            line.clear();
+            if lines.read_line(&mut line)? == 0 {
+                return Err(format!("{}: it exited:\n{}", log.display(), daemon.log()).into());
+            }
+            file.write_all(line.as_bytes())?;
+        }
+        std::thread::Builder::new().spawn(move || io::copy(&mut lines, &mut file))?;
+        Ok(daemon)
+    }
+
+    /// Returns the process id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends a signal, named without `SIG`.
+    ///
+    /// # Panics
+    /// When there is no such signal or process.
+    pub fn signal(&self, name: &str) {
+        let signal: Signal = format!("SIG{name}").parse().expect("a signal's name");
+        kill(Pid::from_raw(self.id().cast_signed()), signal).expect("the process exists");
+    }
+
+    /// Waits for the process to exit, and returns whether it exited with 0.
+    pub fn wait(&mut self) -> bool {
+        self.child.wait().is_ok_and(|status| status.success())
+    }
+
+    /// Returns the output so far.
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_else(|e| e.to_string())
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}:\n{}", self.log.display(), self.log());
+        }
+    }
+}
