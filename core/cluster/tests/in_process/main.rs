@@ -17,7 +17,10 @@ use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
 mod devices;
+mod fencing;
 mod history;
+mod joining;
+mod thousand_nodes;
 
 /// Runs a cluster of `nodes` simulated machines until a Deployment of `replicas` is available, and digests its store.
 fn deploy(seed: u64, nodes: usize, replicas: i32) -> u64 {

@@ -1,17 +1,15 @@
 //! The server end, as clients of etcd meet it: answers, texts and codes.
 
 mod kv;
-#[path = "../served/mod.rs"]
-mod served;
 mod watch;
 
+use crate::served::{Served, serve};
 use futures::StreamExt;
 use luthier_store::StoreExt;
 use luthier_store_etcd::{
     ServerOptions,
     proto::{self, LeaseGrantRequest, lease_client::LeaseClient},
 };
-use served::{Served, serve};
 
 impl Served {
     async fn put(&self, key: &'static str, value: &'static str) -> i64 {

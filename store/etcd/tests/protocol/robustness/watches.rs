@@ -1,10 +1,7 @@
 //! Watches, as the clients of etcd see them on the wire.
 
-use crate::{
-    Outcome,
-    cluster::Cluster,
-    served::{Served, serve, serve_with},
-};
+use super::{Outcome, cluster::Cluster};
+use crate::served::{Served, serve, serve_with};
 use futures::StreamExt;
 use luthier_env::Env;
 use luthier_store::{

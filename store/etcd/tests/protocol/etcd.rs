@@ -1,5 +1,4 @@
 //! etcd itself, as a process of the test.
-#![allow(dead_code, reason = "each test takes what it needs")]
 
 use std::{
     net::Ipv4Addr,

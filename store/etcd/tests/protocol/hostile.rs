@@ -1,7 +1,6 @@
 //! Clients that send nonsense, ask for too much or do not listen: the others go on.
 
-mod served;
-
+use crate::served::{Served, serve};
 use futures::StreamExt;
 use luthier_env::Rng;
 use luthier_store::{ErrorKind, Keys, Put, Store, StoreExt, Txn};
@@ -14,7 +13,6 @@ use luthier_store_etcd::{
     },
 };
 use prost::Message;
-use served::{Served, serve};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,

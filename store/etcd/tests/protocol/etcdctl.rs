@@ -1,12 +1,9 @@
 //! What etcdctl prints of our server end is what it prints of etcd.
 
-mod etcd;
-mod served;
-
-use etcd::Etcd;
+use crate::etcd::{self, Etcd};
+use crate::served::serve;
 use luthier_store::{Machine, State, Store, StoreExt};
 use luthier_store_etcd::{Member, ServerOptions, snapshot};
-use served::serve;
 use std::{
     fs::File,
     io::{BufRead, BufReader, Write},

@@ -1,17 +1,14 @@
 //! The client end keeps the contract of a store: over our own server end, and over etcd.
 
-mod etcd;
-mod served;
-
+use crate::etcd::{self, Etcd};
+use crate::served::{Served, serve};
 use async_trait::async_trait;
-use etcd::Etcd;
 use luthier_env::Env;
 use luthier_store::{
     Store,
     testing::{self, Fixture, Report, Verdict},
 };
 use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
-use served::{Served, serve};
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex},

@@ -1,6 +1,6 @@
 //! One member loses its power before each step on its disk in turn.
 
-use crate::{Outcome, cluster::tiny};
+use super::{Outcome, cluster::tiny};
 use futures::future::join_all;
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
 use luthier_store::{Result, Revision, Store, StoreExt};

@@ -1,6 +1,6 @@
 //! Members that are cut off, frozen, or sent a snapshot.
 
-use crate::{Outcome, cluster::Cluster};
+use super::{Outcome, cluster::Cluster};
 use futures::{FutureExt, StreamExt};
 use luthier_env::Disk;
 use luthier_store::{

@@ -1,10 +1,8 @@
 //! The client end among servers that stop, connections that break, certificates and passwords.
 
-mod etcd;
-mod served;
-
+use crate::etcd::{self, Etcd};
+use crate::served::{serve, serve_with};
 use async_trait::async_trait;
-use etcd::Etcd;
 use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -18,7 +16,6 @@ use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
 use rustls::{
     RootCertStore, ServerConfig, pki_types::pem::PemObject, server::WebPkiClientVerifier,
 };
-use served::{serve, serve_with};
 use std::{process::Command, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::{Status, body::Body};

@@ -3,8 +3,6 @@
 mod cluster;
 mod crashes;
 mod members;
-#[path = "../served/mod.rs"]
-mod served;
 mod watches;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;

@@ -1,5 +1,4 @@
 //! The server end over a store, on a port of its own.
-#![allow(dead_code, reason = "each test takes what it needs")]
 
 use luthier_env::{Cancel, Env};
 use luthier_store::{MemoryStore, Store};

@@ -1,9 +1,7 @@
 //! Three members on a network that can be cut. Their time is virtual in a paused runtime, and real in one that serves sockets.
 
-use crate::{
-    Outcome,
-    served::{Served, serve_with},
-};
+use super::Outcome;
+use crate::served::{Served, serve_with};
 use luthier_env::{Env, MemoryDisk, Rng};
 use luthier_store::{Membership, Revision, StoreExt};
 use luthier_store_etcd::ServerOptions;
