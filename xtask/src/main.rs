@@ -1,7 +1,10 @@
 //! What developers run: `cargo xtask test`, and the tools behind it.
 
 mod bench;
+mod changes;
+mod conformance;
 mod contract;
+mod features;
 mod golden;
 mod kinds;
 mod sweep;
@@ -17,7 +20,7 @@ type Outcome = Result<(), String>;
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "everything: format, lints, docs, unit, contract, golden, end-to-end",
+        "format, lints, tests, docs and replays; test --quick [COMMIT]: only the crates that changed",
         test::run,
     ),
     Command(
@@ -41,6 +44,11 @@ const COMMANDS: &[Command] = &[
         contract::run,
     ),
     Command(
+        "conformance",
+        "Kubernetes' conformance suite on two nodes: conformance --suite FILE --images DIR",
+        conformance::run,
+    ),
+    Command(
         "kinds",
         "the API server's table of kinds, from Kubernetes' published API",
         kinds::run,
@@ -55,7 +63,7 @@ fn main() -> ExitCode {
     let Some(Command(name, _, run)) = found else {
         eprintln!("usage: cargo xtask COMMAND\n");
         for Command(name, about, _) in COMMANDS {
-            eprintln!("  {name:10} {about}");
+            eprintln!("  {name:12} {about}");
         }
         return ExitCode::from(2);
     };

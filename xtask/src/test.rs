@@ -1,7 +1,8 @@
 //! `cargo xtask test`: everything that must hold before a change lands, in one build.
 
-use crate::{Outcome, tools};
+use crate::{Outcome, changes, features, tools};
 use std::{
+    fs,
     io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -24,8 +25,25 @@ const REPLAYED: (&str, &str) = ("authz,crud,discovery,patch,ssa,validation", "29
 /// How many recorded decisions of kube-scheduler must be ours too: all.
 const DECISIONS: &str = "1179";
 
-pub(crate) fn run(_: &[String]) -> Outcome {
+pub(crate) fn run(args: &[String]) -> Outcome {
     let root = root();
+    let changed = match args {
+        [] => None,
+        [flag] if flag == "--quick" => Some(changes::packages(&root, None)?),
+        [flag, base] if flag == "--quick" => Some(changes::packages(&root, Some(base))?),
+        _ => return Err("usage: cargo xtask test [--quick [COMMIT]]".to_owned()),
+    };
+    let scope: Vec<&str> = match &changed {
+        None => vec!["--workspace"],
+        Some(packages) if packages.is_empty() => {
+            println!("no crate has changed");
+            return Ok(());
+        }
+        Some(packages) => {
+            println!("changed: {}", packages.join(", "));
+            packages.iter().flat_map(|p| ["--package", p]).collect()
+        }
+    };
     let tools = tools::install(&root.join("target"));
     let mut skipped: Vec<String> = tools
         .missing
@@ -61,23 +79,35 @@ pub(crate) fn run(_: &[String]) -> Outcome {
     step("format", &mut |s| {
         watch(&mut cargo(&["fmt", "--all", "--check"]), s)
     });
-    step("light crates stay light", &mut |_| light(&root));
     step("lints", &mut |s| {
-        watch(
-            &mut cargo(&[
-                "clippy",
-                "--workspace",
-                "--all-targets",
-                "--",
-                "-D",
-                "warnings",
-            ]),
-            s,
-        )
+        let mut clippy = cargo(&["clippy", "--all-targets"]);
+        watch(clippy.args(&scope).args(["--", "-D", "warnings"]), s)
     });
+    let nextest = tools::on_path("cargo-nextest");
     step("tests", &mut |s| {
-        watch(&mut cargo(&["test", "--workspace", "--no-fail-fast"]), s)
+        if !nextest {
+            println!("cargo-nextest is not installed, so test binaries run one after another");
+            let mut test = cargo(&["test", "--no-fail-fast"]);
+            return watch(test.args(&scope), s);
+        }
+        let report = root.join("target/nextest/default/junit.xml");
+        let _ = fs::remove_file(&report);
+        let mut nextest = cargo(&["nextest", "run", "--no-tests=warn"]);
+        let result = watch(nextest.args(&scope), s);
+        s.extend(skips(&fs::read_to_string(report).unwrap_or_default()));
+        result
     });
+    if changed.is_some() {
+        return summarize(skipped, &failed);
+    }
+    if nextest {
+        step("examples in the docs", &mut |s| {
+            let mut test = cargo(&["test", "--doc", "--workspace", "--no-fail-fast"]);
+            watch(&mut test, s)
+        });
+    }
+    step("light crates stay light", &mut |_| light(&root));
+    step("one set of features", &mut |_| features::check(&root));
     step("docs", &mut |s| {
         watch(
             cargo(&["doc", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"),
@@ -122,7 +152,13 @@ pub(crate) fn run(_: &[String]) -> Outcome {
         replay.arg("--dir").arg(dir);
         watch(replay.args(["--at-least", DECISIONS]), s)
     });
+    summarize(skipped, &failed)
+}
+
+fn summarize(mut skipped: Vec<String>, failed: &[String]) -> Outcome {
     println!();
+    skipped.sort_unstable();
+    skipped.dedup();
     for what in &skipped {
         println!("skipped: {what}");
     }
@@ -134,6 +170,14 @@ pub(crate) fn run(_: &[String]) -> Outcome {
     } else {
         Err(failed.join("\nxtask test: "))
     }
+}
+
+/// Returns the reasons of the `SKIPPED` lines in nextest's JUnit report, which holds the output of
+/// tests that passed.
+fn skips(report: &str) -> Vec<String> {
+    let lines = report.split(['\n', '<', '>']);
+    let reasons = lines.filter_map(|line| line.strip_prefix("SKIPPED "));
+    reasons.map(|r| r.replace("&apos;", "'")).collect()
 }
 
 /// The folder of the workspace.
@@ -211,5 +255,15 @@ fn light(root: &Path) -> Outcome {
         Ok(())
     } else {
         Err(wrong.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn skips_are_read_from_a_junit_report() {
+        let report =
+            "<system-err>SKIPPED a: no root\nnot SKIPPED b\nSKIPPED c&apos;s\n</system-err>";
+        assert_eq!(super::skips(report), ["a: no root", "c's"]);
     }
 }

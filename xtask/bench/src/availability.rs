@@ -12,8 +12,8 @@ use crate::{Outcome, figures::Figures};
 use clap::{Args, value_parser};
 use futures::future::{FutureExt, LocalBoxFuture};
 use luthier::env::Env;
+use luthier_lab::Network;
 use masters::Masters;
-use network::Network;
 use std::time::Duration;
 
 /// A scenario by its name, with what it shows.
@@ -55,7 +55,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 impl Scenario {
     /// Runs on the calling thread alone, which leaves the machine's network for good.
     pub(crate) fn run(&self, figures: &mut Figures, size: &Size) -> Outcome {
-        let network = Network::enter()?;
+        let network = Network::enter(network::HOSTS.len())?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;

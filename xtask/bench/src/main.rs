@@ -91,6 +91,13 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let named = |name: &str| args.names.iter().any(|n| n == name);
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
+    // As root a node sets up interfaces and nftables, which must not be the machine's own.
+    if nix::unistd::geteuid().is_root()
+        && let Err(why) = luthier_lab::isolate()
+    {
+        eprintln!("{why}");
+        return ExitCode::FAILURE;
+    }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut figures = Figures::default();
     let mut code = ExitCode::SUCCESS;

@@ -1,78 +1,22 @@
 //! Real containers, from an image in a tar file. As root; otherwise it is told that nothing was tested.
 
 use crate::place::Place;
-use ring::digest::{SHA256, digest};
-use std::{fs, path::Path};
+use luthier_lab::Image;
+use std::path::Path;
 
 /// An image with one program that is many.
 pub(crate) const IMAGE: &str = "busybox:test";
 
-/// What `docker save` writes of it.
-fn image() -> Option<Vec<u8>> {
-    let busybox = fs::read("/bin/busybox").ok()?;
-    let mut layer = tar::Builder::new(Vec::new());
-    let mut add = |name: &str, link: Option<&str>, content: &[u8]| {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(0o755);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        header.set_size(content.len() as u64);
-        match link {
-            Some(to) => {
-                header.set_entry_type(tar::EntryType::Symlink);
-                layer.append_link(&mut header, name, to).unwrap();
-            }
-            None => layer.append_data(&mut header, name, content).unwrap(),
-        }
-    };
-    add("bin/busybox", None, &busybox);
-    for tool in [
-        "sh", "cat", "echo", "sleep", "ls", "ps", "id", "hostname", "nc", "stty", "tail", "test",
-        "wc", "touch", "kill",
-    ] {
-        add(&format!("bin/{tool}"), Some("busybox"), b"");
-    }
-    add("in-the-image", None, b"yes\n");
-    let layer = layer.into_inner().unwrap();
-    let sum: String = digest(&SHA256, &layer)
-        .as_ref()
-        .iter()
-        .map(|b| format!("{b:02x}"))
-        .collect();
-    let config = serde_json::json!({
-        "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
-        "os": "linux",
-        "config": { "Env": ["PATH=/bin"] },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{sum}")] },
-    });
-    let manifest = serde_json::json!([{ "Config": "config.json", "RepoTags": [IMAGE], "Layers": ["layer.tar"] }]);
-    let mut archive = tar::Builder::new(Vec::new());
-    for (name, content) in [
-        ("manifest.json", manifest.to_string().into_bytes()),
-        ("config.json", config.to_string().into_bytes()),
-        ("layer.tar", layer),
-    ] {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        header.set_size(content.len() as u64);
-        archive.append_data(&mut header, name, &*content).unwrap();
-    }
-    Some(archive.into_inner().unwrap())
-}
-
 /// A place that has the image; `None` where containers cannot be run, which is told.
 pub(crate) fn place() -> Option<Place> {
     let place = Place::new()?;
-    let image = image().filter(|_| nix::unistd::geteuid().is_root());
-    let Some(image) = image else {
+    let (Ok(image), true) = (Image::busybox(), nix::unistd::geteuid().is_root()) else {
         eprintln!("SKIPPED a test of containers: it needs root and /bin/busybox");
         return None;
     };
-    place.file("data/images/busybox.tar", image);
+    let image = image.with_file("/in-the-image", "yes\n");
+    let archive = image.archive(&format!("docker.io/library/{IMAGE}"));
+    place.file("data/images/busybox.tar", archive.unwrap());
     Some(place)
 }
 

@@ -55,7 +55,7 @@ spec:
         pid = up.id()
     );
     place.sh(&many);
-    assert!(!up.ended(), "it was killed");
+    assert!(!up.wait(), "it was killed");
     let left = traces(&mark);
     assert_eq!(left.len(), 1, "the pod runs on: {left:?}");
 

@@ -1,13 +1,11 @@
 //! `luthier etcd`, and clusters whose state is in an etcd.
 
-use crate::{
-    crash, helm, kubectl,
-    place::{Place, Running},
-};
+use crate::{crash, helm, kubectl, place::Place};
 use luthier::{
     env::Env,
     pki::{Authority, Template},
 };
+use luthier_lab::Daemon;
 use std::path::PathBuf;
 
 /// A program of etcd, or a word about its absence.
@@ -36,7 +34,7 @@ pub(crate) fn certificates(place: &Place) {
     }
 }
 
-fn ours(place: &Place) -> Running {
+fn ours(place: &Place) -> Daemon {
     let url = format!("https://{}:2379", place.address);
     let tls = "--cert-file server.pem --key-file server.key --trusted-ca-file ca.pem";
     let own = ["etcd", "--data-dir", "store", "--listen-client-urls", &url];

@@ -57,7 +57,7 @@ spec: { type: NodePort, selector: { app: server }, ports: [{ port: 80, targetPor
 }
 
 #[test]
-fn kubectl_1_35_drives_programs_of_the_host() {
+fn kubectl_drives_programs_of_the_host() {
     if let Some(place) = Place::new() {
         drive(&place, "kubectl", "host:/bin/sh");
     }

@@ -1,9 +1,10 @@
 //! Several masters: one becomes three, the one that leads the store is killed, and one is removed.
 
-use crate::place::{Place, Running};
+use crate::place::Place;
+use luthier_lab::Daemon;
 
 /// A further master, which joins the one at `first` over its API.
-fn join(first: &Place, new: &Place, more: &[&str]) -> Running {
+fn join(first: &Place, new: &Place, more: &[&str]) -> Daemon {
     let added = first.sh("luthier member add --data-dir data --ttl 10m");
     let token = added.split_whitespace().last().expect("it ends with one");
     let url = format!("https://{}:6443", first.address);
@@ -22,7 +23,7 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
     let told = a.sh("luthier member list 2>&1");
     assert!(told.contains("member add"), "{told}");
     alone.signal("TERM");
-    assert!(alone.ended());
+    assert!(alone.wait());
     let whole = a.sh("luthier check data");
     assert!(whole.contains("is whole"), "{whole}");
     let plan = a.sh("luthier member recover --dry-run --data-dir data");
@@ -82,8 +83,8 @@ fn one_master_becomes_three_and_the_loss_of_one_loses_nothing() {
         "luthier member remove --kubeconfig data/kubeconfig $({id})
          [ $({voters}) = 2 ]; kubectl create configmap two-are-enough"
     ));
-    assert!(!third.ended(), "it has no more use");
-    assert!(third.said().contains("removed this member"));
+    assert!(!third.wait(), "it has no more use");
+    assert!(third.log().contains("removed this member"));
 }
 
 #[test]
@@ -94,7 +95,7 @@ fn a_master_whose_peer_port_is_taken_says_so_and_goes_on_alone() {
     assert!(refused.contains("--peer-port"), "{refused}");
     a.sh("kubectl create configmap still");
     master.signal("TERM");
-    assert!(master.ended());
+    assert!(master.wait());
     let _again = a.master(&["--peer-port", "6443"]); // the failure is not remembered
 }
 
@@ -131,6 +132,6 @@ fn a_master_is_ready_only_with_a_majority_and_can_remove_itself() {
     a.sh("kubectl get --raw /livez");
     second.signal("CONT");
     a.sh("until kubectl get --raw /readyz; do sleep 0.2; done; luthier member remove 1");
-    assert!(!first.ended(), "it has no more use");
+    assert!(!first.wait(), "it has no more use");
     b.sh("kubectl create configmap alone");
 }

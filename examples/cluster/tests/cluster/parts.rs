@@ -1,6 +1,7 @@
 //! The parts as processes of their own, and what happens when some of them go.
 
-use crate::place::{Place, Running};
+use crate::place::Place;
+use luthier_lab::Daemon;
 
 const PATIENT: &[&str] = &[
     "--node-monitor-grace-period",
@@ -10,7 +11,7 @@ const PATIENT: &[&str] = &[
 ];
 
 /// The control loops or the scheduler, elected or standing by.
-fn part(place: &Place, command: &str, name: &str) -> Running {
+fn part(place: &Place, command: &str, name: &str) -> Daemon {
     let kubeconfig = place.data().join("kubeconfig");
     let data = place.data();
     let (kubeconfig, data) = (kubeconfig.to_str().unwrap(), data.to_str().unwrap());
@@ -25,7 +26,7 @@ fn part(place: &Place, command: &str, name: &str) -> Running {
     place.run(name, &args, "stands for election")
 }
 
-fn agent(place: &Place, name: &str, token: &str) -> Running {
+fn agent(place: &Place, name: &str, token: &str) -> Daemon {
     let (dir, url) = (
         place.path().join(name),
         format!("https://{}:6443", place.address),

@@ -1,54 +1,22 @@
 //! Clusters in folders of their own, and what is typed at them.
 
+use luthier_lab::Daemon;
 use std::{
-    env,
-    fs::{self, File},
-    io::{BufRead, BufReader, Write},
+    cell::Cell,
+    env, fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
     sync::atomic::{AtomicU8, Ordering},
 };
 use tempfile::TempDir;
 
-/// A program of ours that runs until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Running {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Running {
-    /// Of the process.
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Sends it a signal, as `kill` names them.
-    pub(crate) fn signal(&self, name: &str) {
-        let pid = self.id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &pid]).status();
-        assert!(sent.unwrap().success(), "{name} to {pid}");
-    }
-
-    /// Waits for its end. Whether it ended well.
-    pub(crate) fn ended(&mut self) -> bool {
-        self.child.wait().unwrap().success()
-    }
-
-    /// What it has said.
-    pub(crate) fn said(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}:\n{}", self.log.display(), self.said());
-        }
+/// As root, gives the test's thread a network namespace of its own, so that no cluster can change
+/// the machine's network.
+fn isolate_once() {
+    thread_local!(static ISOLATED: Cell<bool> = const { Cell::new(false) });
+    if nix::unistd::geteuid().is_root() && !ISOLATED.replace(true) {
+        luthier_lab::isolate().unwrap();
     }
 }
 
@@ -60,7 +28,7 @@ pub(crate) struct Place {
     pub(crate) address: String,
     own: u8,
     /// Where masters keep their state, if not in their own folder: what serves it, and how they are told.
-    datastore: Option<(Running, Vec<String>)>,
+    datastore: Option<(Daemon, Vec<String>)>,
 }
 
 impl Place {
@@ -72,6 +40,7 @@ impl Place {
             eprintln!("SKIPPED a test of whole clusters: no kubectl and helm in $LUTHIER_TOOLS");
             return None;
         }
+        isolate_once();
         let (pid, own) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let address = format!("127.{}.{}.{own}", 1 + pid / 256 % 254, pid % 256);
         let dir = tempfile::Builder::new().prefix("luthier-").tempdir();
@@ -84,7 +53,7 @@ impl Place {
     }
 
     /// Has masters keep their state in what `store` serves, which `flags` tell them.
-    pub(crate) fn over(mut self, store: Running, flags: &[&str]) -> Self {
+    pub(crate) fn over(mut self, store: Daemon, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|&f| f.to_owned()).collect();
         self.datastore = Some((store, flags));
         self
@@ -92,7 +61,12 @@ impl Place {
 
     /// The `n`th port, of ten, for a program that listens on all addresses.
     pub(crate) fn port(&self, n: u16) -> u16 {
-        10_000 + (std::process::id() % 100) as u16 * 200 + u16::from(self.own) * 10 + n
+        // Under nextest each test is a process, and no two that run at once share a slot.
+        let slot = env::var("NEXTEST_TEST_GLOBAL_SLOT").map(|slot| slot.parse().unwrap());
+        10_000
+            + (slot.unwrap_or(std::process::id()) % 100) as u16 * 200
+            + u16::from(self.own) * 10
+            + n
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -105,12 +79,12 @@ impl Place {
     }
 
     /// `luthier up` until the node is ready.
-    pub(crate) fn up(&self, more: &[&str]) -> Running {
+    pub(crate) fn up(&self, more: &[&str]) -> Daemon {
         self.start("up", more, "The cluster is ready")
     }
 
     /// A master without a worker, until its API answers.
-    pub(crate) fn master(&self, more: &[&str]) -> Running {
+    pub(crate) fn master(&self, more: &[&str]) -> Daemon {
         self.start(
             "server",
             &[&["--disable-agent"], more].concat(),
@@ -118,7 +92,7 @@ impl Place {
         )
     }
 
-    fn start(&self, command: &str, more: &[&str], sign: &str) -> Running {
+    fn start(&self, command: &str, more: &[&str], sign: &str) -> Daemon {
         let (data, address) = (self.data(), self.address.as_str());
         let own = ["--data-dir", data.to_str().unwrap(), "--node-ip", address];
         let datastore = self.datastore.iter().flat_map(|(_, flags)| flags);
@@ -129,7 +103,7 @@ impl Place {
     }
 
     /// Starts the program, and waits until it has said `sign`.
-    pub(crate) fn run(&self, name: &str, args: &[&str], sign: &str) -> Running {
+    pub(crate) fn run(&self, name: &str, args: &[&str], sign: &str) -> Daemon {
         let luthier = Path::new(env!("CARGO_BIN_EXE_luthier"));
         self.run_other(luthier, name, args, sign)
     }
@@ -141,33 +115,12 @@ impl Place {
         name: &str,
         args: &[&str],
         sign: &str,
-    ) -> Running {
+    ) -> Daemon {
         let log = self.path().join(format!("{name}.log"));
-        let (reader, writer) = std::io::pipe().unwrap();
-        let child = Command::new(program)
-            .args(args)
-            .current_dir(self.path())
-            .stdin(Stdio::null())
-            .stdout(writer.try_clone().unwrap())
-            .stderr(writer)
-            .spawn()
-            .unwrap();
-        let running = Running { child, log };
-        let mut log = File::create(&running.log).unwrap();
-        let mut lines = BufReader::new(reader);
-        let mut line = String::new();
-        while !line.contains(sign) {
-            line.clear();
-            let read = lines.read_line(&mut line).unwrap();
-            log.write_all(line.as_bytes()).unwrap();
-            assert!(read > 0, "{name} ended: {}", running.said());
-        }
-        // What it says later goes to its log too
-        let rest = move || {
-            let _ = std::io::copy(&mut lines, &mut log);
-        };
-        std::thread::Builder::new().spawn(rest).unwrap();
-        running
+        let mut command = Command::new(program);
+        command.args(args).current_dir(self.path());
+        command.env("LUTHIER_NETWORK", "none");
+        Daemon::start(command, &log, sign).unwrap()
     }
 
     /// What a shell prints that has kubectl, helm and the way into the cluster. It must end well.
@@ -204,6 +157,7 @@ impl Place {
             .env("HOME", self.path())
             .env("KUBECONFIG", self.data().join("kubeconfig"))
             .env("IP", &self.address)
+            .env("LUTHIER_NETWORK", "none")
             .stdin(Stdio::null())
             .output()
             .unwrap()

@@ -1,6 +1,7 @@
 //! Where pods go, and what is said of it. The nodes are only objects here: nothing runs, but everything is placed.
 
-use crate::place::{Place, Running};
+use crate::place::Place;
+use luthier_lab::Daemon;
 
 fn node(name: &str, zone: &str, cpu: u32, more: &str) -> String {
     format!(
@@ -72,7 +73,7 @@ fn node_of(place: &Place, pod: &str) -> String {
 }
 
 /// A master that does not miss the agents of its nodes, once it takes pods.
-fn master(place: &Place, flags: &[&str]) -> Running {
+fn master(place: &Place, flags: &[&str]) -> Daemon {
     let master = place.master(&[&["--node-monitor-grace-period", "1h"], flags].concat());
     place.sh("until kubectl get serviceaccount default; do sleep 0.1; done");
     master

@@ -2,8 +2,9 @@
 
 use crate::{
     etcd::{certificates, tool},
-    place::{Place, Running},
+    place::Place,
 };
+use luthier_lab::Daemon;
 use std::{
     io::{Read, Write},
     net::TcpStream,
@@ -31,7 +32,7 @@ fn refused(place: &Place, script: &str, why: &str) {
 }
 
 /// Starts member `n`, and waits for `sign`.
-fn start(place: &Place, n: u8, flags: &str, sign: &str) -> Running {
+fn start(place: &Place, n: u8, flags: &str, sign: &str) -> Daemon {
     let line =
         format!("etcd --name m{n} --data-dir m{n} --listen-client-urls http://$IP:237{n} {flags}");
     let line = line.replace("$IP", &place.address);
@@ -102,7 +103,7 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
     assert!(metric(&p, 4, "etcd_server_leader_changes_seen_total") >= 2);
 
     sh(&p, "ctl 2 member remove $(id 2)");
-    assert!(!members[1].ended(), "it has no more use");
+    assert!(!members[1].wait(), "it has no more use");
     let third = sh(&p, "id 3");
     sh(
         &p,

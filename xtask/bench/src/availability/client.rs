@@ -1,6 +1,5 @@
 //! A client that shares the cores with three masters, and so parses no JSON.
 
-use super::network::address;
 use crate::Outcome;
 use bytes::Bytes;
 use http::{Method, Request, header};
@@ -11,6 +10,7 @@ use luthier::{
     env::Env,
     pki::{self, Directory, Template},
 };
+use luthier_lab::Network;
 use std::{path::Path, sync::Arc};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -39,9 +39,12 @@ impl Client {
     }
 
     pub(super) async fn connect(&self, host: usize) -> Outcome<Connection> {
-        let stream = TcpStream::connect((address(host), 6443)).await?;
+        let stream = TcpStream::connect((Network::address(host), 6443)).await?;
         stream.set_nodelay(true)?;
-        let stream = self.tls.connect(address(host).into(), stream).await?;
+        let stream = self
+            .tls
+            .connect(Network::address(host).into(), stream)
+            .await?;
         Connection::over(&self.env, stream).await
     }
 }

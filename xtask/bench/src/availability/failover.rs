@@ -1,7 +1,11 @@
 //! Three masters under load, and one fault after the other.
 
 use super::{
-    Size, ensure, eventually, ledger::WRITERS, load::Load, masters::Masters, network::HOSTS,
+    Size, ensure, eventually,
+    ledger::WRITERS,
+    load::Load,
+    masters::Masters,
+    network::{self, HOSTS},
 };
 use crate::{
     Outcome,
@@ -101,7 +105,7 @@ impl Failover<'_> {
         let (masters, load, env) = (&*self.masters, &self.load, &self.masters.env);
         let readers = try_join_all((0..WRITERS).map(|_| load.client.connect(leader))).await?;
         match absence {
-            Absence::Cut(hook) => masters.network.cut(leader, hook)?,
+            Absence::Cut(hook) => network::cut(&masters.network, leader, hook)?,
             Absence::Frozen => masters.signal(leader, Signal::SIGSTOP)?,
         }
         env.sleep(time - HEAD_START).await;
@@ -114,7 +118,7 @@ impl Failover<'_> {
         let back = async {
             env.sleep(HEAD_START).await;
             match absence {
-                Absence::Cut(_) => masters.network.heal(leader),
+                Absence::Cut(_) => network::heal(&masters.network, leader),
                 Absence::Frozen => masters.signal(leader, Signal::SIGCONT),
             }
         };

@@ -3,10 +3,11 @@
 use super::{
     client::{Client, Connection},
     ensure, eventually,
-    network::{HOSTS, Network, address, output},
+    network::HOSTS,
 };
 use crate::{Outcome, process::program};
 use luthier::env::Env;
+use luthier_lab::{Network, output};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -46,7 +47,7 @@ impl Masters {
             .open(self.log(host))?;
         let line = format!(
             "{line} --node-name master-{host} --node-ip {}",
-            address(host)
+            Network::address(host)
         );
         let child = self
             .command(host, &line)?
@@ -93,7 +94,7 @@ impl Masters {
         let listed = self.run(member, "member list").await?;
         let line = listed
             .lines()
-            .find(|l| l.contains(&format!("{}:", address(host))));
+            .find(|l| l.contains(&format!("{}:", Network::address(host))));
         let (id, _) = line
             .and_then(|l| l.split_once(' '))
             .ok_or("it is not listed")?;

@@ -1,0 +1,92 @@
+//! The crates that `cargo xtask test --quick` checks.
+
+use luthier_lab::output;
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// Files that affect the build of every crate.
+const GLOBAL: &[&str] = &[
+    "Cargo.toml",
+    "Cargo.lock",
+    "clippy.toml",
+    ".cargo",
+    ".config",
+];
+
+/// A workspace member: its name, and its directory relative to the root.
+pub(crate) type Member = (String, PathBuf);
+
+/// Returns the members with a file that differs from `base`, committed or not. The default is the
+/// commit where the branch left its upstream, or `HEAD` without one.
+pub(crate) fn packages(root: &Path, base: Option<&str>) -> Result<Vec<String>, String> {
+    let git = |args: &[&str]| {
+        output(Command::new("git").args(args).current_dir(root)).map_err(|e| e.to_string())
+    };
+    let base = match base {
+        Some(base) => base.to_owned(),
+        None => git(&["merge-base", "HEAD", "@{upstream}"]).unwrap_or_else(|_| "HEAD".to_owned()),
+    };
+    let files = git(&[
+        "diff",
+        "-z",
+        "--name-only",
+        "--no-renames",
+        base.trim(),
+        "--",
+    ])? + &git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
+    Ok(owners(&members(root)?, files.split_terminator('\0')))
+}
+
+pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {
+    let mut cargo = crate::cargo();
+    cargo.args(["metadata", "--no-deps", "--format-version", "1"]);
+    let json = output(cargo.current_dir(root)).map_err(|e| e.to_string())?;
+    let metadata: Value = serde_json::from_str(&json).map_err(|e| e.to_string())?;
+    let member = |package: &Value| {
+        let directory = Path::new(package["manifest_path"].as_str()?).parent()?;
+        let directory = directory.strip_prefix(metadata["workspace_root"].as_str()?);
+        Some((package["name"].as_str()?.to_owned(), directory.ok()?.into()))
+    };
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let members = packages.map(member).collect::<Option<_>>();
+    members.ok_or_else(|| "cargo metadata lists a package outside the workspace".to_owned())
+}
+
+/// Crates are nested, so a file belongs to the deepest directory that holds it.
+fn owners<'a>(members: &[Member], files: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let mut owners = BTreeSet::new();
+    for file in files.into_iter().map(Path::new) {
+        if GLOBAL.iter().any(|global| file.starts_with(global)) {
+            owners.extend(members);
+        }
+        let holders = members.iter().filter(|(_, dir)| file.starts_with(dir));
+        owners.extend(holders.max_by_key(|(_, dir)| dir.components().count()));
+    }
+    owners.into_iter().map(|(name, _)| name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owners_of(file: &str) -> Vec<String> {
+        let members = [("net", "net"), ("net-dns", "net/dns")];
+        owners(&members.map(|(n, d)| (n.to_owned(), d.into())), [file])
+    }
+
+    #[test]
+    fn file_belongs_to_the_innermost_crate() {
+        assert_eq!(owners_of("net/dns/src/lib.rs"), ["net-dns"]);
+        assert_eq!(owners_of("net/Cargo.toml"), ["net"]);
+        assert!(owners_of("docs/network.md").is_empty());
+    }
+
+    #[test]
+    fn workspace_manifest_changes_every_crate() {
+        assert_eq!(owners_of("Cargo.toml"), ["net", "net-dns"]);
+    }
+}
