@@ -29,7 +29,7 @@ options! {
         env / with_env: Vec<(String, String)>,
         /// The image's own when empty.
         working_dir / with_working_dir: String,
-        /// In the order in which they are mounted.
+        /// Mounted parents first, and otherwise in this order.
         mounts / with_mounts: Vec<Mount>,
         /// Device nodes of the host.
         devices / with_devices: Vec<Device>,
@@ -43,7 +43,7 @@ options! {
         user / with_user: User,
         /// Names such as `NET_ADMIN`, without `CAP_`; `ALL` is all.
         add_capabilities / with_add_capabilities: Vec<String>,
-        /// As above; taken away before others are added.
+        /// As above. The order is containerd's: add `ALL`, drop `ALL`, add names, drop names.
         drop_capabilities / with_drop_capabilities: Vec<String>,
         /// All capabilities and devices, no masked paths.
         privileged / with_privileged: bool,
@@ -53,6 +53,9 @@ options! {
         no_new_privileges / with_no_new_privileges: bool,
         /// Which system calls it may make.
         seccomp / with_seccomp: Seccomp,
+        /// A running container of the sandbox whose PID namespace this one joins
+        /// (`targetContainerName`). Needs [`Capabilities::shared_pids`](crate::Capabilities).
+        pid_target / with_pid_target: Option<ContainerId>,
         /// Limits and weights.
         resources / with_resources: Resources,
         /// The log file, relative to the sandbox's log directory; none when empty.

@@ -5,6 +5,7 @@
 )]
 
 use nix::{
+    errno::Errno,
     fcntl::{FcntlArg, OFlag, fcntl},
     libc,
     sys::{
@@ -17,9 +18,12 @@ use std::{
     io::{self, IoSlice, IoSliceMut},
     os::{
         fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
-        unix::process::CommandExt,
+        unix::{
+            net::UnixDatagram,
+            process::{CommandExt, ExitStatusExt},
+        },
     },
-    process::Command,
+    process::{Command, ExitStatus},
 };
 
 /// Goes on in a child that nobody waits for, and ends this process.
@@ -44,11 +48,93 @@ pub(crate) fn before_exec(
     unsafe { command.pre_exec(f) };
 }
 
-/// What the signal does by itself, it does again.
-pub(crate) fn default_action(which: Signal) -> io::Result<()> {
+/// Runs `f` in a child process, which then exits, and returns the child's PID. The parent drops
+/// `f`, and so closes the descriptors that it owns. Only for processes of one thread.
+pub(crate) fn run_in_child(f: impl FnOnce()) -> io::Result<i32> {
+    // SAFETY: the shim has one thread, so no lock is held by one that the child does not have.
+    match unsafe { fork() }? {
+        ForkResult::Parent { child } => Ok(child.as_raw()),
+        ForkResult::Child => {
+            // A panic must not unwind into the parent's code
+            let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f)).is_err();
+            // SAFETY: _exit has no conditions.
+            unsafe { libc::_exit(panicked.into()) }
+        }
+    }
+}
+
+/// Closes every descriptor, runs `f`, which must use none, and exits.
+pub(crate) fn close_all_and(f: fn()) -> ! {
+    // SAFETY: this never returns, so no owner of a descriptor uses or closes it again.
+    unsafe {
+        if libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0) != 0 {
+            // Before Linux 5.9
+            for fd in 0..libc::sysconf(libc::_SC_OPEN_MAX) {
+                libc::close(fd as i32);
+            }
+        }
+        f();
+        libc::_exit(0)
+    }
+}
+
+/// Restores the default action of a signal, also of those that libc reserves for itself.
+pub(crate) fn default_action(number: i32) -> io::Result<()> {
+    // All zeros are SIG_DFL without flags or mask, in every layout of the kernel's struct
+    let (action, none) = ([0u64; 8], std::ptr::null_mut::<u8>());
+    let mask_bytes = size_of::<u64>();
+    // SAFETY: it reads one sigaction, which is smaller than `action`, and installs no handler.
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_rt_sigaction,
+            number,
+            action.as_ptr(),
+            none,
+            mask_bytes,
+        )
+    };
+    Ok(Errno::result(done).map(drop)?)
+}
+
+/// Ignores a signal.
+pub(crate) fn ignore_signal(which: Signal) -> io::Result<()> {
     // SAFETY: no code of ours is run by it.
-    unsafe { signal(which, SigHandler::SigDfl) }?;
+    unsafe { signal(which, SigHandler::SigIgn) }?;
     Ok(())
+}
+
+/// Sends a signal by number. nix has no names for real-time signals.
+pub(crate) fn send_signal(pid: i32, number: i32) -> io::Result<()> {
+    // SAFETY: it takes integers and touches no memory.
+    Ok(Errno::result(unsafe { libc::kill(pid, number) }).map(drop)?)
+}
+
+/// Reaps a child that has ended, if there is one. nix loses one that died of a real-time signal.
+pub(crate) fn reap_child() -> Option<(i32, ExitStatus)> {
+    let mut status = 0;
+    // SAFETY: it writes one integer, which lives until it returns.
+    let pid = unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG) };
+    (pid > 0).then(|| (pid, ExitStatus::from_raw(status)))
+}
+
+/// Brings up `lo` in the caller's network namespace.
+pub(crate) fn loopback_up() -> io::Result<()> {
+    let socket = UnixDatagram::unbound()?;
+    // SAFETY: ifreq is plain data, for which all zeros are valid.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    request.ifr_name[..2].copy_from_slice(&[b'l' as _, b'o' as _]);
+    request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_LOOPBACK) as _;
+    // SAFETY: it reads one ifreq, which lives until it returns.
+    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS as _, &request) };
+    Ok(Errno::result(done).map(drop)?)
+}
+
+/// Returns whether the kernel has `mount_setattr`, which creates idmapped mounts.
+pub(crate) fn has_mount_setattr() -> bool {
+    let none = std::ptr::null::<u8>();
+    // SAFETY: it rejects the size 0 before it reads any memory.
+    let done = unsafe { libc::syscall(libc::SYS_mount_setattr, -1, none, 0, none, 0usize) };
+    Errno::result(done) == Err(Errno::EINVAL)
 }
 
 /// Makes standard input the controlling terminal of this session.
@@ -101,7 +187,7 @@ pub(crate) fn receive(
     buffer: &mut [u8],
     fds: &mut Vec<OwnedFd>,
 ) -> io::Result<usize> {
-    let mut space = nix::cmsg_space!([i32; 4]);
+    let mut space = nix::cmsg_space!([i32; 8]);
     let mut parts = [IoSliceMut::new(buffer)];
     let got = recvmsg::<()>(
         socket.as_fd().as_raw_fd(),

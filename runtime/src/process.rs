@@ -1,9 +1,11 @@
 //! Containers of this machine without a daemon: each pod has a [shim](crate::shim).
 
 mod client;
+mod isolation;
 mod kind;
 mod leftovers;
 mod making;
+mod netns;
 mod programs;
 mod record;
 mod session;
@@ -41,8 +43,8 @@ options! {
         /// What else this machine refuses, to be said in the status.
         limitations / with_limitations: Vec<String>,
         /// Whether a sandbox without `host_network` gets a network namespace, which
-        /// `create_sandbox` returns as [`AttachTo`](crate::SandboxNetwork::AttachTo). Needs root.
-        /// Otherwise all pods use the node's network.
+        /// `create_sandbox` returns as [`AttachTo`](crate::SandboxNetwork::AttachTo). Otherwise,
+        /// and without root, all pods use the node's network: see [`Capabilities::network`].
         pod_network / with_pod_network: bool,
     }
 }
@@ -50,13 +52,17 @@ options! {
 /// Runs programs of the host as containers, and what other [`Kind`]s it is given. Clones are the same runtime.
 ///
 /// The image `host:/bin/sh` is the program `/bin/sh`; command, arguments, environment, working directory, user and limits
-/// are as in any container. It has the host's files and network. As root its limits are control groups and its mounts are
+/// are as in any container. It has the host's files and processes, and its sandbox's network. As root its limits are control groups and its mounts are
 /// at their own paths, unseen by the host; otherwise memory is limited for each process alone, mounts are found below
 /// `$CONTAINER_SANDBOX_MOUNT_POINT`, and the view says so.
 ///
 /// # Guarantees
 /// - Containers outlive the agent, and [`open`](Self::open) finds them again. None is started twice.
 /// - When a container's first process ends, all others are killed before the exit is seen.
+/// - A pod's namespaces exist when `create_sandbox` returns, and outlive the agent. With
+///   [`pod_network`](ProcessOptions::pod_network), `lo` is up, and the path of the network
+///   namespace stays valid until `remove_sandbox`. Port-forward and `dial` connect from inside it.
+/// - A sysctl is set in the pod's own network or IPC namespace, or the sandbox is rejected.
 /// - [`purge`](Self::purge) leaves nothing.
 ///
 /// # Assumptions
@@ -72,6 +78,8 @@ struct Inner {
     options: ProcessOptions,
     capabilities: Capabilities,
     limitations: Vec<String>,
+    /// Whether this process may create namespaces.
+    may_isolate: bool,
     kinds: Arc<[Arc<dyn Kind>]>,
     images: AllImages,
     hints: Hints,
@@ -131,6 +139,18 @@ impl ProcessRuntime {
         if !mounts {
             limitations.push(programs::EXPOSED.into());
         }
+        let may_isolate = crate::shim::may_isolate().is_ok();
+        capabilities.shared_pids = may_isolate;
+        capabilities.user_namespaces = may_isolate && !kinds.is_empty() && has_user_namespaces();
+        if options.pod_network {
+            let network = || os::may_unshare(nix::sched::CloneFlags::CLONE_NEWNET);
+            match crate::shim::may_isolate().and_then(|()| network()) {
+                Ok(()) => capabilities.network = NetworkOwner::Agent,
+                Err(e) => limitations.push(format!(
+                    "pods use the node's network: network namespaces are not allowed here ({e})"
+                )),
+            }
+        }
         let kinds: Arc<[Arc<dyn Kind>]> = kinds
             .into_iter()
             .chain([Arc::new(HostPrograms { mounts }) as Arc<dyn Kind>])
@@ -141,6 +161,7 @@ impl ProcessRuntime {
                 options,
                 capabilities,
                 limitations,
+                may_isolate,
                 images: AllImages(kinds.clone()),
                 kinds,
                 hints: Hints::default(),
@@ -224,6 +245,13 @@ impl ProcessRuntime {
 fn group_root(run_dir: &Path) -> PathBuf {
     let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
     format!("luthier-{name}").into()
+}
+
+/// Returns whether the kernel offers user namespaces and idmapped mounts. Whether a file system
+/// supports those shows when a container starts.
+fn has_user_namespaces() -> bool {
+    let limit = std::fs::read_to_string("/proc/sys/user/max_user_namespaces");
+    limit.is_ok_and(|limit| limit.trim() != "0") && os::has_mount_setattr()
 }
 
 /// Whether control groups may be made.

@@ -47,8 +47,8 @@ options! {
         /// [`Capabilities::shared_pids`](crate::Capabilities), and excludes `host_pid`.
         share_pids / with_share_pids: bool,
         /// The ID range of the pod's user namespace (`hostUsers: false`). Needs
-        /// [`Capabilities::user_namespaces`](crate::Capabilities), and excludes the host's
-        /// network, PID and IPC namespaces. The caller allocates and persists the ranges.
+        /// [`Capabilities::user_namespaces`](crate::Capabilities), and excludes `host_pid` and
+        /// `host_ipc`. The caller allocates and persists the ranges.
         user_namespace / with_user_namespace: Option<IdRange>,
         /// Whether any container of the pod is privileged.
         privileged / with_privileged: bool,

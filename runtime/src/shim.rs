@@ -1,8 +1,8 @@
 //! The shim: a small process of our own beside each pod that outlives the agent.
 //!
-//! It starts the pod's containers, holds their pipes, writes their logs, keeps their exit codes and kills what they leave
-//! behind. It has one thread and no runtime. An agent talks to it over a socket in the pod's folder, and a new agent
-//! finds it there.
+//! It holds the pod's namespaces, starts its containers, holds their pipes, writes their logs,
+//! keeps their exit codes and kills what they leave behind. It has one thread and no runtime. An
+//! agent talks to it over a socket in the pod's folder, and a new agent finds it there.
 //!
 //! The program that embeds a runtime is its own shim: it calls [`run_if_asked`] first thing in `main`.
 
@@ -10,13 +10,16 @@ mod answers;
 mod connection;
 mod container;
 mod host;
+mod init;
 pub(crate) mod log;
 mod mounts;
+mod namespaces;
 mod supervisor;
 pub(crate) mod wire;
 
 pub(crate) use host::HostSpec;
 pub(crate) use mounts::HostMount;
+pub use namespaces::Namespaces;
 
 use crate::{cgroup::Group, os};
 use nix::sys::signal::{SigSet, Signal};
@@ -24,7 +27,7 @@ use std::{
     fmt::Debug,
     fs,
     os::{
-        fd::{AsFd, OwnedFd},
+        fd::{AsFd, BorrowedFd, OwnedFd},
         unix::{net::UnixListener, process::CommandExt},
     },
     path::{Path, PathBuf},
@@ -33,6 +36,9 @@ use std::{
 
 /// What a shim calls itself: its first argument. The second is its pod's folder.
 pub(crate) const NAME: &str = "luthier-shim";
+
+/// The highest signal number, `SIGRTMAX`.
+pub(crate) const LAST_SIGNAL: i32 = 64;
 
 /// Which program is the shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,6 +107,8 @@ fn become_shim(
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     os::go_on_in_child()?;
     nix::unistd::setsid()?;
+    // If the agent ignores it, the kernel would discard the containers' exit codes
+    os::default_action(Signal::SIGCHLD as i32)?;
     nix::sys::prctl::set_child_subreaper(true)?;
     let _ = nix::sys::prctl::set_name(c"luthier-shim");
     let nothing = fs::File::open("/dev/null")?;
@@ -164,6 +172,10 @@ pub struct Place<'a> {
     pub oom_score_adj: Option<i32>,
     /// In bytes; each process keeps to it by itself where there is no group.
     pub memory_limit: Option<u64>,
+    /// The pod's namespaces.
+    pub namespaces: &'a Namespaces,
+    /// The PID namespace to start it in, if it is not to have its own: the pod's or its target's.
+    pub pid_namespace: Option<BorrowedFd<'a>>,
 }
 
 /// What standard input, output and error are to be.
@@ -204,7 +216,9 @@ impl Started {
 /// The system's.
 pub fn fresh_signals() -> std::io::Result<()> {
     SigSet::empty().thread_set_mask()?;
-    os::default_action(Signal::SIGPIPE)
+    let fixed = [Signal::SIGKILL as i32, Signal::SIGSTOP as i32];
+    let mut all = (1..=LAST_SIGNAL).filter(|number| !fixed.contains(number));
+    all.try_for_each(os::default_action)
 }
 
 /// Whether containers can have mounts, processes, IPC and host names of their own on this machine.

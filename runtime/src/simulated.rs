@@ -84,7 +84,9 @@ impl Debug for Simulated {
 impl Simulated {
     /// Sandboxes use the node's network; every container is [`Program::new`]; every image is there.
     pub fn new(env: Env) -> Self {
-        let mut capabilities = Capabilities::new("simulated", NetworkOwner::Host);
+        let mut capabilities = Capabilities::new("simulated", NetworkOwner::Host)
+            .with_shared_pids(true)
+            .with_user_namespaces(true);
         capabilities.exec = true;
         capabilities.tty = true;
         capabilities.port_forward = true;

@@ -44,6 +44,11 @@ pub struct Preparing<'a> {
     pub pod_dir: &'a Path,
     /// The control group that it will have; none when empty.
     pub group: &'a Path,
+    /// Whether the sandbox was created with its [`Namespaces`](crate::shim::Namespaces), host
+    /// name and sysctls. Not so for one that was adopted from a shim of protocol version 1.
+    pub isolated: bool,
+    /// Whether the sandbox has a network namespace of its own.
+    pub own_network: bool,
 }
 
 /// A container that is ready to be started.

@@ -103,6 +103,9 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
     });
     futures::future::join_all(asked).await;
     clear(env, run_dir, Group::find(group_root(run_dir))).await?;
+    for (_, dir) in record::folders(run_dir) {
+        record::remove_pod(&dir)?;
+    }
     record::remove(run_dir)
 }
 

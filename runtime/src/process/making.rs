@@ -1,14 +1,18 @@
 //! Sandboxes and containers come and go. All of this is done in turn for each pod.
 
 use super::{
-    Prepared, Preparing, ProcessRuntime, client, group_root, leftovers, missing, record,
+    Prepared, Preparing, ProcessRuntime, client, group_root, isolation, leftovers, missing, netns,
+    record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
 };
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind,
-    ImageFailure, Result, Sandbox, SandboxConfig, SandboxId, SandboxNetwork,
-    shim::wire::{Launch, Reply, Request, VERSION},
+    ImageFailure, Result, Sandbox, SandboxConfig, SandboxId,
+    shim::{
+        LAST_SIGNAL,
+        wire::{Launch, Reply, Request, VERSION},
+    },
 };
 use std::{
     io,
@@ -37,10 +41,13 @@ impl ProcessRuntime {
     }
 
     pub(super) async fn begin_sandbox(&self, config: SandboxConfig) -> Result<Sandbox> {
-        let known = self.table().find(&config.pod_uid, config.attempt).cloned();
-        let network = SandboxNetwork::Host;
-        if let Some(id) = known {
-            return Ok(Sandbox { id, network });
+        {
+            let table = self.table();
+            let known = table.find(&config.pod_uid, config.attempt);
+            if let Some((id, entry)) = known.and_then(|id| Some((id.clone(), table.get(id)?))) {
+                let network = entry.network();
+                return Ok(Sandbox { id, network });
+            }
         }
         let id = SandboxId(self.fresh_id());
         let dir = self.inner.options.run_dir.join(&id.0);
@@ -50,7 +57,12 @@ impl ProcessRuntime {
                 .join(&id.0),
             false => PathBuf::new(),
         };
-        let record = SandboxRecord::new(&config, self.inner.env.wall().0, group);
+        let inner = &self.inner;
+        let isolation = isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
+            .map_err(|kind| Error::new(kind, "create the sandbox of", &config.pod_uid))?;
+        let mut record = SandboxRecord::new(&config, inner.env.wall().0, group);
+        record.isolated = isolation.is_some();
+        record.own_network = isolation.as_ref().is_some_and(|i| i.network);
         let (shim, at, kept) = (self.inner.options.shim.clone(), dir.clone(), record.clone());
         let begun = self.blocking(move || {
             private_dir(&at.join("containers"))?;
@@ -59,18 +71,25 @@ impl ProcessRuntime {
             }
             // Whoever can connect finds the shim alive, or about to live: the socket is open before and as long as it is
             let listener = UnixListener::bind(client::socket(&at))?;
-            store(&at.join("sandbox.json"), &kept)?;
             shim.start(&at, listener.into())?;
-            match client::call(&at, &Request::Watch)?.0 {
-                Reply::Done(statuses) => Ok(statuses),
-                other => Err(io::Error::other(format!("{other:?}"))),
+            let request = isolation.map_or(Request::Watch, Request::Isolate);
+            let statuses = match client::call(&at, &request)?.0 {
+                Reply::Done(statuses) => statuses,
+                Reply::Failed(why) => return Err(io::Error::other(why)),
+                other => return Err(io::Error::other(format!("{other:?}"))),
+            };
+            if kept.own_network {
+                netns::pin(&at)?;
             }
+            // Last, so that the next agent never adopts a sandbox that lacks its namespaces
+            store(&at.join("sandbox.json"), &kept)?;
+            Ok(statuses)
         });
         match begun.await {
             Ok(statuses) => {
                 let mut entry = Entry::new(record, dir.clone());
                 entry.statuses = statuses;
-                let uid = entry.config.pod_uid.clone();
+                let (uid, network) = (entry.config.pod_uid.clone(), entry.network());
                 self.table().insert(id.clone(), entry);
                 self.watch(id.clone(), &dir);
                 self.inner.hints.changed(&uid);
@@ -79,7 +98,7 @@ impl ProcessRuntime {
             Err(e) => {
                 let said = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
                 leftovers::settle(&self.inner.env, &dir, &record.group).await;
-                let _ = record::remove(&dir);
+                let _ = record::remove_pod(&dir);
                 let why = format!("{e} {said}").trim().to_owned();
                 let error = Error::new(ErrorKind::Failed(why), "start the shim of", &id.0);
                 Err(error.with_source(e))
@@ -127,6 +146,17 @@ impl ProcessRuntime {
             let kind = ErrorKind::WrongState("the sandbox is stopped".into());
             return Err(Error::new(kind, "create", &config.name));
         }
+        if let Some(target) = &config.pid_target {
+            let fail = |kind| Err(Error::new(kind, "create", &config.name));
+            if !entry.containers.contains_key(target) {
+                let why = format!("the target container {target} is not in this sandbox");
+                return fail(ErrorKind::InvalidConfig(why));
+            }
+            if entry.statuses.version < 2 {
+                let what = "a target container in a pod that an earlier release started";
+                return fail(ErrorKind::Unsupported(what.into()));
+            }
+        }
         let kinds = self.inner.kinds.iter();
         let kind = kinds.clone().find(|k| k.takes(&config.image));
         let kind = kind.ok_or_else(|| {
@@ -149,6 +179,8 @@ impl ProcessRuntime {
             dir: &dir,
             pod_dir: &entry.dir,
             group: &group,
+            isolated: entry.record.isolated,
+            own_network: entry.record.own_network,
         };
         let done = match kind.prepare(&preparing).await {
             Ok(prepared) => self.write_down(&entry, &config, &dir, group.clone(), prepared),
@@ -199,6 +231,7 @@ impl ProcessRuntime {
             log,
             group,
             limits: (&config.resources).into(),
+            pid_target: config.pid_target.as_ref().map(|id| id.0.clone()),
         };
         let mut record = ContainerRecord::new(config, self.inner.env.wall().0);
         record.image_id = prepared.image_id;
@@ -257,15 +290,49 @@ fn inside(path: &str) -> PathBuf {
         .collect()
 }
 
-/// `SIGTERM`, `TERM`, `15` or nothing are 15.
+/// Parses a signal such as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`. Empty means `SIGTERM`.
 fn signal_number(name: &str) -> Option<i32> {
+    /// As glibc, Docker and containerd number it.
+    const SIGRTMIN: i32 = 34;
     if name.is_empty() {
         return Some(15);
     }
     if let Ok(number) = name.parse::<i32>() {
-        return (1..=64).contains(&number).then_some(number);
+        return (1..=LAST_SIGNAL).contains(&number).then_some(number);
     }
-    let name = name.strip_prefix("SIG").unwrap_or(name);
+    let name = name.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    for (prefix, base) in [("RTMIN", SIGRTMIN), ("RTMAX", LAST_SIGNAL)] {
+        let offset = match name.strip_prefix(prefix) {
+            Some("") => 0,
+            Some(offset) if offset.starts_with(['+', '-']) => offset.parse::<i8>().ok()?,
+            _ => continue,
+        };
+        return Some(base + i32::from(offset)).filter(|n| (SIGRTMIN..=LAST_SIGNAL).contains(n));
+    }
     let signal: nix::sys::signal::Signal = format!("SIG{name}").parse().ok()?;
     Some(signal as i32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_are_parsed_by_name_number_and_real_time_offset() {
+        for (name, number) in [
+            ("", Some(15)),
+            ("quit", Some(3)),
+            ("37", Some(37)),
+            ("SIGRTMIN", Some(34)),
+            ("SIGRTMIN+3", Some(37)),
+            ("RTMAX-1", Some(63)),
+            ("SIGRTMIN-1", None),
+            ("SIGRTMAX+1", None),
+            ("SIGRTMIN3", None),
+            ("65", None),
+        ] {
+            assert_eq!(signal_number(name), number, "{name}");
+        }
+    }
 }

@@ -36,6 +36,10 @@ impl Kind for HostPrograms {
             let kind = ErrorKind::InvalidConfig(format!("unknown extension {key}"));
             return Err(Error::new(kind, "create", &c.name));
         }
+        if p.sandbox.user_namespace.is_some() {
+            let kind = ErrorKind::Unsupported("a host program in a user namespace".into());
+            return Err(Error::new(kind, "create", &c.name));
+        }
         let begin = match c.command.is_empty() {
             true => vec![program.display().to_string()],
             false => c.command.clone(),
@@ -70,6 +74,10 @@ impl Kind for HostPrograms {
         let spec = serde_json::to_string(&spec).expect("a spec is plain data");
         let mut prepared = Prepared::new("host", spec, &c.image);
         prepared.notices = left_out(c);
+        if p.sandbox.share_pids || c.pid_target.is_some() {
+            let notice = "a program of the host stays in the node's PID namespace";
+            prepared.notices.push(notice.into());
+        }
         Ok(prepared)
     }
 

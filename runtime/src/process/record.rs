@@ -1,12 +1,12 @@
 //! What the agent leaves on disk about a pod, so that the next agent finds it: `sandbox.json`, and for each container a
 //! folder with `record.json`. Fields may be added, never taken away.
 
-use crate::{ContainerConfig, Dns, SandboxConfig};
+use crate::{ContainerConfig, Dns, IdRange, SandboxConfig};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
     fs,
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -18,6 +18,10 @@ pub(super) struct SandboxRecord {
     pub(super) created: u64,
     /// The control group of the pod; none when empty.
     pub(super) group: PathBuf,
+    /// Whether the shim created the pod's namespaces with the sandbox.
+    pub(super) isolated: bool,
+    /// Whether those include a network namespace.
+    pub(super) own_network: bool,
     pod_uid: String,
     attempt: u32,
     namespace: String,
@@ -32,6 +36,9 @@ pub(super) struct SandboxRecord {
     cgroup_parent: String,
     sysctls: BTreeMap<String, String>,
     dns: Option<(Vec<String>, Vec<String>, Vec<String>)>,
+    share_pids: bool,
+    user_namespace: Option<(u32, u32)>,
+    privileged: bool,
 }
 
 impl SandboxRecord {
@@ -40,6 +47,8 @@ impl SandboxRecord {
         Self {
             created,
             group,
+            isolated: false,
+            own_network: false,
             pod_uid: c.pod_uid,
             attempt: c.attempt,
             namespace: c.namespace,
@@ -54,6 +63,9 @@ impl SandboxRecord {
             cgroup_parent: c.cgroup_parent,
             sysctls: c.sysctls,
             dns: c.dns.map(|d| (d.servers, d.searches, d.options)),
+            share_pids: c.share_pids,
+            user_namespace: c.user_namespace.map(|r| (r.first_host_id, r.count)),
+            privileged: c.privileged,
         }
     }
 
@@ -76,6 +88,9 @@ impl SandboxRecord {
             searches,
             options,
         });
+        c.share_pids = r.share_pids;
+        c.user_namespace = r.user_namespace.map(|(first, n)| IdRange::new(first, n));
+        c.privileged = r.privileged;
         c
     }
 }
@@ -122,12 +137,12 @@ pub(super) fn private_dir(path: &Path) -> io::Result<()> {
 pub(super) fn store(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new);
-    let file = fs::File::options()
+    let mut file = fs::File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&new)?;
-    serde_json::to_writer(io::BufWriter::new(file), value)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
     fs::rename(new, path)
 }
 
@@ -151,10 +166,59 @@ pub(super) fn folders(path: &Path) -> Vec<(String, PathBuf)> {
     named
 }
 
+/// Removes a pod's folder, with the mount of its network namespace.
+pub(super) fn remove_pod(dir: &Path) -> io::Result<()> {
+    super::netns::unpin(dir);
+    remove(dir)
+}
+
 /// Removes a folder; one that is gone is no error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shim::wire::{Launch, Statuses};
+
+    const SANDBOX_V1: &str = r#"{"created":1,"group":"luthier-run/0123","pod_uid":"p","attempt":2,
+        "namespace":"default","name":"web","hostname":"web","labels":{},"annotations":{},
+        "host_network":false,"host_pid":false,"host_ipc":false,"log_directory":"/logs",
+        "cgroup_parent":"","sysctls":{"kernel.shmmni":"9"},"dns":[["10.0.0.1"],[],[]]}"#;
+    const LAUNCH_V1: &str = r#"{"version":1,"kind":"oci","spec":"{}","stdin":false,
+        "stdin_once":false,"tty":false,"log":"/logs/0.log","group":"","limits":{"cpu_shares":2,
+        "cpu_quota":null,"cpu_period":null,"memory":null,"pids":null,"oom_score_adj":1000}}"#;
+    const STATUSES_V1: &str = r#"{"version":1,"generation":2,"finished":false,
+        "containers":{"c":{"pid":7,"started":1,"ended":null,"notices":[]}}}"#;
+
+    #[test]
+    fn files_of_protocol_version_1_describe_a_pod_on_the_nodes_network() {
+        let record: SandboxRecord = serde_json::from_str(SANDBOX_V1).unwrap();
+        assert!(!record.isolated && !record.own_network);
+        let config = record.config();
+        assert_eq!((config.attempt, &*config.hostname), (2, "web"));
+        assert_eq!((config.share_pids, config.user_namespace), (false, None));
+        let launch: Launch = serde_json::from_str(LAUNCH_V1).unwrap();
+        assert_eq!(
+            (launch.limits.cpu_shares, launch.pid_target),
+            (Some(2), None)
+        );
+        let statuses: Statuses = serde_json::from_str(STATUSES_V1).unwrap();
+        assert!(statuses.containers["c"].state().is_running());
+    }
+
+    #[test]
+    fn namespace_options_survive_the_record() {
+        let config = SandboxConfig::new("p", 0u32)
+            .with_share_pids(true)
+            .with_privileged(true)
+            .with_user_namespace(IdRange::new(65536, 1000));
+        let text = serde_json::to_string(&SandboxRecord::new(&config, 0, PathBuf::new())).unwrap();
+        let record: SandboxRecord = serde_json::from_str(&text).unwrap();
+        assert_eq!(record.config(), config);
     }
 }

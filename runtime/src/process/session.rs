@@ -2,7 +2,7 @@
 
 use super::client;
 use crate::{
-    Command, Error, ErrorKind, Far, Output, Result, os,
+    Command, Error, ErrorKind, Far, Output, os,
     shim::wire::{Kind, Reply, decode, encode},
 };
 use bytes::Bytes;
@@ -214,15 +214,8 @@ async fn send_input(mut from: mpsc::Receiver<Command>, mut to: OwnedWriteHalf) {
     std::future::pending::<()>().await;
 }
 
-/// A connection to a port of the host's loopback.
-pub(super) async fn port(port: u16) -> Result<(crate::Session, impl Future<Output = ()>)> {
-    let connect = TcpStream::connect(("127.0.0.1", port)).await;
-    let stream = connect.map_err(|e| Error::failed("connect to", format!("port {port}"), e))?;
-    let (session, far) = crate::Session::new();
-    Ok((session, pump(far, stream)))
-}
-
-async fn pump(far: Far, stream: TcpStream) {
+/// Copies bytes between a session and a connection.
+pub(super) async fn pump(far: Far, stream: TcpStream) {
     let Far { mut input, output } = far;
     let (mut from, mut to) = stream.into_split();
     let reading = async {

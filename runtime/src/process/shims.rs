@@ -1,7 +1,7 @@
 //! The agent's connections to its shims: what they tell, and what is done when one has ended.
 
 use super::{
-    ProcessRuntime, client, leftovers, missing, record,
+    ProcessRuntime, client, leftovers, missing, netns, record,
     record::{ContainerRecord, SandboxRecord},
     session::{refused, unanswered},
     table::Entry,
@@ -130,7 +130,7 @@ impl ProcessRuntime {
             let Ok(Some(record)) = record::load::<SandboxRecord>(&dir.join("sandbox.json")) else {
                 // Its making was cut short
                 leftovers::settle(&self.inner.env, &dir, Path::new("")).await;
-                let _ = record::remove(&dir);
+                let _ = record::remove_pod(&dir);
                 continue;
             };
             let mut entry = Entry::new(record, dir.clone());
@@ -142,12 +142,17 @@ impl ProcessRuntime {
                     _ => self.release(&dir).await,
                 }
             }
+            let own_network = entry.record.own_network;
             self.table().insert(id.clone(), entry);
             let shim = dir.clone();
             let answer = self.blocking(move || client::call(&shim, &Request::Watch));
             match answer.await {
                 Ok((Reply::Done(statuses), ..)) => {
                     self.take_in(&id, statuses);
+                    let at = dir.clone();
+                    if own_network && let Err(e) = self.blocking(move || netns::pin(&at)).await {
+                        tracing::warn!(sandbox = %id, error = %e, "cannot mount the network namespace");
+                    }
                     self.watch(id, &dir);
                 }
                 _ => self.bury(&id).await,

@@ -1,6 +1,9 @@
 //! What the agent knows of its pods: records that it wrote, and the statuses that shims tell.
 
-use super::record::{ContainerRecord, SandboxRecord};
+use super::{
+    netns,
+    record::{ContainerRecord, SandboxRecord},
+};
 use crate::{
     ContainerId, ContainerView, PodView, SandboxConfig, SandboxId, SandboxNetwork, SandboxView,
     shim::wire::{Status, Statuses},
@@ -44,6 +47,13 @@ impl Entry {
     pub(super) fn status(&self, id: &ContainerId) -> Status {
         let known = self.statuses.containers.get(&id.0);
         known.cloned().unwrap_or_default()
+    }
+
+    pub(super) fn network(&self) -> SandboxNetwork {
+        match self.record.own_network {
+            true => SandboxNetwork::AttachTo(netns::path(&self.dir)),
+            false => SandboxNetwork::Host,
+        }
     }
 
     pub(super) fn container_dir(&self, id: &ContainerId) -> PathBuf {
@@ -117,7 +127,7 @@ impl Table {
         for (id, entry) in self.entries(Some(pod_uid)) {
             let c = &entry.config;
             let created = Wall(entry.record.created);
-            let mut s = SandboxView::new(id.clone(), c.attempt, SandboxNetwork::Host, created);
+            let mut s = SandboxView::new(id.clone(), c.attempt, entry.network(), created);
             s.ready = entry.ready;
             s.namespace.clone_from(&c.namespace);
             s.name.clone_from(&c.name);

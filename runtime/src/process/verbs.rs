@@ -1,16 +1,18 @@
 //! [`ContainerRuntime`] for [`ProcessRuntime`].
 
-use super::{ProcessRuntime, leftovers, missing, record, session};
+use super::{ProcessRuntime, leftovers, missing, netns, record, session};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
     EXEC_OUTPUT_LIMIT, Error, ErrorKind, ExecOutput, Hint, ImageService, Output, PodStats, PodView,
-    Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, Session, State,
-    StreamRequest, cgroup::Group, shim::wire::Request,
+    Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork, Session,
+    State, StreamRequest, cgroup::Group, shim::wire::Request,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use std::{
     collections::BTreeMap,
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     os::{fd::OwnedFd, unix::net::UnixStream},
     path::PathBuf,
     time::Duration,
@@ -42,6 +44,37 @@ impl ProcessRuntime {
             return Err(Error::new(kind, op, &id.0));
         }
         self.ask(op, &sandbox, &id.0, request).await
+    }
+
+    /// Connects from inside a sandbox to the first of `addresses` that accepts.
+    async fn connect(
+        &self,
+        sandbox: &SandboxId,
+        addresses: &[SocketAddr],
+    ) -> Result<tokio::net::TcpStream> {
+        let network = self
+            .table()
+            .get(sandbox)
+            .filter(|e| e.ready)
+            .map(|e| e.network());
+        let network = network.ok_or_else(|| missing("connect from", &sandbox.0))?;
+        let mut first_error = None;
+        for &address in addresses {
+            let socket = match network.clone() {
+                SandboxNetwork::AttachTo(path) => {
+                    self.blocking(move || netns::socket_in(&path, address))
+                        .await
+                }
+                _ => netns::socket(address),
+            };
+            match async { socket?.connect(address).await }.await {
+                Ok(stream) => return Ok(stream),
+                Err(e) => drop(first_error.get_or_insert(e)),
+            }
+        }
+        let tried: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+        let error = first_error.unwrap_or_else(|| io::ErrorKind::InvalidInput.into());
+        Err(Error::failed("connect to", tried.join(" or "), error))
     }
 }
 
@@ -84,7 +117,7 @@ impl ContainerRuntime for ProcessRuntime {
             for container in entry.containers.keys() {
                 this.release(&entry.container_dir(container)).await;
             }
-            record::remove(&entry.dir).map_err(|e| Error::failed("remove", &id.0, e))?;
+            record::remove_pod(&entry.dir).map_err(|e| Error::failed("remove", &id.0, e))?;
             this.table().remove(&id);
             this.inner.hints.changed(&pod);
             Ok(())
@@ -256,15 +289,23 @@ impl ContainerRuntime for ProcessRuntime {
                 Ok(session)
             }
             StreamRequest::PortForward { sandbox, port } => {
-                if self.table().get(&sandbox).is_none_or(|e| !e.ready) {
-                    return Err(missing("forward to", &sandbox.0));
-                }
-                let (session, work) = session::port(port).await?;
+                let localhost = [
+                    (Ipv4Addr::LOCALHOST, port).into(),
+                    (Ipv6Addr::LOCALHOST, port).into(),
+                ];
+                let stream = self.connect(&sandbox, &localhost).await?;
+                let (session, far) = Session::new();
+                let work = session::pump(far, stream);
                 env.spawn(format!("port {port} of {sandbox}"), work)
                     .detach();
                 Ok(session)
             }
         }
+    }
+
+    async fn dial(&self, sandbox: &SandboxId, address: SocketAddr) -> Result<std::net::TcpStream> {
+        let stream = self.connect(sandbox, &[address]).await?.into_std();
+        stream.map_err(|e| Error::failed("connect to", address.to_string(), e))
     }
 
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {

@@ -1,20 +1,17 @@
 //! What the shim does when an agent asks.
 
 use super::{
-    Io, Launcher, Started,
+    Io, Launcher, Namespaces, Started,
     connection::{Connection, Role},
     container::{Container, pipes, read_launch},
     log::Log,
+    namespaces::set_sysctls,
     supervisor::{Supervisor, clocks},
-    wire::{Kind, Launch, Reply, Request, Statuses, VERSION},
+    wire::{Isolation, Kind, Launch, Reply, Request, Statuses, VERSION},
 };
 use crate::os;
-use nix::{
-    poll::PollFlags,
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-use std::{os::fd::OwnedFd, time::Duration};
+use nix::{poll::PollFlags, sched::CloneFlags};
+use std::{fs::File, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 impl Supervisor {
     pub(super) fn serve(&mut self, id: u64, flags: PollFlags) {
@@ -65,6 +62,17 @@ impl Supervisor {
                 self.stopping = true;
                 connection.role = Role::Shutdown;
                 return;
+            }
+            Request::Isolate(isolation) => self.isolate(isolation),
+            Request::NetworkNamespace => {
+                let namespace = self.namespaces.get(CloneFlags::CLONE_NEWNET);
+                match namespace.map(|fd| fd.try_clone_to_owned()) {
+                    Some(Ok(fd)) => {
+                        return connection.reply_with(&Reply::Done(Statuses::default()), &[fd]);
+                    }
+                    Some(Err(e)) => Reply::Failed(e.to_string()),
+                    None => Reply::NotFound,
+                }
             }
             Request::Start { id } => self.start(&id),
             Request::Stop {
@@ -118,6 +126,44 @@ impl Supervisor {
         }
     }
 
+    fn isolate(&mut self, isolation: Isolation) -> Reply {
+        if self.namespaces.are_created() || !self.containers.is_empty() {
+            return Reply::WrongState("the pod's namespaces are already decided".into());
+        }
+        // Otherwise host programs keep the node's host name and IPC, until a launcher joins
+        let for_host_programs = isolation.network || !isolation.sysctls.is_empty();
+        let created = Namespaces::create(&isolation).and_then(|namespaces| {
+            if for_host_programs {
+                namespaces.join()?;
+            }
+            Ok(namespaces)
+        });
+        match created {
+            Ok(namespaces) => {
+                self.namespaces = Arc::new(namespaces);
+                self.pending_sysctls = isolation.interface_sysctls;
+                Reply::Done(self.statuses())
+            }
+            Err(e) => Reply::Failed(format!("the pod's namespaces: {e}")),
+        }
+    }
+
+    /// Completes the pod's namespaces, and gives a new container those that it joins.
+    fn assign_namespaces(&mut self, new: &mut Container) -> Result<(), String> {
+        new.namespaces = self.namespaces.clone();
+        set_sysctls(&self.pending_sysctls).map_err(|e| e.to_string())?;
+        self.pending_sysctls.clear();
+        if let Some(id) = &new.launch.pid_target {
+            let target = self.running(id);
+            let target = target.map_err(|_| format!("the target container {id} is not running"))?;
+            let pid = self.containers[target].status.pid;
+            let namespace = File::open(format!("/proc/{pid}/ns/pid"))
+                .map_err(|e| format!("PID namespace of the target container {id}: {e}"))?;
+            new.target_pids = Some(namespace.into());
+        }
+        Ok(())
+    }
+
     fn start(&mut self, id: &str) -> Reply {
         if self.containers.iter().any(|c| c.id == id) {
             return Reply::Done(self.statuses());
@@ -132,7 +178,9 @@ impl Supervisor {
             Err(e) => return Reply::Failed(format!("launch.json: {e}")),
         };
         let mut new = Container::new(id, dir, launch);
-        let started = launch_container(&mut new, &mut self.launchers);
+        let started = self
+            .assign_namespaces(&mut new)
+            .and_then(|()| launch_container(&mut new, &mut self.launchers));
         self.generation += 1;
         let wall = clocks().1;
         let reply = match started {
@@ -173,8 +221,7 @@ impl Supervisor {
                 let first = c.kill_at.is_none();
                 c.kill_at = Some(c.kill_at.map_or(now + grace, |at| at.min(now + grace)));
                 if first && !grace.is_zero() && c.died.is_none() {
-                    let signal = Signal::try_from(signal).unwrap_or(Signal::SIGTERM);
-                    let _ = kill(Pid::from_raw(c.status.pid), signal);
+                    let _ = os::send_signal(c.status.pid, signal);
                 }
             }
             Some(_) => {}

@@ -1,5 +1,5 @@
 use super::{
-    Launcher, Place,
+    Launcher, Namespaces, Place,
     log::{Log, Stream},
     wire::{Ended, Launch, Limits, Status},
 };
@@ -8,11 +8,12 @@ use crate::{
     marked::{kill_all, marked},
     os,
 };
-use nix::{errno::Errno, unistd};
+use nix::{errno::Errno, sched::CloneFlags, unistd};
 use std::{
     io::ErrorKind,
-    os::fd::OwnedFd,
+    os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Instant,
 };
 
@@ -35,6 +36,9 @@ pub(super) struct Container {
     pub(super) kill_at: Option<Instant>,
     /// Its first process ended: exit code and signal.
     pub(super) died: Option<(i32, Option<i32>)>,
+    pub(super) namespaces: Arc<Namespaces>,
+    /// The PID namespace of [`Launch::pid_target`].
+    pub(super) target_pids: Option<OwnedFd>,
 }
 
 impl Container {
@@ -52,6 +56,8 @@ impl Container {
             log: Log::default(),
             kill_at: None,
             died: None,
+            namespaces: Arc::default(),
+            target_pids: None,
         }
     }
 
@@ -63,6 +69,11 @@ impl Container {
             group: self.group.as_ref(),
             oom_score_adj: self.launch.limits.oom_score_adj,
             memory_limit: self.launch.limits.memory,
+            namespaces: &self.namespaces,
+            pid_namespace: match &self.target_pids {
+                Some(target) => Some(target.as_fd()),
+                None => self.namespaces.get(CloneFlags::CLONE_NEWPID),
+            },
         }
     }
 

@@ -1,7 +1,7 @@
 //! The shim's one loop: signals, sockets, pipes and deadlines of one pod.
 
 use super::{
-    Launcher,
+    Launcher, Namespaces,
     connection::{Connection, Role},
     container::Container,
     log::Stream,
@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     marked::kill_all,
+    os,
     procfs::{Stat, processes},
 };
 use nix::{
@@ -17,15 +18,19 @@ use nix::{
     sys::{
         signal::{SigSet, Signal, kill},
         signalfd::{SfdFlags, SignalFd},
-        wait::{WaitPidFlag, WaitStatus, waitpid},
+        wait::{WaitPidFlag, waitpid},
     },
     unistd::Pid,
 };
 use std::{
     collections::BTreeMap,
     fs,
-    os::{fd::AsFd, unix::net::UnixListener},
+    os::{
+        fd::AsFd,
+        unix::{net::UnixListener, process::ExitStatusExt},
+    },
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -44,6 +49,9 @@ pub(super) struct Supervisor {
     saved: u64,
     pub(super) stopping: bool,
     finished: bool,
+    pub(super) namespaces: Arc<Namespaces>,
+    /// Sysctls that are set before the first container starts.
+    pub(super) pending_sysctls: Vec<(String, String)>,
 }
 
 /// Whose descriptor is ready.
@@ -77,6 +85,8 @@ pub(super) fn run(
         saved: 0,
         stopping: false,
         finished: false,
+        namespaces: Arc::default(),
+        pending_sysctls: Vec::new(),
     };
     loop {
         let pause = s.look_after();
@@ -279,15 +289,11 @@ impl Supervisor {
 
     /// Takes in all children that ended.
     fn reap(&mut self) {
-        loop {
-            let (pid, code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid.as_raw(), code, None),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                    (pid.as_raw(), 128 + signal as i32, Some(signal as i32))
-                }
-                Err(Errno::EINTR) => continue,
-                _ => return,
-            };
+        while let Some((pid, status)) = os::reap_child() {
+            let signal = status.signal();
+            let code = status.code().unwrap_or(128 + signal.unwrap_or(0));
+            // No process can start in a PID namespace whose init has died
+            self.stopping |= self.namespaces.init() == Some(pid);
             let main = self
                 .containers
                 .iter_mut()

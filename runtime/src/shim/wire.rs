@@ -9,8 +9,9 @@ use luthier_env::Wall;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
-/// Raised when an older shim could misunderstand.
-pub(crate) const VERSION: u32 = 1;
+/// Raised when an older shim could misunderstand. Version 2 added [`Request::Isolate`],
+/// [`Request::NetworkNamespace`] and [`Launch::pid_target`].
+pub(crate) const VERSION: u32 = 2;
 /// No payload is longer.
 const LONGEST: usize = 16 << 20;
 
@@ -98,6 +99,29 @@ pub(crate) enum Request {
     ReopenLog { id: String },
     /// Kill all, then end.
     Shutdown,
+    /// Create the pod's namespaces. Sent once, before the first container starts.
+    Isolate(Isolation),
+    /// Return the descriptor of the pod's network namespace with the reply.
+    NetworkNamespace,
+}
+
+/// The namespaces that a pod has of its own, and their settings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Isolation {
+    /// The first host ID and the size of the user namespace.
+    pub(crate) ids: Option<(u32, u32)>,
+    pub(crate) network: bool,
+    pub(crate) ipc: bool,
+    pub(crate) uts: bool,
+    pub(crate) hostname: String,
+    pub(crate) pids: bool,
+    /// The pod's cgroup, for process 1 of the PID namespace; none when empty.
+    pub(crate) group: PathBuf,
+    /// Paths below `/proc/sys`, and values.
+    pub(crate) sysctls: Vec<(String, String)>,
+    /// Sysctls of interfaces that the network plugin adds. Set before the first container starts.
+    pub(crate) interface_sysctls: Vec<(String, String)>,
 }
 
 /// What a shim answers.
@@ -195,6 +219,9 @@ pub(crate) struct Launch {
     /// The control group that is made for it; none when empty.
     pub(crate) group: PathBuf,
     pub(crate) limits: Limits,
+    /// The container whose PID namespace it joins.
+    #[serde(default)]
+    pub(crate) pid_target: Option<String>,
 }
 
 /// [`Resources`](crate::Resources) on the wire.

@@ -1,0 +1,62 @@
+//! Process 1 of a pod's shared PID namespace. It keeps the namespace alive and reaps orphans.
+//!
+//! Containers see this process, and one with `CAP_SYS_PTRACE` can follow its `/proc/1/root` and
+//! `/proc/1/fd`. So it keeps no directory, descriptor or privilege of the node.
+
+use super::namespaces::become_user;
+use crate::os;
+use nix::{
+    mount::{MntFlags, MsFlags, mount, umount2},
+    sched::{CloneFlags, unshare},
+    sys::{prctl, signal::Signal},
+    unistd::{chdir, pause, pivot_root, setsid},
+};
+use std::io::{self, Read, Write};
+
+/// The user of Kubernetes' pause image.
+const UID: u32 = 65535;
+const READY: &str = "ready";
+
+/// Starts it as the first child of a process that has unshared its PID namespace, and returns its
+/// PID once it is confined. `id_count` is the size of the pod's user namespace, if it has one.
+pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
+    let uid = id_count.map_or(UID, |count| UID.min(count - 1));
+    let (mut reader, mut writer) = io::pipe()?;
+    let pid = os::run_in_child(move || match confine(uid) {
+        Ok(()) => {
+            let _ = writer.write_all(READY.as_bytes());
+            os::close_all_and(|| {
+                loop {
+                    pause();
+                }
+            })
+        }
+        Err(e) => drop(write!(writer, "{e}")),
+    })?;
+    let mut report = String::new();
+    reader.read_to_string(&mut report)?;
+    match report == READY {
+        true => Ok(pid),
+        false => Err(io::Error::other(format!("init process: {report}"))),
+    }
+}
+
+fn confine(uid: u32) -> io::Result<()> {
+    setsid()?;
+    prctl::set_name(c"pause")?;
+    // The kernel then reaps its children
+    os::ignore_signal(Signal::SIGCHLD)?;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    let none = None::<&str>;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+    // Any directory serves as the mount point of the empty root
+    let tmpfs = Some("tmpfs");
+    mount(tmpfs, "/proc", tmpfs, MsFlags::MS_RDONLY, Some("mode=555"))?;
+    chdir("/proc")?;
+    pivot_root(".", ".")?;
+    umount2(".", MntFlags::MNT_DETACH)?;
+    chdir("/")?;
+    become_user(uid)?;
+    prctl::set_no_new_privs()?;
+    Ok(prctl::set_dumpable(false)?)
+}
