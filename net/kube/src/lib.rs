@@ -1,6 +1,7 @@
 //! What Kubernetes says about the network, in the terms of `luthier-net`.
 //!
 //! [`Services`] is a control loop that tells any [`luthier_net::ServiceDataplane`] where Services lead, from the Services and EndpointSlices of the API.
+//! [`DnsRecords`] fills a [`luthier_net_dns::Zone`] from the same objects.
 //!
 //! ```no_run
 //! use luthier_core::{Options, Runner};
@@ -24,8 +25,10 @@
 //! # What a restart does
 //! Nothing is kept: once everything has been read, the dataplane is told all of it, and from then on what changes.
 
+mod dns;
 mod endpoints;
 mod services;
 mod table;
 
+pub use dns::DnsRecords;
 pub use services::{Feed, Services};

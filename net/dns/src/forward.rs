@@ -1,0 +1,199 @@
+//! Lookups at the upstream name servers: failover, sharing of equal lookups, and the cache.
+
+mod cache;
+mod exchange;
+pub(crate) mod resolv_conf;
+
+use crate::message::Answer;
+use cache::Cache;
+use exchange::{Failure, exchange};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, WeakShared},
+    stream::FuturesUnordered,
+};
+use hickory_proto::{
+    op::ResponseCode,
+    rr::{Name, RecordType},
+};
+use luthier_env::{Env, Mono};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+const MAX_LOOKUPS: usize = 512;
+/// Below the 5 s after which glibc and musl give up on a query.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this long without a response the next upstream is asked as well.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// An upstream that did not respond is asked last for this long.
+const DEMOTION: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Everything that an upstream's response depends on.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Question {
+    pub(crate) name: Name,
+    pub(crate) kind: RecordType,
+    pub(crate) dnssec_ok: bool,
+    pub(crate) checking_disabled: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Forwarder {
+    env: Env,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    upstreams: Vec<SocketAddr>,
+    demoted_until: BTreeMap<SocketAddr, Mono>,
+    cache: Cache,
+    /// A lookup is polled by the queries that wait for it, and ends with the last of them.
+    lookups: BTreeMap<Question, WeakShared<BoxFuture<'static, Answer>>>,
+    next_warning: Mono,
+}
+
+impl Forwarder {
+    pub(crate) fn new(env: Env) -> Self {
+        let state = Mutex::default();
+        Self { env, state }
+    }
+
+    /// Replaces the upstreams. What the old ones answered is forgotten.
+    pub(crate) fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
+        let mut state = self.state();
+        if state.upstreams != upstreams {
+            tracing::info!(?upstreams, "cluster DNS forwards to these name servers");
+            state.upstreams = upstreams;
+            state.demoted_until.clear();
+            state.cache = Cache::default();
+        }
+    }
+
+    /// Returns the answer if it needs no lookup: a cached one, or SERVFAIL without upstreams.
+    pub(crate) fn cached(&self, question: &Question) -> Option<Answer> {
+        let state = self.state();
+        if state.upstreams.is_empty() {
+            return Some(Answer::error(ResponseCode::ServFail));
+        }
+        state.cache.get(question, self.env.now())
+    }
+
+    /// Asks the upstreams, or joins a lookup of the same question.
+    pub(crate) async fn lookup(self: &Arc<Self>, question: Question) -> Answer {
+        let lookup = {
+            let mut state = self.state();
+            match state.lookups.get(&question).and_then(WeakShared::upgrade) {
+                Some(lookup) => Some(lookup),
+                None if state.lookups.len() >= MAX_LOOKUPS => None,
+                None => {
+                    let registration = Registration(self.clone(), question.clone());
+                    let lookup = registration.run().boxed().shared();
+                    state
+                        .lookups
+                        .extend(lookup.downgrade().map(|l| (question, l)));
+                    Some(lookup)
+                }
+            }
+        };
+        match lookup {
+            Some(lookup) => lookup.await,
+            None => self.fail(&format!("{MAX_LOOKUPS} lookups are already in progress")),
+        }
+    }
+
+    async fn ask(&self, question: &Question) -> Answer {
+        let mut queue = self.upstreams_by_health();
+        let mut silent = BTreeSet::new();
+        let mut attempts = FuturesUnordered::new();
+        let mut deadline = self.env.sleep(LOOKUP_TIMEOUT);
+        let mut unreachable = None;
+        loop {
+            // Earlier attempts stay open: a slow upstream may still be the only one that works.
+            if let Some(upstream) = queue.pop_front() {
+                queue.push_back(upstream);
+                silent.insert(upstream);
+                attempts.push(exchange(&self.env, upstream, question).map(move |r| (upstream, r)));
+            }
+            let (upstream, result) = luthier_env::select! {
+                done = attempts.next() => match done {
+                    Some(done) => done,
+                    None => break,
+                },
+                () = &mut deadline => {
+                    unreachable = Some(format!("no response from {silent:?} in {LOOKUP_TIMEOUT:?}"));
+                    break;
+                }
+                () = self.env.sleep(RETRY_INTERVAL) => continue,
+            };
+            silent.remove(&upstream);
+            queue.retain(|other| *other != upstream);
+            match result {
+                Ok(response) => {
+                    self.demote(silent);
+                    let mut state = self.state();
+                    state.demoted_until.remove(&upstream);
+                    return state.cache.insert(question, response, self.env.now());
+                }
+                // This may concern the one name, so the upstream keeps its rank.
+                Err(Failure::Code(ResponseCode::ServFail)) => {}
+                Err(Failure::Code(code)) => unreachable = Some(format!("{upstream}: {code}")),
+                Err(Failure::Io(error)) => {
+                    self.demote([upstream]);
+                    unreachable = Some(format!("{upstream}: {error}"));
+                }
+            }
+        }
+        match unreachable {
+            Some(cause) => self.fail(&format!("{} {}: {cause}", question.name, question.kind)),
+            None => Answer::error(ResponseCode::ServFail),
+        }
+    }
+
+    /// Returns the upstreams in their configured order, those that failed lately last.
+    fn upstreams_by_health(&self) -> VecDeque<SocketAddr> {
+        let (state, now) = (self.state(), self.env.now());
+        let mut upstreams = state.upstreams.clone();
+        upstreams.sort_by_key(|u| state.demoted_until.get(u).is_some_and(|until| now < *until));
+        upstreams.into()
+    }
+
+    fn demote(&self, upstreams: impl IntoIterator<Item = SocketAddr>) {
+        let until = self.env.now() + DEMOTION;
+        let demoted = upstreams.into_iter().map(|upstream| (upstream, until));
+        self.state().demoted_until.extend(demoted);
+    }
+
+    fn fail(&self, cause: &str) -> Answer {
+        let (mut state, now) = (self.state(), self.env.now());
+        if now >= state.next_warning {
+            state.next_warning = now + WARNING_INTERVAL;
+            tracing::warn!("cluster DNS cannot forward a query: {cause}");
+        }
+        Answer::error(ResponseCode::ServFail)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A lookup's entry in [`State::lookups`], removed when the lookup ends or is abandoned.
+struct Registration(Arc<Forwarder>, Question);
+
+impl Registration {
+    async fn run(self) -> Answer {
+        self.0.ask(&self.1).await
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.state().lookups.remove(&self.1);
+    }
+}

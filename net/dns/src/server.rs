@@ -1,0 +1,238 @@
+//! The server: its sockets, its tasks and its upstreams.
+
+mod quota;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod udp;
+
+use crate::{
+    Error, ErrorKind, Zone,
+    forward::{Forwarder, resolv_conf::ResolvConf},
+    resolver::Resolver,
+};
+use luthier_env::{Env, Task};
+use socket2::{Domain, Socket, Type};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::net::{TcpListener, UdpSocket};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a port that the kernel chose for UDP may turn out to be taken for TCP.
+const MAX_BIND_ATTEMPTS: usize = 32;
+/// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+
+/// The settings of a [`Server`]. By default there is no upstream, and other names give SERVFAIL.
+#[derive(Clone, Debug)]
+pub struct Options {
+    address: SocketAddr,
+    resolv_conf: Option<PathBuf>,
+    upstreams: Vec<SocketAddr>,
+    aliases: Vec<IpAddr>,
+}
+
+impl Options {
+    /// Listens on `address` for UDP and TCP. With port 0 the kernel chooses one port for both.
+    ///
+    /// No interface needs to have the address yet. Prefer it to an unspecified address, with which
+    /// the kernel chooses the source of each UDP response by route.
+    pub fn new(address: SocketAddr) -> Self {
+        Self {
+            address,
+            resolv_conf: None,
+            upstreams: vec![],
+            aliases: vec![],
+        }
+    }
+
+    /// Forwards to the name servers of this file, which is read again every five seconds. A file
+    /// that is missing or names none is logged and gives no upstream.
+    pub fn with_resolv_conf(mut self, path: impl Into<PathBuf>) -> Self {
+        self.resolv_conf = Some(path.into());
+        self
+    }
+
+    /// Forwards to these name servers, ahead of those of a resolv.conf.
+    pub fn with_upstreams(mut self, upstreams: impl IntoIterator<Item = SocketAddr>) -> Self {
+        self.upstreams = upstreams.into_iter().collect();
+        self
+    }
+
+    /// Names other addresses that lead to this server, such as the cluster DNS address. They are
+    /// never used as upstreams.
+    pub fn with_aliases(mut self, aliases: impl IntoIterator<Item = IpAddr>) -> Self {
+        self.aliases = aliases.into_iter().collect();
+        self
+    }
+
+    /// Returns whether a query to `upstream` would arrive at this server.
+    fn is_own(&self, upstream: SocketAddr) -> bool {
+        let (ip, own) = (upstream.ip(), self.address.ip());
+        // Linux delivers what is sent to the unspecified address to loopback.
+        let same_host = ip == own
+            || (ip.is_unspecified() && own.is_loopback())
+            || (own.is_unspecified() && std::net::UdpSocket::bind((ip, 0)).is_ok());
+        self.aliases.contains(&ip) || (upstream.port() == self.address.port() && same_host)
+    }
+
+    /// Reads the resolv.conf and returns the upstreams to use. Blocks.
+    fn load(&self) -> ResolvConf {
+        let file = self.resolv_conf.as_deref().map(ResolvConf::read);
+        let ResolvConf {
+            name_servers,
+            mut problems,
+        } = file.unwrap_or_default();
+        let all = self.upstreams.iter().copied().chain(name_servers);
+        let (own, name_servers): (Vec<_>, Vec<_>) = all.partition(|u| self.is_own(*u));
+        problems.extend(own.iter().map(|u| format!("{u} is this server itself")));
+        if name_servers.is_empty() && self.resolv_conf.is_some() {
+            problems.push("no name server, so names outside the cluster do not resolve".into());
+        }
+        ResolvConf {
+            name_servers,
+            problems,
+        }
+    }
+}
+
+/// A running DNS server. Dropping it stops it.
+#[derive(Debug)]
+pub struct Server {
+    address: SocketAddr,
+    tasks: Vec<Task<()>>,
+}
+
+impl Server {
+    /// Binds the address and serves `zone` on tasks of `env`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Bind`] if the port is taken or needs privileges.
+    pub async fn start(env: &Env, zone: Zone, mut options: Options) -> Result<Self, Error> {
+        let requested = options.address;
+        let bound = bind(requested).map_err(|e| Error::new(ErrorKind::Bind, requested, e));
+        let (address, udp, tcp) = bound?;
+        options.address = address;
+
+        let forwarder = Arc::new(Forwarder::new(env.clone()));
+        let mut upstreams = Upstreams {
+            env: env.clone(),
+            options: Arc::new(options),
+            forwarder: forwarder.clone(),
+            loaded: ResolvConf::default(),
+        };
+        upstreams.reload().await;
+        let resolver = Arc::new(Resolver { zone, forwarder });
+        let mut tasks = vec![
+            env.spawn("dns udp", udp::serve(env.clone(), udp, resolver.clone())),
+            env.spawn("dns tcp", tcp::serve(env.clone(), tcp, resolver)),
+        ];
+        if upstreams.options.resolv_conf.is_some() {
+            tasks.push(env.spawn("dns resolv.conf", upstreams.follow()));
+        }
+        Ok(Self { address, tasks })
+    }
+
+    /// Returns the address that the server listens on, with the port that was bound.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the port, which is the same for UDP and TCP.
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
+    /// Stops the server and waits for its tasks. Queries in progress get no response.
+    pub async fn stop(mut self) {
+        self.tasks.iter().for_each(Task::abort);
+        for task in std::mem::take(&mut self.tasks) {
+            let _aborted = task.await;
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(Task::abort);
+    }
+}
+
+/// Keeps a forwarder's upstreams equal to the configured ones.
+struct Upstreams {
+    env: Env,
+    options: Arc<Options>,
+    forwarder: Arc<Forwarder>,
+    loaded: ResolvConf,
+}
+
+impl Upstreams {
+    async fn follow(mut self) {
+        loop {
+            self.env.sleep(RELOAD_INTERVAL).await;
+            self.reload().await;
+        }
+    }
+
+    async fn reload(&mut self) {
+        let options = self.options.clone();
+        let Ok(loaded) = self.env.blocking(move || options.load()).await else {
+            return;
+        };
+        if loaded.problems != self.loaded.problems {
+            let path = self.options.resolv_conf.as_deref();
+            let source = path.map_or("upstreams".into(), |path| path.to_string_lossy());
+            for problem in &loaded.problems {
+                tracing::warn!("cluster DNS: {source}: {problem}");
+            }
+        }
+        self.forwarder.set_upstreams(loaded.name_servers.clone());
+        self.loaded = loaded;
+    }
+}
+
+fn bind(address: SocketAddr) -> io::Result<(SocketAddr, UdpSocket, TcpListener)> {
+    let mut attempts = 1;
+    loop {
+        match bind_once(address) {
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrInUse
+                    && address.port() == 0
+                    && attempts < MAX_BIND_ATTEMPTS =>
+            {
+                attempts += 1;
+            }
+            result => return result,
+        }
+    }
+}
+
+fn bind_once(address: SocketAddr) -> io::Result<(SocketAddr, UdpSocket, TcpListener)> {
+    let udp = socket(address, Type::DGRAM)?;
+    udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    udp.bind(&address.into())?;
+    let udp = UdpSocket::from_std(udp.into())?;
+    let address = udp.local_addr()?;
+
+    let tcp = socket(address, Type::STREAM)?;
+    tcp.set_reuse_address(true)?;
+    tcp.bind(&address.into())?;
+    tcp.listen(1024)?;
+    Ok((address, udp, TcpListener::from_std(tcp.into())?))
+}
+
+fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    socket.set_nonblocking(true)?;
+    #[cfg(target_os = "linux")]
+    match address {
+        SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+        SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+    }
+    Ok(socket)
+}
