@@ -71,6 +71,8 @@ impl Identity {
         let mut all: Vec<_> = member_of
             .chain(wanted.supplemental_groups.iter().copied())
             .collect();
+        // Or a set-group-ID program would let it drop its primary group (CVE-2023-25173)
+        all.push(gid);
         all.sort_unstable();
         all.dedup();
         let home = line.and_then(|l| l.get(5)).filter(|home| !home.is_empty());
@@ -122,13 +124,13 @@ mod tests {
     #[test]
     fn names_and_numbers_mean_what_the_image_says() {
         let nobody = User::default();
-        let web = (33, 34, vec![50], "/var/www".to_owned());
-        assert_eq!(find(&nobody, ""), Ok((0, 0, vec![], "/root".into())));
+        let web = (33, 34, vec![34, 50], "/var/www".to_owned());
+        assert_eq!(find(&nobody, ""), Ok((0, 0, vec![0], "/root".into())));
         assert_eq!(find(&nobody, "web"), Ok(web.clone()));
         assert_eq!(find(&nobody, "33"), Ok(web));
         assert_eq!(
             find(&nobody, "1000:www"),
-            Ok((1000, 34, vec![], "/".into()))
+            Ok((1000, 34, vec![34], "/".into()))
         );
         assert!(find(&nobody, "ghost").is_err());
         assert!(find(&nobody, "web:ghosts").is_err());
@@ -141,6 +143,9 @@ mod tests {
             gid: None,
             supplemental_groups: vec![7, 7],
         };
-        assert_eq!(find(&wanted, "web:www"), Ok((1000, 0, vec![7], "/".into())));
+        assert_eq!(
+            find(&wanted, "web:www"),
+            Ok((1000, 0, vec![0, 7], "/".into()))
+        );
     }
 }

@@ -1,29 +1,32 @@
 //! Starts containers with libcontainer, inside the shim: never in a process with threads.
 
-use crate::layer::make_folder;
+mod diagnosis;
+mod exec;
+mod program;
+mod rootfs;
+mod stdio;
+
+use diagnosis::ErrorLog;
 use libcontainer::{
-    container::builder::ContainerBuilder,
-    oci_spec::runtime::Spec,
+    container::{Container, builder::ContainerBuilder},
+    oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Spec},
     syscall::syscall::SyscallType,
-    workload::{Executor, ExecutorError, ExecutorValidationError, default::DefaultExecutor},
 };
-use luthier_runtime::shim::{Io, Launcher, Place, Started, fresh_signals, set_oom_score};
-use nix::{
-    mount::{MntFlags, MsFlags, mount, umount2},
-    sched::{CloneFlags, unshare},
-};
+use luthier_runtime::shim::{Io, Launcher, Place, Started, set_oom_score};
+use nix::sched::{CloneFlags, unshare};
+use rootfs::{Detour, SharedMemory};
 use serde::{Deserialize, Serialize};
 use std::{
-    fs,
-    io::ErrorKind,
-    os::{
-        fd::{AsRawFd, FromRawFd, OwnedFd},
-        unix::net::UnixListener,
-    },
+    fmt::Display,
+    fs, io,
+    os::fd::{AsRawFd, BorrowedFd},
     path::{Path, PathBuf},
 };
+use stdio::Console;
 
 /// What the launcher needs to know besides the `config.json` in the container's folder.
+///
+/// Shims of earlier releases read both, so no field may be removed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Bundle {
     /// Where `layers` are.
@@ -37,6 +40,7 @@ pub(crate) struct Bundle {
     /// Empty for the node's.
     pub(crate) hostname: String,
     pub(crate) host_ipc: bool,
+    /// Empty if they were set with the sandbox.
     pub(crate) sysctls: Vec<(String, String)>,
     /// Made in the container if it is missing.
     pub(crate) working_dir: PathBuf,
@@ -45,9 +49,8 @@ pub(crate) struct Bundle {
 /// Starts OCI containers.
 #[derive(Debug, Default)]
 pub(crate) struct Oci {
-    /// Whether this shim has the pod's namespaces. Its containers then have them too.
-    ready: bool,
-    execs: u64,
+    /// Set by the first start, when the shim enters the pod's namespaces.
+    shared_memory: Option<SharedMemory>,
 }
 
 impl Launcher for Oci {
@@ -56,83 +59,170 @@ impl Launcher for Oci {
     }
 
     fn start(&mut self, place: &Place<'_>, io: Io) -> Result<Started, String> {
-        let bundle = read(place)?;
-        if !self.ready {
-            enter(&bundle).map_err(|e| format!("the pod's namespaces: {e}"))?;
-            self.ready = true;
+        let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
+        let shared_memory = match &mut self.shared_memory {
+            Some(created) => created,
+            none => {
+                enter_pod(place, &bundle).context("enter the pod's namespaces")?;
+                none.insert(SharedMemory::create(&bundle).context("create /dev/shm")?)
+            }
+        };
+        let _detour = Detour::begin().context("create a mount namespace")?;
+        shared_memory.mount().context("mount /dev/shm")?;
+        let config = place.dir.join("config.json");
+        let mut spec = Spec::load(&config).map_err(|e| causes(&e))?;
+        let mounts = spec.mounts().clone().unwrap_or_default();
+        rootfs::create_working_dir_in_volume(&bundle, &spec)?;
+        let root = match place.namespaces.user() {
+            Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
+            None => rootfs::mount_root(&bundle)?,
+        };
+        if add_shared_namespaces(place, &mut spec) {
+            spec.save(&config).map_err(|e| causes(&e))?;
         }
-        mount_root(&bundle).map_err(|e| format!("the root file system: {e}"))?;
-        make_folder(&bundle.own.join("root"), &bundle.working_dir)
-            .map_err(|e| format!("the working directory: {e}"))?;
-        let (builder, console) = builder(place, io)?;
-        let built = builder
-            .as_init(place.dir)
-            .with_systemd(false)
-            .with_detach(true)
-            .build();
-        let mut container = built.map_err(|e| causes(&e))?;
-        let pid = container.pid().map(|pid| pid.as_raw());
-        let pid = pid.ok_or("it has no process")?;
-        let terminal = console.map(|c| c.receive()).transpose()?;
-        let mut started = Started::new(pid, terminal);
-        if let Some(group) = place.group {
-            group
-                .join(pid)
-                .map_err(|e| format!("its control group: {e}"))?;
-        }
-        if let Some(score) = place.oom_score_adj {
-            started.notices.extend(set_oom_score(pid, score));
-        }
-        // Only now does its program begin
-        container.start().map_err(|e| causes(&e))?;
-        Ok(started)
+        let uid = host_uid(place, &spec);
+        let log = ErrorLog::new().context("memfd_create")?;
+        let (mut container, console) = log.during(|| create(place, io, uid)).map_err(|why| {
+            let is_mount = why.contains("rootfs");
+            match (diagnosis::faulty_mount(&mounts, &root), log.first()) {
+                (Some(fault), _) if is_mount => fault,
+                (_, Some(detail)) if is_mount => format!("{why}: {detail}"),
+                _ => why,
+            }
+        })?;
+        let pid = container.pid().ok_or("it has no process")?;
+        // The process waits for its start, and would do so for ever
+        begin(place, &mut container, pid.as_raw(), console, uid).inspect_err(|_| {
+            let pid = nix::unistd::Pid::from_raw(pid.as_raw());
+            let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
+        })
     }
 
     fn exec(
         &mut self,
         place: &Place<'_>,
-        _main: i32,
+        main: i32,
         command: &[String],
         io: Io,
     ) -> Result<Started, String> {
-        self.execs += 1;
-        let file = place.dir.join(format!("exec-{}.json", self.execs));
-        let text = |e: std::io::Error| e.to_string();
-        let spec = Spec::load(place.dir.join("config.json")).map_err(|e| e.to_string())?;
-        let mut process = spec.process().clone().ok_or("it has no process")?;
-        process.set_args(Some(command.to_vec()));
-        let terminal = matches!(io, Io::Terminal);
-        process.set_terminal(Some(terminal));
-        let mut env = process.env().clone().unwrap_or_default();
-        if terminal && !env.iter().any(|variable| variable.starts_with("TERM=")) {
-            env.push("TERM=xterm".into());
-        }
-        process.set_env(Some(env));
-        let json = serde_json::to_vec(&process).map_err(|e| e.to_string())?;
-        fs::write(&file, json).map_err(text)?;
-        let (builder, console) = builder(place, io)?;
-        let built = builder
-            .as_tenant()
-            .with_process(Some(&file))
-            .with_detach(true)
-            .build();
-        let _ = fs::remove_file(file);
-        let pid = built.map_err(|e| causes(&e))?.as_raw();
-        let terminal = console.map(|c| c.receive()).transpose()?;
-        Ok(Started::new(pid, terminal))
+        exec::run(place, main, command, io)
     }
 
     fn clean(&mut self, place: &Place<'_>) {
-        let Ok(bundle) = read(place) else { return };
-        if !bundle.layers.is_empty() {
-            let _ = umount2(&bundle.own.join("root"), MntFlags::MNT_DETACH);
-        }
         let _ = fs::remove_dir_all(place.dir.join("state"));
     }
 }
 
-fn read(place: &Place<'_>) -> Result<Bundle, String> {
-    serde_json::from_str(place.spec).map_err(|e| format!("bad spec: {e}"))
+/// Moves the shim, and so all containers that it starts, into the pod's namespaces.
+fn enter_pod(place: &Place<'_>, bundle: &Bundle) -> io::Result<()> {
+    if place.namespaces.are_created() {
+        return place.namespaces.join();
+    }
+    // An agent of protocol version 1 leaves them to the first container
+    let mut new = CloneFlags::empty();
+    new.set(CloneFlags::CLONE_NEWIPC, !bundle.host_ipc);
+    new.set(CloneFlags::CLONE_NEWUTS, !bundle.hostname.is_empty());
+    unshare(new)?;
+    if !bundle.hostname.is_empty() {
+        nix::unistd::sethostname(&bundle.hostname)?;
+    }
+    for (name, value) in &bundle.sysctls {
+        fs::write(Path::new("/proc/sys").join(name.replace('.', "/")), value)?;
+    }
+    Ok(())
+}
+
+/// Makes `spec` join the user and PID namespaces that the shim holds but is not in. Returns
+/// whether there are any.
+fn add_shared_namespaces(place: &Place<'_>, spec: &mut Spec) -> bool {
+    let user = place.namespaces.user().map(|(fd, _)| fd);
+    let linux = spec.linux_mut().get_or_insert_default();
+    let namespaces = linux.namespaces_mut().get_or_insert_default();
+    let mut join = |kind, fd: BorrowedFd<'_>| {
+        let mut namespace = LinuxNamespace::default();
+        // libcontainer's processes inherit the descriptor
+        let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
+        namespace.set_typ(kind).set_path(Some(path.into()));
+        namespaces.retain(|other| other.typ() != kind);
+        namespaces.push(namespace);
+    };
+    if let Some(fd) = user {
+        join(LinuxNamespaceType::User, fd);
+    }
+    if let Some(fd) = place.pid_namespace {
+        join(LinuxNamespaceType::Pid, fd);
+    }
+    user.is_some() || place.pid_namespace.is_some()
+}
+
+/// Creates the container's process, which waits to be started.
+fn create(place: &Place<'_>, io: Io, uid: u32) -> Result<(Container, Option<Console>), String> {
+    let state = place.dir.join("state");
+    fs::create_dir_all(&state).context(state.display())?;
+    let builder = ContainerBuilder::new(place.id.to_owned(), SyscallType::default())
+        .with_root_path(state)
+        .map_err(|e| causes(&e))?
+        .with_executor(program::Program);
+    let (builder, console) = match io {
+        Io::Pipes(pipes) => {
+            stdio::chown_pipes(&pipes, uid).context("chown the pipes")?;
+            let [stdin, stdout, stderr] = pipes;
+            let builder = builder.with_stdin(stdin).with_stdout(stdout);
+            (builder.with_stderr(stderr), None)
+        }
+        Io::Terminal => {
+            let console = Console::new(place.dir).context("its terminal")?;
+            (
+                builder.with_console_socket(Some(&console.path)),
+                Some(console),
+            )
+        }
+    };
+    let init = builder.as_init(place.dir).with_systemd(false);
+    let container = init.with_detach(true).build().map_err(|e| causes(&e))?;
+    Ok((container, console))
+}
+
+/// Applies what is set from outside, then lets the created process run its program.
+fn begin(
+    place: &Place<'_>,
+    container: &mut Container,
+    pid: i32,
+    console: Option<Console>,
+    uid: u32,
+) -> Result<Started, String> {
+    let terminal = console.map(Console::receive).transpose();
+    let terminal = terminal.context("its terminal")?;
+    if let Some(terminal) = &terminal {
+        stdio::chown_terminal(terminal, uid).context("chown the terminal")?;
+    }
+    let mut started = Started::new(pid, terminal);
+    if let Some(group) = place.group {
+        group.join(pid).context("its control group")?;
+    }
+    if let Some(score) = place.oom_score_adj {
+        started.notices.extend(set_oom_score(pid, score));
+    }
+    container.start().map_err(|e| causes(&e))?;
+    Ok(started)
+}
+
+/// Returns the ID that the container's user has on the node.
+fn host_uid(place: &Place<'_>, spec: &Spec) -> u32 {
+    let uid = spec.process().as_ref().map_or(0, |p| p.user().uid());
+    let first = place.namespaces.user().map(|(_, ids)| ids.first_host_id);
+    first.unwrap_or(0) + uid
+}
+
+/// Prefixes an error with the operation that failed.
+trait Context<T> {
+    fn context(self, what: impl Display) -> Result<T, String>;
+}
+
+impl<T, E: Display> Context<T> for Result<T, E> {
+    fn context(self, what: impl Display) -> Result<T, String> {
+        self.map_err(|e| format!("{what}: {e}"))
+    }
 }
 
 /// An error with all that lies below it.
@@ -147,138 +237,4 @@ fn causes(e: &dyn std::error::Error) -> String {
         below = e.source();
     }
     text
-}
-
-/// Gives this process, and so all containers of the pod, mounts, host name and IPC of their own. They go when it goes.
-fn enter(bundle: &Bundle) -> std::io::Result<()> {
-    let mut new = CloneFlags::CLONE_NEWNS;
-    new.set(CloneFlags::CLONE_NEWIPC, !bundle.host_ipc);
-    new.set(CloneFlags::CLONE_NEWUTS, !bundle.hostname.is_empty());
-    unshare(new)?;
-    let none = None::<&str>;
-    // What the host mounts later is seen here, not the other way round
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-    if !bundle.hostname.is_empty() {
-        nix::unistd::sethostname(&bundle.hostname)?;
-    }
-    let shm = bundle.pod.join("shm");
-    match fs::create_dir(&shm) {
-        Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
-        _ => {}
-    }
-    if bundle.host_ipc {
-        let flags = MsFlags::MS_BIND;
-        mount(Some("/dev/shm"), &shm, none, flags, none)?;
-    } else {
-        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NODEV;
-        let options = Some("mode=1777,size=64m");
-        mount(Some("shm"), &shm, Some("tmpfs"), flags, options)?;
-    }
-    for (name, value) in &bundle.sysctls {
-        let path = Path::new("/proc/sys").join(name.replace('.', "/"));
-        fs::write(path, value)?;
-    }
-    Ok(())
-}
-
-/// Puts the image's layers over each other, with what the container writes on top.
-fn mount_root(bundle: &Bundle) -> std::io::Result<()> {
-    if bundle.layers.is_empty() {
-        return Ok(());
-    }
-    let own = bundle.own.display();
-    let options = format!(
-        "lowerdir={},upperdir={own}/upper,workdir={own}/work",
-        bundle.layers.join(":")
-    );
-    // The options must fit into a page, so the layers are named from their own folder
-    std::env::set_current_dir(bundle.content.join("layers"))?;
-    let mounted = mount(
-        Some("overlay"),
-        &bundle.own.join("root"),
-        Some("overlay"),
-        MsFlags::empty(),
-        Some(&*options),
-    );
-    std::env::set_current_dir("/")?;
-    Ok(mounted?)
-}
-
-fn builder(place: &Place<'_>, io: Io) -> Result<(ContainerBuilder, Option<Console>), String> {
-    let state = place.dir.join("state");
-    fs::create_dir_all(&state).map_err(|e| e.to_string())?;
-    let mut builder = ContainerBuilder::new(place.id.to_owned(), SyscallType::default())
-        .with_root_path(state)
-        .map_err(|e| causes(&e))?
-        .with_executor(Fresh);
-    match io {
-        Io::Pipes([stdin, stdout, stderr]) => {
-            builder = builder
-                .with_stdin(stdin)
-                .with_stdout(stdout)
-                .with_stderr(stderr);
-            Ok((builder, None))
-        }
-        Io::Terminal => {
-            let console = Console::new(place.dir).map_err(|e| format!("its terminal: {e}"))?;
-            let builder = builder.with_console_socket(Some(&console.path));
-            Ok((builder, Some(console)))
-        }
-    }
-}
-
-/// Where libcontainer sends the outer end of a terminal that it made inside the container.
-struct Console {
-    path: PathBuf,
-    listener: UnixListener,
-}
-
-impl Console {
-    fn new(dir: &Path) -> std::io::Result<Self> {
-        let path = dir.join("tty");
-        let _ = fs::remove_file(&path);
-        // Its path may be longer than sockets allow
-        std::env::set_current_dir(dir)?;
-        let listener = UnixListener::bind("tty");
-        std::env::set_current_dir("/")?;
-        Ok(Self {
-            path,
-            listener: listener?,
-        })
-    }
-
-    #[allow(unsafe_code, reason = "received descriptors come as numbers")]
-    fn receive(self) -> Result<OwnedFd, String> {
-        use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
-        let _ = fs::remove_file(&self.path);
-        let (stream, _) = self.listener.accept().map_err(|e| e.to_string())?;
-        let mut space = nix::cmsg_space!([i32; 1]);
-        let mut name = [0; 64];
-        let mut parts = [std::io::IoSliceMut::new(&mut name)];
-        let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let got = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), flags)
-            .map_err(|e| e.to_string())?;
-        let mut messages = got.cmsgs().map_err(|e| e.to_string())?;
-        match messages.next() {
-            Some(ControlMessageOwned::ScmRights(fds)) if fds.len() == 1 => {
-                // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
-                Ok(unsafe { OwnedFd::from_raw_fd(fds[0]) })
-            }
-            _ => Err("no terminal came".into()),
-        }
-    }
-}
-
-/// Begins programs with the signals that they expect.
-#[derive(Clone)]
-struct Fresh;
-
-impl Executor for Fresh {
-    fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        fresh_signals().map_err(|e| ExecutorError::Other(e.to_string()))?;
-        DefaultExecutor {}.exec(spec)
-    }
-    fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        DefaultExecutor {}.validate(spec)
-    }
 }

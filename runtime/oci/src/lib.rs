@@ -2,8 +2,13 @@
 //!
 //! [`open`] gives a [`ProcessRuntime`] that runs containers of images, and programs of the host (`host:/bin/sh`) beside
 //! them. Both have the same shim, logs, streams and limits; they differ only in how a container is made. Here it is made by
-//! libcontainer, inside the shim: root file system from the image's layers, processes, IPC, host name and mounts of its
-//! own, on the node's network.
+//! libcontainer, inside the shim: a root file system from the image's layers, and mounts and
+//! processes of its own, in the pod's network, IPC, UTS and user namespaces.
+//!
+//! In a user namespace the image and the volumes are idmapped mounts, so files keep their owners
+//! on disk. That needs Linux 6.3 and file systems that support it; otherwise the start fails and
+//! names the path. Mounts never propagate to the node, and the node's `/dev` cannot be mounted at
+//! `/dev`.
 //!
 //! ```no_run
 //! use luthier_env::Env;
@@ -29,8 +34,10 @@
 
 mod archive;
 mod attributes;
+mod capabilities;
 mod config;
 mod content;
+mod devices;
 mod flatten;
 mod identity;
 mod images;

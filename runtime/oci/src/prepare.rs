@@ -1,17 +1,19 @@
 //! Turns an unpacked image and a container's configuration into a bundle for the shim.
 
 use crate::{
+    capabilities,
     config::Execution,
-    flatten,
+    devices, flatten,
     identity::{self, Identity},
     launcher::Bundle,
-    spec::{Known, Node, spec, working_dir},
+    spec::{CGROUPS, Known, spec, working_dir},
 };
-use luthier_runtime::{Error, ErrorKind, Prepared, Preparing, Result, Seccomp};
+use luthier_runtime::{Error, ErrorKind, Prepared, Preparing, Propagation, Result, Seccomp};
 use std::{
-    fs, io,
-    os::unix::fs::{FileTypeExt, MetadataExt},
-    path::PathBuf,
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
 };
 
 /// An unpacked image, as the content store provides it for one container.
@@ -46,10 +48,14 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
     let passwd = identity::read(&unpacked, "etc/passwd");
     let group = identity::read(&unpacked, "etc/group");
     let identity = Identity::find(&c.user, &user, &passwd, &group).map_err(invalid)?;
+    check(p, &identity).map_err(invalid)?;
     share(p).map_err(broken)?;
     let own = image.own;
     for folder in ["root", "upper", "work"] {
-        fs::create_dir_all(own.join(folder)).map_err(broken)?;
+        let path = own.join(folder);
+        fs::create_dir_all(&path).map_err(broken)?;
+        // It becomes the mode of the container's root directory, so the umask must not apply
+        fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(broken)?;
     }
     // One that has the same layer twice needs it once: overlayfs refuses it otherwise
     let mut names: Vec<String> = Vec::new();
@@ -65,13 +71,15 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
         }
         names.clear();
     }
-    let devices = devices(c).map_err(broken)?;
+    let devices = devices::of(c).map_err(broken)?;
     let working_dir = working_dir(c, &execution);
     let known = Known {
         image: execution.clone(),
         identity,
         root: own.join("root"),
-        ours: capabilities(),
+        ours: capabilities::ours(),
+        hierarchies: hierarchies(),
+        masked: thermal_throttles(),
         devices,
     };
     let json = spec(p, &known).to_string();
@@ -92,6 +100,17 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
     let bundle = serde_json::to_string(&bundle).expect("a bundle is plain data");
     let mut prepared = Prepared::new("oci", bundle, &image.id);
     prepared.stop_signal = execution.stop_signal.unwrap_or_default();
+    prepared.notices = capabilities::notices(c, known.ours);
+    for mount in c
+        .mounts
+        .iter()
+        .filter(|m| m.propagation == Propagation::Bidirectional)
+    {
+        let path = mount.container_path.display();
+        prepared
+            .notices
+            .push(format!("mounts below {path} do not propagate to the node"));
+    }
     if c.seccomp != Seccomp::Unconfined && !c.privileged {
         let notice = "no seccomp profile is applied: this runtime has none yet";
         prepared.notices.push(notice.into());
@@ -99,15 +118,50 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
     Ok(prepared)
 }
 
+/// Rejects a configuration that cannot be carried out.
+fn check(p: &Preparing<'_>, identity: &Identity) -> std::result::Result<(), String> {
+    let c = p.container;
+    for mount in &c.mounts {
+        let (source, target) = (mount.host_path.display(), mount.container_path.display());
+        if let Err(e) = fs::metadata(&mount.host_path) {
+            return Err(format!("mount {source} at {target}: {e}"));
+        }
+        // libcontainer would create and replace entries in it
+        if mount.container_path == Path::new("/dev") && mount.host_path.join("null").exists() {
+            return Err(format!(
+                "mount {source} at /dev: not supported; mount it at another path, such as /host/dev"
+            ));
+        }
+    }
+    let Some(ids) = p.sandbox.user_namespace else {
+        return Ok(());
+    };
+    let mut used = identity.groups.iter().chain([&identity.uid]);
+    if let Some(id) = used.find(|id| **id >= ids.count) {
+        let last = ids.count - 1;
+        return Err(format!(
+            "the user or group {id} is outside the pod's user namespace, which has 0 to {last}"
+        ));
+    }
+    match c.devices.iter().find(|d| d.host_path != d.container_path) {
+        Some(device) => Err(format!(
+            "the device {} must keep its path in a user namespace",
+            device.host_path.display()
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Writes the files that the pod's containers share, once.
 fn share(p: &Preparing<'_>) -> io::Result<()> {
     let s = p.sandbox;
-    let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let of_node = |path| fs::read_to_string(path).unwrap_or_default();
+    let hosts = match p.own_network {
+        true => "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".into(),
+        false => of_node("/etc/hosts"),
+    };
     let (hosts, hostname) = match s.hostname.is_empty() || s.host_network {
-        true => (
-            hosts,
-            fs::read_to_string("/etc/hostname").unwrap_or_default(),
-        ),
+        true => (hosts, of_node("/etc/hostname")),
         false => (
             format!("{}\n127.0.0.1\t{}\n", hosts.trim_end(), s.hostname),
             format!("{}\n", s.hostname),
@@ -115,7 +169,7 @@ fn share(p: &Preparing<'_>) -> io::Result<()> {
     };
     let resolv = match &s.dns {
         Some(dns) => dns.render(),
-        None => fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
+        None => of_node("/etc/resolv.conf"),
     };
     for (name, text) in [
         ("hosts", hosts),
@@ -124,14 +178,19 @@ fn share(p: &Preparing<'_>) -> io::Result<()> {
     ] {
         let path = p.pod_dir.join(name);
         if !path.exists() {
-            fs::write(path, text)?;
+            fs::write(&path, text)?;
+            fs::set_permissions(path, Permissions::from_mode(0o644))?;
         }
     }
     Ok(())
 }
 
-/// Kernel parameters of the pod's own namespaces. Those of others would change the node.
+/// Returns the sysctls that a shim of protocol version 1 sets at the first start. Its pods have
+/// an IPC namespace only.
 fn sysctls(p: &Preparing<'_>) -> std::result::Result<Vec<(String, String)>, String> {
+    if p.isolated {
+        return Ok(Vec::new());
+    }
     let ipc = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
     let all = p.sandbox.sysctls.iter();
     all.map(|(name, value)| {
@@ -144,58 +203,35 @@ fn sysctls(p: &Preparing<'_>) -> std::result::Result<Vec<(String, String)>, Stri
     .collect()
 }
 
-/// The devices that a container is given: all if it is privileged.
-fn devices(c: &luthier_runtime::ContainerConfig) -> io::Result<Vec<Node>> {
-    let mut wanted: Vec<(PathBuf, PathBuf, String)> = c
-        .devices
-        .iter()
-        .map(|d| {
-            (
-                d.host_path.clone(),
-                d.container_path.clone(),
-                d.permissions.clone(),
-            )
-        })
-        .collect();
-    if c.privileged {
-        // Those that each container has of its own are not taken from the host
-        let own = [
-            "console", "ptmx", "tty", "null", "zero", "full", "random", "urandom",
-        ];
-        for entry in fs::read_dir("/dev")? {
-            let path = entry?.path();
-            if !own.iter().any(|name| path.ends_with(name)) {
-                wanted.push((path.clone(), path, "rwm".into()));
-            }
-        }
-    }
-    let mut nodes = Vec::new();
-    for (host, path, access) in wanted {
-        let is = fs::metadata(&host)?;
-        let kind = match is.file_type() {
-            t if t.is_char_device() => 'c',
-            t if t.is_block_device() => 'b',
-            _ if c.privileged => continue,
-            _ => {
-                let why = format!("{} is no device", host.display());
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-            }
-        };
-        nodes.push(Node {
-            path,
-            kind,
-            major: nix::sys::stat::major(is.rdev()),
-            minor: nix::sys::stat::minor(is.rdev()),
-            access,
-        });
-    }
-    Ok(nodes)
+/// Lists the node's cgroup v1 hierarchies in which libcontainer gives each container a cgroup.
+fn hierarchies() -> Vec<String> {
+    const CONTROLLERS: [&str; 12] = [
+        "blkio",
+        "cpu",
+        "cpuacct",
+        "cpuset",
+        "devices",
+        "freezer",
+        "hugetlb",
+        "memory",
+        "net_cls",
+        "net_prio",
+        "perf_event",
+        "pids",
+    ];
+    let all = fs::read_dir(CGROUPS).into_iter().flatten().flatten();
+    let names = all.filter_map(|entry| entry.file_name().into_string().ok());
+    names
+        .filter(|name| name.split(',').any(|part| CONTROLLERS.contains(&part)))
+        .filter(|name| Path::new(CGROUPS).join(name).join("tasks").exists())
+        .collect()
 }
 
-/// What this process may do, a bit for each capability (proc(5), `CapEff`).
-fn capabilities() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("CapEff:"));
-    line.and_then(|l| u64::from_str_radix(l.trim(), 16).ok())
-        .unwrap_or(0)
+/// Lists the directories with the processors' thermal throttling counters, a side channel.
+fn thermal_throttles() -> Vec<String> {
+    let cpus = fs::read_dir("/sys/devices/system/cpu");
+    let cpus = cpus.into_iter().flatten().flatten();
+    let paths = cpus.map(|cpu| cpu.path().join("thermal_throttle"));
+    let present = paths.filter(|path| path.exists());
+    present.map(|path| path.display().to_string()).collect()
 }

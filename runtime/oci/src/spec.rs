@@ -1,77 +1,15 @@
 //! The runtime specification's `config.json` for a container: a pure function of what is known of it.
 
-use crate::{config::Execution, identity::Identity};
-use luthier_runtime::{ContainerConfig, Preparing, Propagation};
+use crate::{capabilities, config::Execution, devices::Node, identity::Identity};
+use luthier_runtime::{ContainerConfig, Mount, Preparing, Propagation};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-/// What containers may do unless told otherwise: the same as with containerd and Docker.
-const CAPABILITIES: [&str; 14] = [
-    "AUDIT_WRITE",
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "MKNOD",
-    "NET_BIND_SERVICE",
-    "NET_RAW",
-    "SETFCAP",
-    "SETGID",
-    "SETPCAP",
-    "SETUID",
-    "SYS_CHROOT",
-];
-
-/// All that Linux 6 knows, in the order of their numbers (capability.h).
-const ALL: [&str; 41] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "DAC_READ_SEARCH",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "LINUX_IMMUTABLE",
-    "NET_BIND_SERVICE",
-    "NET_BROADCAST",
-    "NET_ADMIN",
-    "NET_RAW",
-    "IPC_LOCK",
-    "IPC_OWNER",
-    "SYS_MODULE",
-    "SYS_RAWIO",
-    "SYS_CHROOT",
-    "SYS_PTRACE",
-    "SYS_PACCT",
-    "SYS_ADMIN",
-    "SYS_BOOT",
-    "SYS_NICE",
-    "SYS_RESOURCE",
-    "SYS_TIME",
-    "SYS_TTY_CONFIG",
-    "MKNOD",
-    "LEASE",
-    "AUDIT_WRITE",
-    "AUDIT_CONTROL",
-    "SETFCAP",
-    "MAC_OVERRIDE",
-    "MAC_ADMIN",
-    "SYSLOG",
-    "WAKE_ALARM",
-    "BLOCK_SUSPEND",
-    "AUDIT_READ",
-    "PERFMON",
-    "BPF",
-    "CHECKPOINT_RESTORE",
-];
-
-/// Parts of `/proc` and `/sys` that tell of the host.
-const MASKED: [&str; 10] = [
+/// Parts of `/proc` and `/sys` that tell of the host (Kubernetes: pkg/securitycontext/util.go).
+const MASKED: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
+    "/proc/interrupts",
     "/proc/kcore",
     "/proc/keys",
     "/proc/latency_stats",
@@ -79,6 +17,7 @@ const MASKED: [&str; 10] = [
     "/proc/scsi",
     "/proc/timer_list",
     "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
 /// Parts of `/proc` that change the host.
@@ -90,17 +29,8 @@ const READ_ONLY: [&str; 5] = [
     "/proc/sysrq-trigger",
 ];
 
-/// A device node, as the specification wants it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Node {
-    pub(crate) path: PathBuf,
-    /// `c` or `b`.
-    pub(crate) kind: char,
-    pub(crate) major: u64,
-    pub(crate) minor: u64,
-    /// Any of `rwm`.
-    pub(crate) access: String,
-}
+/// The mount point of cgroups, on the node and in containers.
+pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// What is known besides the config.
 #[derive(Clone, Debug, Default)]
@@ -112,6 +42,10 @@ pub(crate) struct Known {
     /// What this process itself may do: nobody can give more.
     pub(crate) ours: u64,
     pub(crate) devices: Vec<Node>,
+    /// The names of the cgroup v1 hierarchies in [`CGROUPS`]; none with cgroup v2.
+    pub(crate) hierarchies: Vec<String>,
+    /// Paths to mask besides the fixed ones.
+    pub(crate) masked: Vec<String>,
 }
 
 /// Program and arguments (Kubernetes: "Define a Command and Arguments for a Container").
@@ -129,34 +63,41 @@ pub(crate) fn command(c: &ContainerConfig, image: &Execution) -> Vec<String> {
 /// The `config.json`.
 pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
     let c = p.container;
-    let capabilities = capabilities(c, known.ours);
-    // Who is not root gets them only from set-uid programs, as with other runtimes
-    let held = match known.identity.uid {
-        0 => capabilities.clone(),
-        _ => Vec::new(),
-    };
-    let device = |n: &Node| json!({ "path": n.path, "type": n.kind, "major": n.major, "minor": n.minor, "fileMode": 0o666, "uid": 0, "gid": 0 });
+    // Also for other users than root: exec clears them, but with no_new_privs a file's
+    // capabilities are granted only if they were permitted before
+    let capabilities = capabilities::of(c, known.ours);
+    let device = |n: &Node| json!({ "path": n.path, "type": n.kind, "major": n.major, "minor": n.minor, "fileMode": n.mode, "uid": n.uid, "gid": n.gid });
     let rule = |n: &Node| json!({ "allow": true, "type": n.kind, "major": n.major, "minor": n.minor, "access": n.access });
     let mut rules = vec![json!({ "allow": c.privileged, "access": "rwm" })];
-    rules.extend(known.devices.iter().map(rule));
+    if !c.privileged {
+        rules.extend(known.devices.iter().map(rule));
+    }
     let mut namespaces = vec![json!({ "type": "mount" })];
     if !p.sandbox.host_pid {
         namespaces.push(json!({ "type": "pid" }));
     }
-    let hidden = |paths: &[&str]| match c.privileged {
-        true => json!([]),
-        false => json!(paths),
-    };
+    if known.hierarchies.is_empty() && !c.privileged {
+        namespaces.push(json!({ "type": "cgroup" }));
+    }
+    let (mut masked, mut read_only) = (Vec::new(), Vec::new());
+    if !c.privileged {
+        masked.extend(MASKED);
+        masked.extend(known.masked.iter().map(String::as_str));
+        read_only.extend(READ_ONLY);
+        // The tmpfs that holds the hierarchies has to be writable while they are mounted
+        read_only.extend((!known.hierarchies.is_empty()).then_some(CGROUPS));
+    }
     json!({
         "ociVersion": "1.0.2",
         "root": { "path": known.root, "readonly": c.read_only_root },
-        "mounts": mounts(p),
+        "mounts": mounts(p, known),
         "process": {
             "terminal": c.tty,
             "user": {
                 "uid": known.identity.uid,
                 "gid": known.identity.gid,
                 "additionalGids": known.identity.groups,
+                "umask": 0o022,
             },
             "args": command(c, &known.image),
             "env": environment(p, known),
@@ -164,8 +105,10 @@ pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
             "noNewPrivileges": c.no_new_privileges,
             "capabilities": {
                 "bounding": capabilities,
-                "effective": held,
-                "permitted": held,
+                "effective": capabilities,
+                "permitted": capabilities,
+                "inheritable": [],
+                "ambient": [],
             },
         },
         "linux": {
@@ -173,8 +116,8 @@ pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
             "namespaces": namespaces,
             "devices": known.devices.iter().map(device).collect::<Vec<_>>(),
             "resources": { "devices": rules },
-            "maskedPaths": hidden(&MASKED),
-            "readonlyPaths": hidden(&READ_ONLY),
+            "maskedPaths": masked,
+            "readonlyPaths": read_only,
         },
     })
 }
@@ -184,24 +127,6 @@ pub(crate) fn working_dir(c: &ContainerConfig, image: &Execution) -> String {
     let all = [Some(&c.working_dir), image.working_dir.as_ref()];
     let first = all.into_iter().flatten().find(|dir| !dir.is_empty());
     first.map_or("/", |dir| dir).to_owned()
-}
-
-fn capabilities(c: &ContainerConfig, ours: u64) -> Vec<String> {
-    let name = |given: &String| {
-        let upper = given.to_uppercase();
-        upper.strip_prefix("CAP_").unwrap_or(&upper).to_owned()
-    };
-    let dropped: Vec<_> = c.drop_capabilities.iter().map(name).collect();
-    let added: Vec<_> = c.add_capabilities.iter().map(name).collect();
-    let has = |list: &[String], what: &str| list.iter().any(|n| n == "ALL" || n == what);
-    let wanted = |what: &str| {
-        let by_default = CAPABILITIES.contains(&what) && !has(&dropped, what);
-        c.privileged || by_default || has(&added, what)
-    };
-    let all = ALL.iter().enumerate();
-    all.filter(|(number, what)| ours & (1 << number) != 0 && wanted(what))
-        .map(|(_, what)| format!("CAP_{what}"))
-        .collect()
 }
 
 fn environment(p: &Preparing<'_>, known: &Known) -> Vec<String> {
@@ -239,58 +164,78 @@ pub(crate) const SHARED: [(&str, &str); 4] = [
     ("shm", "/dev/shm"),
 ];
 
-fn mounts(p: &Preparing<'_>) -> Vec<Value> {
-    let system = |at: &str, kind: &str, options: &[&str]| json!({ "destination": at, "type": kind, "source": kind, "options": options });
-    let sys = match p.container.privileged {
-        true => vec!["nosuid", "noexec", "nodev"],
-        false => vec!["nosuid", "noexec", "nodev", "ro"],
-    };
-    let mut mounts = vec![
-        system("/proc", "proc", &["nosuid", "noexec", "nodev"]),
-        system(
-            "/dev",
-            "tmpfs",
-            &["nosuid", "strictatime", "mode=755", "size=65536k"],
-        ),
-        system(
-            "/dev/pts",
-            "devpts",
-            &[
-                "nosuid",
-                "noexec",
-                "newinstance",
-                "ptmxmode=0666",
-                "mode=0620",
-                "gid=5",
-            ],
-        ),
-        system("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        system("/sys", "sysfs", &sys),
-        system(
-            "/sys/fs/cgroup",
-            "cgroup",
-            &["nosuid", "noexec", "nodev", "relatime", "ro"],
-        ),
-    ];
+fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
     let own = &p.container.mounts;
     let is_given = |at: &str| own.iter().any(|m| m.container_path == Path::new(at));
-    for (name, at) in SHARED {
-        if !is_given(at) {
-            let source = p.pod_dir.join(name);
-            mounts.push(json!({ "destination": at, "type": "bind", "source": source, "options": ["rbind", "rprivate", "rw"] }));
-        }
-    }
-    let mut own: Vec<_> = own.iter().collect();
-    // What lies in another one comes after it
-    own.sort_by_key(|m| m.container_path.components().count());
-    mounts.extend(own.iter().map(|m| {
+    let shared = SHARED.iter().filter(|(_, at)| !is_given(at));
+    let shared = shared.map(|(name, at)| Mount::new(p.pod_dir.join(name), at));
+    let mut volumes: Vec<_> = shared.chain(own.iter().cloned()).collect();
+    // Parents first
+    volumes.sort_by_key(|m| {
+        let parts = m.container_path.components();
+        parts.filter(|p| matches!(p, Component::Normal(_))).count()
+    });
+    let mut mounts = system_mounts(p, known);
+    mounts.extend(volumes.iter().map(|m| {
         let propagation = match m.propagation {
             Propagation::Private => "rprivate",
             Propagation::HostToContainer => "rslave",
             Propagation::Bidirectional => "rshared",
         };
         let access = if m.read_only { "ro" } else { "rw" };
-        json!({ "destination": m.container_path, "type": "bind", "source": m.host_path, "options": ["rbind", propagation, access] })
+        let at = Path::new("/").join(&m.container_path);
+        bind(&m.host_path, &at, &[propagation, access])
     }));
     mounts
+}
+
+fn system_mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
+    let system = |at: &str, kind: &str, options: &[&str]| json!({ "destination": at, "type": kind, "source": kind, "options": options });
+    let access = if p.container.privileged { "rw" } else { "ro" };
+    let plain = ["nosuid", "noexec", "nodev"];
+    let guarded = ["nosuid", "noexec", "nodev", access];
+    let terminals = [
+        "nosuid",
+        "noexec",
+        "newinstance",
+        "ptmxmode=0666",
+        "mode=0620",
+        "gid=5",
+    ];
+    let mut mounts = vec![
+        system("/proc", "proc", &plain),
+        system(
+            "/dev",
+            "tmpfs",
+            &["nosuid", "strictatime", "mode=755", "size=65536k"],
+        ),
+        system("/dev/pts", "devpts", &terminals),
+        system("/dev/mqueue", "mqueue", &plain),
+        // Only the owner of the network namespace may mount a sysfs
+        match p.sandbox.user_namespace.is_some() && !p.own_network {
+            true => bind(Path::new("/sys"), Path::new("/sys"), &["rro"]),
+            false => system("/sys", "sysfs", &guarded),
+        },
+    ];
+    if known.hierarchies.is_empty() {
+        mounts.push(system(CGROUPS, "cgroup", &guarded));
+        return mounts;
+    }
+    // libcontainer's own mounts of cgroup v1 are always writable, and it finds them by a PID that
+    // is wrong in a shared PID namespace
+    mounts.push(system(
+        CGROUPS,
+        "tmpfs",
+        &["nosuid", "noexec", "nodev", "mode=755"],
+    ));
+    mounts.extend(known.hierarchies.iter().map(|name| {
+        let hierarchy = Path::new(CGROUPS).join(name);
+        bind(&hierarchy.join(p.group), &hierarchy, &guarded)
+    }));
+    mounts
+}
+
+fn bind(source: &Path, at: &Path, options: &[&str]) -> Value {
+    let options = [&["rbind"], options].concat();
+    json!({ "destination": at, "type": "bind", "source": source, "options": options })
 }

@@ -1,6 +1,13 @@
 //! Real containers of a busybox image that the test packs itself. As root; otherwise there is nothing to test.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "containers/namespaces.rs"]
+mod namespaces;
+#[path = "containers/pod.rs"]
+mod pod;
+#[path = "containers/process.rs"]
+mod process;
+
 use luthier_env::Env;
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, ErrorKind, Exit,
@@ -155,6 +162,22 @@ async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
     exit.await.unwrap()
 }
 
+/// Kills this place's shims and their init processes, and returns how many there were.
+fn kill_shims(place: &Place) -> usize {
+    let run_dir = place.options().process.run_dir;
+    let shims = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
+        let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+        line.starts_with("luthier-shim") && line.contains(run_dir.to_str().unwrap())
+    });
+    let pids = shims.map(|shim| shim.file_name().to_str().unwrap().parse().unwrap());
+    let pids: Vec<_> = pids.map(nix::unistd::Pid::from_raw).collect();
+    for pid in &pids {
+        // The runtime may have been faster
+        let _ = nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL);
+    }
+    pids.len()
+}
+
 /// What the container wrote, without times and stream names.
 fn said(place: &Place) -> Vec<String> {
     let text = fs::read_to_string(place.logs().join("main.log")).unwrap_or_default();
@@ -247,7 +270,7 @@ async fn users_mounts_and_rights_are_as_asked() {
     ended(&runtime, &id).await;
     let said = said(&place).join("\n");
     for part in [
-        "uid=33(web) gid=34 groups=50(logs)",
+        "uid=33(web) gid=34 groups=34,50(logs)",
         "mounted",
         "/config/x: Read-only file system",
         "/x: Read-only file system",
@@ -358,15 +381,7 @@ async fn nothing_is_left_when_shim_and_agent_are_killed() {
     .await;
     drop(runtime);
     let run_dir = place.options().process.run_dir;
-    let shims = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
-        let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
-        line.starts_with("luthier-shim") && line.contains(run_dir.to_str().unwrap())
-    });
-    for shim in shims {
-        let pid = shim.file_name().to_str().unwrap().parse().unwrap();
-        let pid = nix::unistd::Pid::from_raw(pid);
-        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-    }
+    assert!(kill_shims(&place) > 0);
     let runtime = place.open().await;
     let exit = place
         .env

@@ -1,0 +1,205 @@
+//! Starts another process in a running container.
+//!
+//! libcontainer's own exec does not enter the user namespace, so its process would be the node's
+//! root. It also leaves a socket behind each time.
+
+use super::{Context, causes, host_uid, stdio};
+use libcontainer::{
+    capabilities::{drop_privileges, reset_effective},
+    oci_spec::runtime::{Process, Spec},
+    syscall::syscall::create_syscall,
+    tty::setup_console,
+};
+use luthier_runtime::shim::{Io, Place, Started, fresh_signals, set_oom_score};
+use nix::{
+    libc,
+    sched::{CloneFlags, setns},
+    sys::{
+        prctl,
+        stat::{Mode, umask},
+        wait::waitpid,
+    },
+    unistd::{self, ForkResult, Gid, Pid, Uid},
+};
+use std::{
+    convert::Infallible,
+    fs::{self, File},
+    io::{self, PipeWriter, Read, Write},
+    os::{
+        fd::{IntoRawFd, OwnedFd},
+        unix::{
+            fs::{MetadataExt, OpenOptionsExt, fchown},
+            net::UnixStream,
+            process::CommandExt,
+        },
+    },
+    process::Command,
+};
+
+/// The namespaces that differ between a pod's containers. The shim is in the others already.
+const OWN_NAMESPACES: [(&str, CloneFlags); 3] = [
+    ("cgroup", CloneFlags::CLONE_NEWCGROUP),
+    ("pid", CloneFlags::CLONE_NEWPID),
+    ("mnt", CloneFlags::CLONE_NEWNS),
+];
+
+enum Streams {
+    Pipes([OwnedFd; 3]),
+    /// The socket for the outer end of a new terminal.
+    Terminal(UnixStream),
+}
+
+/// Runs `command` with the user, capabilities and environment of the container's own program.
+pub(super) fn run(
+    place: &Place<'_>,
+    main: i32,
+    command: &[String],
+    io: Io,
+) -> Result<Started, String> {
+    let spec = Spec::load(place.dir.join("config.json")).map_err(|e| causes(&e))?;
+    let process = spec.process().as_ref().ok_or("its spec has no process")?;
+    let (streams, console) = match io {
+        Io::Pipes(pipes) => {
+            stdio::chown_pipes(&pipes, host_uid(place, &spec)).context("chown the pipes")?;
+            (Streams::Pipes(pipes), None)
+        }
+        Io::Terminal => {
+            let (ours, theirs) = UnixStream::pair().context("socketpair")?;
+            (Streams::Terminal(theirs), Some(ours))
+        }
+    };
+    let (mut errors, error_writer) = io::pipe().context("pipe")?;
+    let (mut pids, mut pid_writer) = io::pipe().context("pipe")?;
+    // Only a child enters a PID namespace. So the first child enters all namespaces, forks and
+    // exits; the container never sees a process that has the node's files, and the shim adopts it.
+    let errors_of_children = &error_writer;
+    let first = fork(errors_of_children, move || {
+        enter(place, main)?;
+        let second = fork(errors_of_children, || {
+            become_program(process, command, streams).map(drop)
+        })?;
+        let pid = second.as_raw().to_ne_bytes();
+        pid_writer.write_all(&pid).context("report the PID")
+    })?;
+    drop(error_writer);
+    waitpid(first, None).context("wait for the process that enters the container")?;
+    // A successful exec closes the pipe
+    let mut error = String::new();
+    errors.read_to_string(&mut error).context("read")?;
+    if !error.is_empty() {
+        return Err(error);
+    }
+    let mut pid = [0; 4];
+    pids.read_exact(&mut pid)
+        .map_err(|_| "the process was killed while it entered the container")?;
+    let terminal = console.as_ref().map(stdio::receive_terminal).transpose();
+    let terminal = terminal.context("its terminal")?;
+    Ok(Started::new(i32::from_ne_bytes(pid), terminal))
+}
+
+/// Runs `f` in a child, which writes its error to `errors` and exits. The parent drops `f`.
+#[allow(unsafe_code, reason = "fork has no safe wrapper")]
+fn fork(mut errors: &PipeWriter, f: impl FnOnce() -> Result<(), String>) -> Result<Pid, String> {
+    // SAFETY: the shim has one thread, so no lock is held by one that the child does not have.
+    match unsafe { unistd::fork() }.context("fork")? {
+        ForkResult::Parent { child } => Ok(child),
+        ForkResult::Child => {
+            // A panic must not unwind into the parent's code
+            let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
+            let done = done.unwrap_or_else(|_| Err("the shim's child panicked".into()));
+            if let Err(why) = &done {
+                let _ = errors.write_all(why.as_bytes());
+            }
+            // SAFETY: _exit has no conditions.
+            unsafe { libc::_exit(done.is_err().into()) }
+        }
+    }
+}
+
+/// Enters the cgroups and namespaces of the container whose first process is `main`.
+fn enter(place: &Place<'_>, main: i32) -> Result<(), String> {
+    if let Some(group) = place.group {
+        group.join(0).context("join the container's cgroup")?;
+    }
+    if let Some(score) = place.oom_score_adj {
+        // A refusal was reported when the container started
+        set_oom_score(unistd::getpid().as_raw(), score);
+    }
+    let mut namespaces = Vec::new();
+    for (name, kind) in OWN_NAMESPACES {
+        let what = format!("open the container's {name} namespace");
+        let theirs = File::open(format!("/proc/{main}/ns/{name}")).context(&what)?;
+        let ours = fs::metadata(format!("/proc/self/ns/{name}")).context(&what)?;
+        if theirs.metadata().context(&what)?.ino() != ours.ino() {
+            namespaces.push((name, kind, theirs));
+        }
+    }
+    for (name, kind, namespace) in namespaces {
+        setns(namespace, kind).context(format_args!("enter the container's {name} namespace"))?;
+    }
+    if let Some((user, _)) = place.namespaces.user() {
+        setns(user, CloneFlags::CLONE_NEWUSER).context("enter the pod's user namespace")?;
+        set_ids(0, 0).context("become the pod's root")?;
+    }
+    // Keeps the container from reading the shim's descriptors through /proc
+    prctl::set_dumpable(false).context("prctl")
+}
+
+/// Changes user and group, and keeps the permitted capabilities.
+fn set_ids(uid: u32, gid: u32) -> nix::Result<()> {
+    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    prctl::set_keepcaps(true)?;
+    unistd::setresgid(gid, gid, gid)?;
+    unistd::setresuid(uid, uid, uid)
+}
+
+fn become_program(
+    process: &Process,
+    command: &[String],
+    streams: Streams,
+) -> Result<Infallible, String> {
+    let (program, args) = command.split_first().ok_or("no program given")?;
+    let (syscall, user) = (create_syscall(), process.user());
+    let mut new = Command::new(program);
+    new.args(args).env_clear();
+    unistd::setsid().context("setsid")?;
+    match streams {
+        Streams::Pipes([stdin, stdout, stderr]) => {
+            // The container gets its own /dev/null, whose mode it may change, not the node's
+            let mut null = File::options();
+            null.read(true).custom_flags(libc::O_NONBLOCK);
+            let stdin = match stdio::is_pipe(&stdin) {
+                true => stdin,
+                false => null.open("/dev/null").context("open /dev/null")?.into(),
+            };
+            new.stdin(stdin).stdout(stdout).stderr(stderr);
+        }
+        Streams::Terminal(socket) => {
+            setup_console(&*syscall, socket.into_raw_fd(), false).map_err(|e| causes(&e))?;
+            fchown(io::stdin(), Some(user.uid()), None).context("chown the terminal")?;
+            new.env("TERM", "xterm");
+        }
+    }
+    let env = process.env().iter().flatten();
+    new.envs(env.filter_map(|variable| variable.split_once('=')));
+    umask(Mode::from_bits_truncate(user.umask().unwrap_or(0o022)));
+    let cwd = process.cwd();
+    // getcwd fails for a directory outside the root, as one reached through /proc/self/fd is
+    unistd::chdir(cwd)
+        .and_then(|()| unistd::getcwd())
+        .context(format_args!("working directory {}", cwd.display()))?;
+    let groups = user.additional_gids().iter().flatten();
+    let groups: Vec<_> = groups.map(|gid| Gid::from_raw(*gid)).collect();
+    unistd::setgroups(&groups).context("set the groups")?;
+    set_ids(user.uid(), user.gid()).context("set the user")?;
+    reset_effective(&*syscall).context("regain the capabilities")?;
+    let capabilities = process.capabilities().as_ref();
+    let capabilities = capabilities.ok_or("its spec has no capabilities")?;
+    drop_privileges(capabilities, &*syscall).context("set the capabilities")?;
+    if process.no_new_privileges() == Some(true) {
+        prctl::set_no_new_privs().context("set no_new_privs")?;
+    }
+    syscall.close_range(0).context("close descriptors")?;
+    fresh_signals().context("reset signals")?;
+    Err(new.exec()).context(format_args!("exec {program}"))
+}

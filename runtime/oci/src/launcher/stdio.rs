@@ -1,0 +1,84 @@
+//! A container's standard streams. They must belong to its user, or it cannot open `/dev/stdout`.
+#![allow(unsafe_code, reason = "the kernel returns descriptors as numbers")]
+
+use nix::{
+    errno::Errno,
+    libc,
+    sys::{
+        socket::{ControlMessageOwned, MsgFlags, recvmsg},
+        stat::{SFlag, fstat},
+    },
+};
+use std::{
+    fs, io,
+    os::{
+        fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+        unix::{
+            fs::fchown,
+            net::{UnixListener, UnixStream},
+        },
+    },
+    path::{Path, PathBuf},
+};
+
+/// Gives the pipes among `streams` to the host's user `uid`. The node's `/dev/null` is left alone.
+pub(super) fn chown_pipes(streams: &[OwnedFd], uid: u32) -> io::Result<()> {
+    let mut pipes = streams.iter().filter(|fd| is_pipe(fd));
+    pipes.try_for_each(|fd| fchown(fd, Some(uid), None))
+}
+
+pub(super) fn is_pipe(fd: impl AsFd) -> bool {
+    fstat(fd).is_ok_and(|s| s.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFIFO.bits())
+}
+
+/// Gives the inner end of a terminal to the host's user `uid`.
+pub(super) fn chown_terminal(outer: &OwnedFd, uid: u32) -> io::Result<()> {
+    let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
+    // SAFETY: it takes an integer and touches no memory.
+    let inner = unsafe { libc::ioctl(outer.as_raw_fd(), libc::TIOCGPTPEER, flags) };
+    let inner = Errno::result(inner)?;
+    // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+    fchown(unsafe { OwnedFd::from_raw_fd(inner) }, Some(uid), None)
+}
+
+/// The socket to which libcontainer sends the outer end of the container's terminal.
+pub(super) struct Console {
+    pub(super) path: PathBuf,
+    listener: UnixListener,
+}
+
+impl Console {
+    pub(super) fn new(dir: &Path) -> io::Result<Self> {
+        let path = dir.join("tty");
+        let _ = fs::remove_file(&path);
+        // Its path may be longer than sockets allow
+        std::env::set_current_dir(dir)?;
+        let listener = UnixListener::bind("tty");
+        std::env::set_current_dir("/")?;
+        Ok(Self {
+            path,
+            listener: listener?,
+        })
+    }
+
+    pub(super) fn receive(self) -> io::Result<OwnedFd> {
+        let _ = fs::remove_file(&self.path);
+        receive_terminal(&self.listener.accept()?.0)
+    }
+}
+
+/// Receives the outer end of a terminal.
+pub(super) fn receive_terminal(stream: &UnixStream) -> io::Result<OwnedFd> {
+    let mut space = nix::cmsg_space!([i32; 1]);
+    let mut name = [0; 64];
+    let mut parts = [io::IoSliceMut::new(&mut name)];
+    let flags = MsgFlags::MSG_CMSG_CLOEXEC;
+    let got = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
+    match got.cmsgs()?.next() {
+        Some(ControlMessageOwned::ScmRights(fds)) if fds.len() == 1 => {
+            // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+            Ok(unsafe { OwnedFd::from_raw_fd(fds[0]) })
+        }
+        _ => Err(io::Error::other("no descriptor was sent")),
+    }
+}
