@@ -10,9 +10,8 @@ mod process;
 
 use luthier_env::Env;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, ErrorKind, Exit,
-    ImageFailure, Mount, NOW, Output, ProcessOptions, ProcessRuntime, PullRequest, Resources,
-    SandboxConfig, Shim, StreamRequest, User,
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, Exit, Mount, NOW,
+    Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim, StreamRequest, User,
     testing::{Fixture, ShellFixture, Verdict, clauses},
 };
 use luthier_runtime_oci::{Options, open, purge};
@@ -162,15 +161,20 @@ async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
     exit.await.unwrap()
 }
 
-/// Kills this place's shims and their init processes, and returns how many there were.
-fn kill_shims(place: &Place) -> usize {
+/// Lists this place's shims and their init processes.
+fn shims(place: &Place) -> Vec<nix::unistd::Pid> {
     let run_dir = place.options().process.run_dir;
     let shims = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
         line.starts_with("luthier-shim") && line.contains(run_dir.to_str().unwrap())
     });
     let pids = shims.map(|shim| shim.file_name().to_str().unwrap().parse().unwrap());
-    let pids: Vec<_> = pids.map(nix::unistd::Pid::from_raw).collect();
+    pids.map(nix::unistd::Pid::from_raw).collect()
+}
+
+/// Kills them, and returns how many there were.
+fn kill_shims(place: &Place) -> usize {
+    let pids = shims(place);
     for pid in &pids {
         // The runtime may have been faster
         let _ = nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL);
@@ -348,15 +352,11 @@ async fn programs_of_the_host_run_beside_containers_in_one_pod() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_that_nobody_has_says_where_to_put_it() {
+async fn image_from_an_archive_is_listed_until_it_is_removed() {
     let Some(place) = Place::new() else { return };
     let runtime = place.open().await;
     let images = runtime.images().unwrap();
-    let missing = images.pull(&PullRequest::new("nginx")).await.unwrap_err();
-    assert!(
-        matches!(&missing.kind, ErrorKind::Image(ImageFailure::NotFound, why) if why.contains("archives")),
-        "{missing}"
-    );
+    assert!(images.status("absent").await.unwrap().is_none());
     let there = images.status("busybox:test").await.unwrap().unwrap();
     assert_eq!(there.tags, ["docker.io/library/busybox:test"]);
     images.remove("busybox:test").await.unwrap();

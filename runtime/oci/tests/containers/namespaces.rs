@@ -3,6 +3,7 @@
 use super::{
     MINUTE, Place, kill_shims,
     pod::{Pod, idle, open, script, user},
+    shims,
 };
 use luthier_runtime::{
     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, IdRange, Mount, SandboxConfig,
@@ -60,7 +61,7 @@ async fn containers_of_a_pod_meet_on_localhost_in_their_own_network() {
     let Some(place) = Place::new() else { return };
     let pod = Pod::new(&place, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
-    let look = r"ls /sys/class/net | grep -x -e lo -e 'e.*'; busybox readlink /proc/self/ns/net
+    let look = r"ls /sys/class/net | grep -x -e lo -e eth0; busybox readlink /proc/self/ns/net
         printf 'GET /new HTTP/1.0\r\n\r\n' | busybox nc 127.0.0.1 80 | busybox tail -1";
     let inode = fs::metadata(netns(&pod)).unwrap().ino();
     assert_ne!(inode, fs::metadata("/proc/self/ns/net").unwrap().ino());
@@ -149,7 +150,7 @@ async fn sysctl_that_the_kernel_rejects_fails_the_sandbox_and_leaves_nothing() {
         .to_string();
     assert!(error.contains("net.ipv4.tcp_fin_timeout=x"), "{error}");
     let left = fs::read_dir(place.options().process.run_dir).unwrap();
-    assert_eq!((left.count(), kill_shims(&place)), (0, 0));
+    assert_eq!((left.count(), shims(&place).len()), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -171,8 +172,8 @@ async fn sysctl_of_an_interface_is_set_when_the_first_container_starts() {
         "ip link set lo down; ip link set lo name eth0",
     ]);
     assert!(rename.status().unwrap().success());
-    let read = script("cat /proc/sys/net/ipv4/conf/eth0/arp_ignore");
-    assert_eq!(pod.output(read).await, "2");
+    let read = script("cat /proc/sys/net/ipv4/conf/eth0/arp_ignore /sys/class/net/eth0/ifindex");
+    assert_eq!(pod.output(read).await, "2\n1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,7 +210,13 @@ async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_kil
         }
         .unwrap();
         assert!(!has_mounts(&place) && !netns(&pod).exists());
-        assert_eq!(kill_shims(&place), 0);
+        // A shim exits just after it has answered its last request
+        let gone = async {
+            while !shims(&place).is_empty() {
+                tokio::task::yield_now().await;
+            }
+        };
+        place.env.timeout(MINUTE, gone).await.unwrap();
     }
 }
 
