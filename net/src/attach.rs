@@ -4,6 +4,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, net::IpAddr, path::PathBuf};
 
+mod settings;
+
+pub use settings::{DnsSettings, Interface, NodeRanges, Route};
+
 /// Gives sandboxes their network interfaces.
 ///
 /// # Expected flow
@@ -52,6 +56,25 @@ pub trait NetworkPlugin: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// When something is left over; call it again.
     async fn gc(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>>;
+
+    /// Hands over the node's address ranges, at first and whenever they change. The default
+    /// ignores them, for plugins that have their ranges from elsewhere.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) for a range that the plugin
+    /// cannot serve; the other ranges are in force. After any other error, call it again.
+    async fn configure(&self, _ranges: &NodeRanges) -> Result<()> {
+        Ok(())
+    }
+
+    /// Removes every attachment and all else that the plugin changed on the machine. The default
+    /// detaches everything.
+    ///
+    /// # Errors
+    /// When something is left over; call it again.
+    async fn teardown(&self) -> Result<()> {
+        self.gc(&BTreeSet::new()).await.map(drop)
+    }
 }
 
 /// Names one interface of one sandbox on one network.
@@ -255,6 +278,18 @@ pub struct Attachment {
     pub mtu: Option<u32>,
     /// The plugin's own notes, which it wants back.
     pub notes: String,
+    /// The gateways, at most one for each family.
+    #[serde(default)]
+    pub gateways: Vec<IpAddr>,
+    /// The routes inside the sandbox.
+    #[serde(default)]
+    pub routes: Vec<Route>,
+    /// The interfaces that were created, on the host and in the sandbox.
+    #[serde(default)]
+    pub interfaces: Vec<Interface>,
+    /// The resolver settings that the network suggests.
+    #[serde(default)]
+    pub dns: Option<DnsSettings>,
 }
 
 impl Attachment {
@@ -265,7 +300,35 @@ impl Attachment {
             addresses,
             mtu: None,
             notes: String::new(),
+            gateways: vec![],
+            routes: vec![],
+            interfaces: vec![],
+            dns: None,
         }
+    }
+
+    /// Sets the gateways.
+    pub fn with_gateways(mut self, gateways: Vec<IpAddr>) -> Self {
+        self.gateways = gateways;
+        self
+    }
+
+    /// Sets the routes inside the sandbox.
+    pub fn with_routes(mut self, routes: Vec<Route>) -> Self {
+        self.routes = routes;
+        self
+    }
+
+    /// Adds an interface that was created.
+    pub fn with_interface(mut self, interface: Interface) -> Self {
+        self.interfaces.push(interface);
+        self
+    }
+
+    /// Sets the suggested resolver settings.
+    pub fn with_dns(mut self, dns: DnsSettings) -> Self {
+        self.dns = Some(dns);
+        self
     }
 
     /// Sets the bytes in a packet.

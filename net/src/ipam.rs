@@ -1,4 +1,4 @@
-use crate::{AttachKey, Error, ErrorKind, Result};
+use crate::{AttachKey, Error, ErrorKind, Result, Route};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -64,12 +64,34 @@ impl AddressRequest {
 pub struct Lease {
     /// One of each family, with the length of its network's prefix.
     pub addresses: Vec<IpNet>,
+    /// The gateways, at most one for each family.
+    #[serde(default)]
+    pub gateways: Vec<IpAddr>,
+    /// The routes that the sandbox should get.
+    #[serde(default)]
+    pub routes: Vec<Route>,
 }
 
 impl Lease {
     /// A lease of these.
     pub fn new(addresses: Vec<IpNet>) -> Self {
-        Self { addresses }
+        Self {
+            addresses,
+            gateways: vec![],
+            routes: vec![],
+        }
+    }
+
+    /// Sets the gateways.
+    pub fn with_gateways(mut self, gateways: Vec<IpAddr>) -> Self {
+        self.gateways = gateways;
+        self
+    }
+
+    /// Sets the routes that the sandbox should get.
+    pub fn with_routes(mut self, routes: Vec<Route>) -> Self {
+        self.routes = routes;
+        self
     }
 }
 

@@ -2,10 +2,10 @@
 //!
 //! | trait | its question | verbs |
 //! |---|---|---|
-//! | [`NetworkPlugin`] | how does a sandbox get its interface? | those of CNI: status, attach, check, detach, gc |
+//! | [`NetworkPlugin`] | how does a sandbox get its interface? | those of CNI: status, attach, check, detach, gc; and configure, teardown |
 //! | [`Ipam`] | which address does it get? | allocate, release, retain |
-//! | [`Overlay`] | how do packets reach pods on other nodes? | reconcile |
-//! | [`ServiceDataplane`] | where does a connection to a service go? | apply a change, resync |
+//! | [`Overlay`] | how do packets reach pods on other nodes? | reconcile, teardown |
+//! | [`ServiceDataplane`] | where does a connection to a service go? | apply a change, resync, verify, clear |
 //! | [`PolicyDataplane`] | who may talk to whom? | apply a change, resync |
 //!
 //! Nothing here knows Kubernetes, Linux or a container runtime: a [`Place`] to plug into may be a network namespace, a tap device or a name in a
@@ -53,14 +53,17 @@ pub mod testing;
 mod userspace;
 
 pub use attach::{
-    AttachKey, AttachRequest, Attachment, Bandwidth, Capabilities, HostPort, NetworkPlugin, Place,
-    Protocol,
+    AttachKey, AttachRequest, Attachment, Bandwidth, Capabilities, DnsSettings, HostPort,
+    Interface, NetworkPlugin, NodeRanges, Place, Protocol, Route,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, MemoryIpam};
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};
 pub use policy::{Allow, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};
-pub use service::{Endpoint, Frontend, Service, ServiceDataplane, ServiceDelta, ServiceState};
+pub use service::{
+    Endpoint, Frontend, FrontendKind, IpFamily, Service, ServiceDataplane, ServiceDelta,
+    ServiceState,
+};
 pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
 #[cfg(feature = "userspace")]
 pub use userspace::UserspaceProxy;

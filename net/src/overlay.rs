@@ -1,6 +1,7 @@
 use crate::Result;
 use async_trait::async_trait;
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use std::{
     fmt,
     net::IpAddr,
@@ -18,10 +19,18 @@ pub trait Overlay: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// When a route could not be set or taken away; call it again.
     async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()>;
+
+    /// Removes all that the overlay changed on the machine. The default removes every route.
+    ///
+    /// # Errors
+    /// When something is left over; call it again.
+    async fn teardown(&self) -> Result<()> {
+        self.reconcile(&[]).await
+    }
 }
 
 /// The way to the pods of one other node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeRoute {
     /// Its name.

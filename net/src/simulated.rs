@@ -50,7 +50,9 @@ impl NetworkPlugin for Simulated {
         }
         let wanted = AddressRequest::of(request.addresses.iter().copied());
         let lease = self.ipam.allocate(&request.key, &wanted).await?;
-        let attachment = Attachment::new(request.key.clone(), lease.addresses);
+        let attachment = Attachment::new(request.key.clone(), lease.addresses)
+            .with_gateways(lease.gateways)
+            .with_routes(lease.routes);
         lock(&self.attached).insert(request.key.clone(), attachment.clone());
         Ok(attachment)
     }
@@ -87,7 +89,7 @@ impl MemoryServices {
     /// The endpoint that a new connection from `client` gets; each call is a connection.
     pub fn connect(&self, client: IpAddr, to: &Frontend) -> Option<SocketAddr> {
         let (state, connections) = &mut *lock(&self.0);
-        let service = state.services.get(to)?;
+        let service = state.services.get(to).filter(|s| s.admits(client))?;
         let turn = match (service.affinity, client) {
             (Some(_), IpAddr::V4(a)) => u64::from(u32::from(a)),
             (Some(_), IpAddr::V6(a)) => u128::from(a) as u64,

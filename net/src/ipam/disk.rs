@@ -98,6 +98,24 @@ impl DiskIpam {
         })
     }
 
+    /// Replaces the networks that new leases come from. Existing leases stay until they are
+    /// released, also those outside the new networks.
+    pub fn set_networks(&self, networks: impl IntoIterator<Item = IpNet>) {
+        self.shared.lock().pools.set_networks(networks);
+    }
+
+    /// Returns the lease of `key` without creating one.
+    pub fn lease(&self, key: &AttachKey) -> Option<Lease> {
+        self.shared.lock().pools.lease(key).cloned()
+    }
+
+    /// Returns all leases, ordered by key.
+    pub fn leases(&self) -> Vec<(AttachKey, Lease)> {
+        let state = self.shared.lock();
+        let leases = state.pools.leases();
+        leases.map(|(k, l)| (k.clone(), l.clone())).collect()
+    }
+
     /// Waits until everything up to now is on the disk.
     async fn commit(&self, op: &'static str, subject: impl ToString) -> Result<()> {
         let needed = self.shared.lock().changes;

@@ -1,5 +1,5 @@
 use super::{AddressRequest, Lease};
-use crate::{AttachKey, ErrorKind};
+use crate::{AttachKey, ErrorKind, Route};
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +33,20 @@ impl Pools {
         }
     }
 
+    /// Replaces the networks. Every lease stays, also one that lies outside all of them.
+    pub(crate) fn set_networks(&mut self, networks: impl IntoIterator<Item = IpNet>) {
+        let mut next = Self::new(networks);
+        for (key, lease) in std::mem::take(&mut self.leases) {
+            next.insert(key, lease);
+        }
+        for pool in &mut next.pools {
+            if let Some(old) = self.pools.iter().find(|old| old.network == pool.network) {
+                pool.next = old.next;
+            }
+        }
+        *self = next;
+    }
+
     pub(crate) fn lease(&self, key: &AttachKey) -> Option<&Lease> {
         self.leases.get(key)
     }
@@ -62,7 +76,7 @@ impl Pools {
             };
             Ok(pool.with_prefix(address))
         });
-        each.collect::<Result<_, _>>().map(Lease::new)
+        each.collect::<Result<_, _>>().map(routed_lease)
     }
 
     pub(crate) fn insert(&mut self, key: AttachKey, lease: Lease) {
@@ -147,6 +161,24 @@ impl Pool {
     }
 }
 
+/// Builds a lease with a default route through the first address of each network. A network of
+/// one or two addresses has no gateway.
+pub(super) fn routed_lease(addresses: Vec<IpNet>) -> Lease {
+    let large = addresses
+        .iter()
+        .filter(|a| a.max_prefix_len() - a.prefix_len() >= 2);
+    let gateways = Vec::from_iter(large.map(|a| match a.network() {
+        IpAddr::V4(first) => IpAddr::from(Ipv4Addr::from(u32::from(first) + 1)),
+        IpAddr::V6(first) => IpAddr::from(Ipv6Addr::from(u128::from(first) + 1)),
+    }));
+    let default =
+        |gateway: &IpAddr| Route::new(IpNet::new_assert(*gateway, 0).trunc(), Some(*gateway));
+    let routes = gateways.iter().map(default).collect();
+    Lease::new(addresses)
+        .with_gateways(gateways)
+        .with_routes(routes)
+}
+
 fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(a) => u128::from(u32::from(a)),
@@ -203,6 +235,27 @@ mod tests {
             assert_eq!(take(&mut p, n).unwrap(), want);
         }
         assert!(take(&mut p, 7).is_none());
+    }
+
+    #[test]
+    fn lease_has_a_default_route_through_the_first_address_of_each_family() {
+        let networks = ["10.1.2.0/24", "fd00:1::/64"].map(|n| n.parse::<IpNet>().unwrap());
+        let lease = Pools::new(networks).choose(&AddressRequest::default());
+        let routes = lease.unwrap().routes.into_iter();
+        let routes = routes.map(|r| format!("{} via {}", r.destination, r.gateway.unwrap()));
+        let want = ["0.0.0.0/0 via 10.1.2.1", "::/0 via fd00:1::1"];
+        assert_eq!(Vec::from_iter(routes), want);
+    }
+
+    #[test]
+    fn leases_survive_a_change_of_networks_and_are_not_given_twice() {
+        let mut p = pools("10.1.2.0/29");
+        assert_eq!(take(&mut p, 1).unwrap(), "10.1.2.2");
+        p.set_networks(["10.1.3.0/29".parse().unwrap()]);
+        assert_eq!(take(&mut p, 2).unwrap(), "10.1.3.2");
+        p.set_networks(["10.1.2.0/28".parse().unwrap()]);
+        assert_eq!(take(&mut p, 3).unwrap(), "10.1.2.3");
+        assert_eq!(p.leases().count(), 3);
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub fn clauses() -> &'static [Contract] {
             Clause::new("an attachment outlives the agent", Level::Durable, |f| {
                 durable(f)
             }),
+            Clause::new("teardown removes every attachment", Level::Basic, |f| {
+                torn_down(f)
+            }),
         ]
     }
 }
@@ -118,6 +121,18 @@ fn collected(f: &dyn Fixture) -> Check<'_> {
         network.check(&kept).await?;
         network.gc(&BTreeSet::new()).await?;
         Ok(())
+    })
+}
+
+fn torn_down(f: &dyn Fixture) -> Check<'_> {
+    Box::pin(async move {
+        let network = f.open().await;
+        let attachment = network.attach(&request(f, "a").await).await?;
+        network.teardown().await?;
+        network.teardown().await?;
+        let seen = network.check(&attachment).await;
+        let gone = matches!(&seen, Err(e) if matches!(e.kind, ErrorKind::NotAttached(_)));
+        must(gone, || format!("after teardown, check returned {seen:?}"))
     })
 }
 

@@ -186,6 +186,12 @@ impl NetworkPlugin for LyingNetwork {
         }
         self.1.gc(live).await
     }
+    async fn teardown(&self) -> Result<()> {
+        match self.0 {
+            Some(6) => Ok(()),
+            _ => self.1.teardown().await,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -276,6 +282,7 @@ impl ServiceDataplane for LyingServices {
         match self.0 {
             Some(4) => full.services.extend(self.1.state().services),
             Some(5) => full.services.values_mut().for_each(|s| s.affinity = None),
+            Some(6) if full.services.is_empty() => return Ok(()),
             _ => {}
         }
         self.1.resync(&full).await

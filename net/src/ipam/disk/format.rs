@@ -3,7 +3,7 @@
 //! Whole numbers are little-endian; a text is its length in two bytes and its UTF-8.
 
 use super::Lease;
-use crate::AttachKey;
+use crate::{AttachKey, ipam::pool::routed_lease};
 
 const MAGIC: &[u8; 8] = b"LUTHIPAM";
 const VERSION: u16 = 1;
@@ -73,7 +73,7 @@ pub(super) fn read(file: &[u8]) -> Result<Saved, String> {
         let key = AttachKey::new(network, rest()?, rest()?);
         let addresses = rest()?;
         let addresses: Result<_, _> = addresses.split_whitespace().map(str::parse).collect();
-        let lease = Lease::new(addresses.map_err(|e| format!("{key}: {e}"))?);
+        let lease = routed_lease(addresses.map_err(|e| format!("{key}: {e}"))?);
         leases.push((key, lease));
     }
     Ok(Saved { boot, leases })
