@@ -1,0 +1,70 @@
+//! The id that tells one node's interfaces, routes and tables from those of others.
+
+use crate::netlink::Link;
+use luthier_net::{Error, ErrorKind};
+use std::{fmt, net::Ipv4Addr, str::FromStr};
+
+const DEVICE_PREFIX: &str = "luthier";
+
+/// The id of a node on its machine: eight hexadecimal digits, part of every machine-wide name.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct NodeId(u32);
+
+impl NodeId {
+    /// Creates the id whose digits are those of `number`.
+    pub fn new(number: u32) -> Self {
+        Self(number)
+    }
+
+    /// Returns the name of the bridge that holds the gateway address.
+    pub fn device(self) -> String {
+        format!("{DEVICE_PREFIX}{self}")
+    }
+
+    /// Returns the common prefix of the host ends of the node's veth pairs.
+    pub fn veth_prefix(self) -> String {
+        format!("l{self}")
+    }
+
+    /// Names a veth after its pod's address, so that two leases never share a name.
+    pub(crate) fn veth(self, pod: Ipv4Addr) -> String {
+        format!("l{self}{:06x}", u32::from(pod) & 0xff_ffff)
+    }
+
+    pub(crate) fn owns_veth(self, link: &Link) -> bool {
+        link.peer.is_some() && link.name.starts_with(&self.veth_prefix())
+    }
+
+    pub(crate) fn table(self) -> String {
+        format!("luthier-{self}-pods")
+    }
+
+    /// The metric of the routes to other nodes, which have no interface of ours to be found by.
+    pub(crate) fn metric(self) -> u32 {
+        self.0
+    }
+
+    /// Returns the node that a device belongs to.
+    pub(crate) fn of_device(name: &str) -> Option<Self> {
+        name.strip_prefix(DEVICE_PREFIX)?.parse().ok()
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
+}
+
+impl FromStr for NodeId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let digits = text.len() == 8 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        let number = u32::from_str_radix(text, 16).ok().filter(|_| digits);
+        number.map(Self).ok_or_else(|| {
+            let kind = ErrorKind::Failed("a node id is eight hexadecimal digits".into());
+            Error::new(kind, "parse", text)
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! The settings of the point-to-point network.
+
+use crate::{Nft, NodeId};
+use ipnet::IpNet;
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+};
+
+/// The settings of a [`Ptp`](crate::Ptp).
+#[derive(Clone, Debug)]
+pub struct PtpOptions {
+    pub(super) id: NodeId,
+    pub(super) directory: PathBuf,
+    pub(super) nft: Option<Nft>,
+    pub(super) cluster: u32,
+    pub(super) node_address: IpAddr,
+    pub(super) mtu: Option<u32>,
+    pub(super) services: Vec<IpNet>,
+    pub(super) dns_address: Option<Ipv4Addr>,
+}
+
+impl PtpOptions {
+    /// Creates the settings of the node `id`, which keeps its state in `directory`.
+    pub fn new(id: NodeId, directory: impl Into<PathBuf>) -> Self {
+        Self {
+            id,
+            directory: directory.into(),
+            nft: None,
+            cluster: 0,
+            node_address: Ipv4Addr::LOCALHOST.into(),
+            mtu: None,
+            services: vec![],
+            dns_address: None,
+        }
+    }
+
+    /// Enables host ports, masquerading and the DNS redirect.
+    ///
+    /// Without it, the service ranges are local to the node, so that a proxy in user space can
+    /// listen on service addresses.
+    pub fn with_nft(mut self, nft: Nft) -> Self {
+        self.nft = Some(nft);
+        self
+    }
+
+    /// Identifies the cluster by any bytes that all its nodes share, such as its CA certificate.
+    /// Nodes in one network namespace may share a service range only within one cluster.
+    pub fn with_cluster(mut self, identity: &[u8]) -> Self {
+        // FNV-1a: the value must be the same in every release.
+        let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        self.cluster = identity.iter().fold(0x811c_9dc5, step);
+        self
+    }
+
+    /// Sets the node's address; pods get the MTU of its link. Default 127.0.0.1.
+    pub fn with_node_address(mut self, address: IpAddr) -> Self {
+        self.node_address = address;
+        self
+    }
+
+    /// Sets the pods' MTU in bytes, for an overlay that adds headers.
+    pub fn with_mtu(mut self, mtu: u32) -> Self {
+        self.mtu = Some(mtu);
+        self
+    }
+
+    /// Sets service ranges that are known before the first `configure`.
+    pub fn with_service_ranges(mut self, ranges: Vec<IpNet>) -> Self {
+        self.services = ranges;
+        self
+    }
+
+    /// Sets the address at which pods expect the cluster's DNS. See
+    /// [`Ptp::redirect_dns`](crate::Ptp::redirect_dns).
+    pub fn with_dns_address(mut self, address: Ipv4Addr) -> Self {
+        self.dns_address = Some(address);
+        self
+    }
+
+    pub(super) fn state_file(&self) -> PathBuf {
+        self.directory.join("state")
+    }
+
+    pub(super) fn ipam_directory(&self) -> PathBuf {
+        self.directory.join("ipam")
+    }
+}

@@ -1,0 +1,63 @@
+//! The file that holds what the leases do not: the ranges, and the host ports of each attachment.
+
+use ipnet::Ipv4Net;
+use luthier_net::{AttachKey, Error, ErrorKind, HostPort, NodeRanges, Result};
+use serde::{Deserialize, Serialize};
+use std::{io, path::Path};
+
+const MAGIC: &str = "luthier-ptp";
+const VERSION: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Saved {
+    /// As last handed over.
+    pub(super) ranges: NodeRanges,
+    /// The last usable pod range. Running pods need its gateway while no range is assigned.
+    pub(super) pod_range: Option<Ipv4Net>,
+    pub(super) host_ports: Vec<(AttachKey, HostPort)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Envelope<T> {
+    magic: String,
+    version: u32,
+    /// None is defined. A reader refuses a file with one that it does not know.
+    features: Vec<String>,
+    state: T,
+}
+
+impl Saved {
+    /// Reads the file; a missing one is the empty state.
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        let subject = path.display().to_string();
+        let bytes = match std::fs::read(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            read => read.map_err(|e| Error::io("open", &subject, e))?,
+        };
+        let corrupt = |why: String| Error::new(ErrorKind::Corrupt(why), "open", &subject);
+        let file: Envelope<serde_json::Value> =
+            serde_json::from_slice(&bytes).map_err(|e| corrupt(e.to_string()))?;
+        if file.magic != MAGIC {
+            return Err(corrupt(format!("it is not a {MAGIC} file")));
+        }
+        if file.version > VERSION || !file.features.is_empty() {
+            return Err(corrupt("a newer version wrote it".into()));
+        }
+        serde_json::from_value(file.state).map_err(|e| corrupt(e.to_string()))
+    }
+
+    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
+        let file = Envelope {
+            magic: MAGIC.to_owned(),
+            version: VERSION,
+            features: vec![],
+            state: self,
+        };
+        luthier_env::replace_file(path, &serde_json::to_vec(&file)?)
+    }
+
+    pub(super) fn ports_of(&self, key: &AttachKey) -> Vec<HostPort> {
+        let own = self.host_ports.iter().filter(|(owner, _)| owner == key);
+        own.map(|(_, port)| port.clone()).collect()
+    }
+}

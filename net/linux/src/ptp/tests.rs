@@ -1,0 +1,6 @@
+//! Tests against the kernel. Each runs in network namespaces of its own, and needs root, `ip` and
+//! `nft`.
+
+mod lab;
+mod lifecycle;
+mod traffic;

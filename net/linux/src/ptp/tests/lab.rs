@@ -1,0 +1,177 @@
+//! Test support: network namespaces that stand for nodes, pods and other hosts.
+
+use crate::{Nft, NodeId, Ptp, PtpOptions};
+use ipnet::IpNet;
+use luthier_env::Env;
+use luthier_net::{AttachKey, AttachRequest, HostPort, NetworkPlugin, NodeRanges, Place};
+use nix::sched::{CloneFlags, setns, unshare};
+use std::{
+    fs::File,
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    os::fd::AsRawFd,
+    path::Path,
+    process::Command,
+    time::Duration,
+};
+
+/// The wait for a packet that must arrive, and for one that must not.
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const SILENCE: Duration = Duration::from_millis(300);
+
+/// Runs `test` on threads that are in a new network namespace with loopback alone.
+pub(super) fn isolated(test: impl AsyncFnOnce() + Send) {
+    let has_ip = Command::new("ip").arg("-V").output().is_ok();
+    if !nix::unistd::geteuid().is_root() || !has_ip || Nft::find(&Env::real()).is_err() {
+        eprintln!("SKIPPED a test of the pod network: it needs root, ip and nft");
+        return;
+    }
+    Host::new().enter(|| runtime().block_on(test()));
+}
+
+/// Its blocking threads inherit the namespace of the calling thread.
+pub(super) fn runtime() -> tokio::runtime::Runtime {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build().unwrap()
+}
+
+/// Runs a script in the namespace of the calling thread, and returns its output.
+pub(super) fn sh(script: &str) -> String {
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
+    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{script}: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Everything that a node may change in its namespace.
+pub(super) fn machine_state() -> String {
+    sh(
+        "ip -br link; ip -4 -br address; ip -4 route show table all; nft list ruleset
+        grep -r . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf",
+    )
+}
+
+pub(super) fn net(text: &str) -> IpNet {
+    text.parse().unwrap()
+}
+
+pub(super) fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+pub(super) fn key(name: &str) -> AttachKey {
+    AttachKey::new("pods", name, "eth0")
+}
+
+pub(super) fn ranges(pods: &str) -> NodeRanges {
+    NodeRanges::new(vec![net(pods)]).with_services(vec![net("10.43.0.0/16")])
+}
+
+pub(super) fn options(id: u32, directory: &Path) -> PtpOptions {
+    PtpOptions::new(NodeId::new(id), directory.join(id.to_string()))
+        .with_nft(Nft::find(&Env::real()).unwrap())
+}
+
+/// Opens node 1 with the pod range 10.42.0.0/24.
+pub(super) async fn node(directory: &Path) -> Ptp {
+    let ptp = Ptp::open(&Env::real(), options(1, directory))
+        .await
+        .unwrap();
+    ptp.configure(&ranges("10.42.0.0/24")).await.unwrap();
+    ptp
+}
+
+/// A network namespace.
+#[derive(Debug)]
+pub(super) struct Host(File);
+
+impl Host {
+    pub(super) fn new() -> Self {
+        on_thread(|| {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            // A new namespace inherits these from the machine.
+            sh(
+                "ip link set lo up; cd /proc/sys/net/ipv4; echo 0 >ip_forward
+                echo 0 >conf/all/rp_filter; echo 0 >conf/default/rp_filter",
+            );
+            Self::current()
+        })
+    }
+
+    pub(super) fn current() -> Self {
+        Self(File::open("/proc/thread-self/ns/net").unwrap())
+    }
+
+    /// Creates a host at 192.0.2.2 on a link with the current namespace, which gets 192.0.2.1.
+    pub(super) fn neighbour() -> Self {
+        let host = Self::new();
+        sh(&format!(
+            "ip link add uplink mtu 1400 type veth peer name uplink mtu 1400 netns {}
+             ip address add 192.0.2.1/24 dev uplink; ip link set uplink up",
+            host.path()
+        ));
+        host.sh("ip address add 192.0.2.2/24 dev uplink; ip link set uplink up");
+        host
+    }
+
+    /// Creates a pod on `ptp`, and returns it with its address.
+    pub(super) async fn pod(ptp: &Ptp, name: &str, ports: &[HostPort]) -> (Self, IpAddr) {
+        let pod = Self::new();
+        let mut request = pod.request(name);
+        request.host_ports = ports.to_vec();
+        let address = ptp.attach(&request).await.unwrap().addresses[0].addr();
+        (pod, address)
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+    }
+
+    pub(super) fn request(&self, name: &str) -> AttachRequest {
+        AttachRequest::new(key(name), Place::Netns(self.path().into()))
+    }
+
+    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        on_thread(|| {
+            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        })
+    }
+
+    pub(super) fn sh(&self, script: &str) -> String {
+        self.enter(|| sh(script))
+    }
+
+    pub(super) fn listen(&self, address: &str) -> TcpListener {
+        self.enter(|| TcpListener::bind(address).unwrap())
+    }
+
+    pub(super) fn udp(&self, address: &str) -> UdpSocket {
+        self.enter(|| UdpSocket::bind(address).unwrap())
+    }
+
+    /// Connects to `address`, and returns the source address that `listener` sees.
+    pub(super) fn seen_as(&self, address: &str, listener: &TcpListener) -> IpAddr {
+        let address: SocketAddr = address.parse().unwrap();
+        let connected = self.enter(|| TcpStream::connect_timeout(&address, PATIENCE));
+        let _client = connected.unwrap_or_else(|e| panic!("{address}: {e}"));
+        listener.accept().unwrap().1.ip()
+    }
+
+    pub(super) fn cannot_reach(&self, address: &str) -> bool {
+        let address: SocketAddr = address.parse().unwrap();
+        self.enter(|| TcpStream::connect_timeout(&address, SILENCE).is_err())
+    }
+}
+
+/// Sends a datagram, and returns whether `to` receives it within `wait`.
+pub(super) fn arrives(from: &UdpSocket, address: &str, to: &UdpSocket, wait: Duration) -> bool {
+    from.send_to(b"ping", address).unwrap();
+    to.set_read_timeout(Some(wait)).unwrap();
+    to.recv(&mut [0; 16]).is_ok()
+}
+
+fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let joined = std::thread::scope(|scope| scope.spawn(work).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

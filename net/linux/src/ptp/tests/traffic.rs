@@ -1,0 +1,226 @@
+//! Tests of which packets arrive, and with which source address.
+
+use super::lab::*;
+use crate::{HostGateway, NodeId, Ptp, PtpOptions};
+use luthier_env::Env;
+use luthier_net::{ErrorKind, HostPort, NetworkPlugin, NodeRoute, Overlay, Protocol};
+
+#[test]
+fn pods_and_node_see_each_others_addresses_with_loopback_alone() {
+    isolated(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let (ptp, here) = (node(dir.path()).await, Host::current());
+        let (a, address_a) = Host::pod(&ptp, "a", &[]).await;
+        let (b, address_b) = Host::pod(&ptp, "b", &[]).await;
+        let (in_b, on_node) = (b.listen("0.0.0.0:80"), here.listen("0.0.0.0:80"));
+        let to_b = format!("{address_b}:80");
+        assert_eq!(a.seen_as(&to_b, &in_b), address_a);
+        assert_eq!(here.seen_as(&to_b, &in_b), ip("10.42.0.1"));
+        assert_eq!(a.seen_as("10.42.0.1:80", &on_node), address_a);
+        assert!(a.sh("ip link show eth0").contains("mtu 1500"));
+        assert!(sh("ip route get 10.43.0.1").contains("dev luthier00000001 src 10.42.0.1"));
+    });
+}
+
+#[test]
+fn pod_reaches_the_nodes_loopback_only_through_a_translation() {
+    isolated(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let (ptp, here) = (node(dir.path()).await, Host::current());
+        let (pod, address) = Host::pod(&ptp, "a", &[]).await;
+        let api = here.listen("127.0.0.1:6443");
+        sh(
+            "nft 'table ip service { chain c { type nat hook prerouting priority -100;
+            ip daddr 10.43.0.1 tcp dport 443 dnat to 127.0.0.1:6443; }; }'",
+        );
+        assert_eq!(pod.seen_as("10.43.0.1:443", &api), address);
+
+        pod.sh(
+            "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet
+                ip route add 127.0.0.1 via 10.42.0.1",
+        );
+        assert!(pod.cannot_reach("127.0.0.1:6443"));
+        // The control: only the guard was in the way.
+        sh("nft flush chain ip luthier-00000001-pods guard");
+        assert_eq!(pod.seen_as("127.0.0.1:6443", &api), address);
+        ptp.resync().await.unwrap();
+        assert!(pod.cannot_reach("127.0.0.1:6443"));
+    });
+}
+
+#[test]
+fn forged_source_address_is_dropped_even_with_loose_rp_filter() {
+    isolated(async || {
+        sh("echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter");
+        let dir = tempfile::tempdir().unwrap();
+        let ptp = node(dir.path()).await;
+        let (a, address_a) = Host::pod(&ptp, "a", &[]).await;
+        let (_b, address_b) = Host::pod(&ptp, "b", &[]).await;
+        let (c, address_c) = Host::pod(&ptp, "c", &[]).await;
+        a.sh(&format!("ip address add {address_b}/32 dev lo"));
+        let (to, receiver) = (format!("{address_c}:53"), c.udp("0.0.0.0:53"));
+        assert!(arrives(
+            &a.udp(&format!("{address_a}:0")),
+            &to,
+            &receiver,
+            PATIENCE
+        ));
+        assert!(!arrives(
+            &a.udp(&format!("{address_b}:0")),
+            &to,
+            &receiver,
+            SILENCE
+        ));
+    });
+}
+
+#[test]
+fn host_ports_lead_to_their_pod_from_outside_the_node_and_the_pod_itself() {
+    isolated(async || {
+        let (dir, outside) = (tempfile::tempdir().unwrap(), Host::neighbour());
+        let (ptp, here) = (node(dir.path()).await, Host::current());
+        let tcp = |port| HostPort::new(Protocol::Tcp, port, 80);
+        let (a, _) = Host::pod(&ptp, "a", &[tcp(8080).with_address(ip("127.0.0.1"))]).await;
+        let ports = [tcp(8080).with_address(ip("192.0.2.1")), tcp(9090)];
+        let (b, _) = Host::pod(&ptp, "b", &ports).await;
+        let (in_a, in_b) = (a.listen("0.0.0.0:80"), b.listen("0.0.0.0:80"));
+        let gateway = ip("10.42.0.1");
+        let verify = || {
+            assert_eq!(here.seen_as("127.0.0.1:8080", &in_a), gateway);
+            assert_eq!(here.seen_as("192.0.2.1:8080", &in_b), ip("192.0.2.1"));
+            assert_eq!(here.seen_as("127.0.0.1:9090", &in_b), gateway);
+            assert_eq!(outside.seen_as("192.0.2.1:8080", &in_b), ip("192.0.2.2"));
+            assert_eq!(a.seen_as("192.0.2.1:9090", &in_b), ip("10.42.0.2"));
+            assert_eq!(b.seen_as("192.0.2.1:9090", &in_b), gateway);
+        };
+        verify();
+        assert!(here.cannot_reach("192.0.2.2:9090"));
+        outside.sh(
+            "ip address flush dev lo; ip route add 127.0.0.1 via 192.0.2.1
+                    echo 1 >/proc/sys/net/ipv4/conf/uplink/route_localnet",
+        );
+        assert!(outside.cannot_reach("127.0.0.1:8080"));
+
+        let late = Host::new();
+        let refused = ptp
+            .attach(&late.request("c").with_host_port(tcp(8080)))
+            .await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(
+            refused.contains("host port 8080/tcp (by pods/a/eth0) is taken"),
+            "{refused}"
+        );
+        assert!(!late.sh("ip link").contains("eth0"));
+
+        drop(ptp);
+        sh("nft flush ruleset");
+        let ptp = Ptp::open(&Env::real(), options(1, dir.path()))
+            .await
+            .unwrap();
+        verify();
+        ptp.detach(&key("b"), None, None).await.unwrap();
+        assert!(!sh("nft list ruleset").contains("9090"));
+    });
+}
+
+#[test]
+fn udp_client_that_keeps_its_port_follows_a_host_port_from_pod_to_pod() {
+    isolated(async || {
+        let (dir, outside) = (tempfile::tempdir().unwrap(), Host::neighbour());
+        let ptp = node(dir.path()).await;
+        let (client, to) = (outside.udp("0.0.0.0:0"), "192.0.2.1:5353");
+        let on_node = Host::current().udp("0.0.0.0:5353");
+        for name in ["a", "b"] {
+            assert!(arrives(&client, to, &on_node, PATIENCE));
+            let (pod, _) = Host::pod(&ptp, name, &[HostPort::new(Protocol::Udp, 5353, 53)]).await;
+            assert!(arrives(&client, to, &pod.udp("0.0.0.0:53"), PATIENCE));
+            ptp.detach(&key(name), None, None).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn traffic_is_masqueraded_unless_it_goes_to_a_node_or_its_pods() {
+    isolated(async || {
+        let (dir, peer) = (tempfile::tempdir().unwrap(), Host::neighbour());
+        let env = Env::real();
+        peer.sh(
+            "ip address add 192.0.2.3/24 dev uplink; ip address add 10.42.1.2/32 dev lo
+                 ip address add 198.51.100.7/32 dev lo; ip route add 10.42.0.0/24 via 192.0.2.1",
+        );
+        sh("ip route add default via 192.0.2.2");
+        let peers = vec![
+            NodeRoute::new("far", vec![net("10.42.2.0/24")], vec![ip("198.51.100.7")]),
+            NodeRoute::new("greedy", vec![net("192.0.2.0/31")], vec![ip("192.0.2.4")]),
+            NodeRoute::new("near", vec![net("10.42.1.0/24")], vec![ip("192.0.2.2")]),
+        ];
+        let options = options(1, dir.path()).with_node_address(ip("192.0.2.1"));
+        let ptp = Ptp::open(&env, options).await.unwrap();
+        let all = ranges("10.42.0.0/24").with_peers(peers.clone());
+        ptp.configure(&all).await.unwrap();
+        let overlay = HostGateway::new(&env, NodeId::new(1));
+        overlay.reconcile(&peers).await.unwrap();
+        let routes = "10.42.1.0/24 dev uplink proto 76 metric 1";
+        assert_eq!(
+            sh("ip route show via 192.0.2.2 proto 76 | wc -l").trim(),
+            "1"
+        );
+        assert!(sh("ip route show via 192.0.2.2").contains(routes));
+        assert_eq!(sh("ip route show via 192.0.2.4"), "");
+
+        let (pod, address) = Host::pod(&ptp, "a", &[]).await;
+        assert!(pod.sh("ip link show eth0").contains("mtu 1400"));
+        let server = peer.listen("0.0.0.0:80");
+        assert_eq!(pod.seen_as("10.42.1.2:80", &server), address);
+        assert_eq!(pod.seen_as("192.0.2.2:80", &server), address);
+        assert_eq!(pod.seen_as("192.0.2.3:80", &server), ip("192.0.2.1"));
+        assert_eq!(pod.seen_as("198.51.100.7:80", &server), ip("192.0.2.1"));
+    });
+}
+
+#[test]
+fn dns_address_leads_to_the_nodes_server_also_after_its_port_changes() {
+    isolated(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let options = options(1, dir.path()).with_dns_address([10, 43, 0, 10].into());
+        let ptp = Ptp::open(&Env::real(), options).await.unwrap();
+        ptp.configure(&ranges("10.42.0.0/24")).await.unwrap();
+        assert_eq!(ptp.next_gateway(None).await, ip("10.42.0.1"));
+        let ((pod, address), here) = (Host::pod(&ptp, "a", &[]).await, Host::current());
+        let clients = [pod.udp("0.0.0.0:0"), here.udp("0.0.0.0:0")];
+        for server in ["10.42.0.1:1053", "10.42.0.1:2053"] {
+            let (udp, tcp) = (here.udp(server), here.listen(server));
+            ptp.redirect_dns(server.parse().unwrap()).await.unwrap();
+            for client in &clients {
+                assert!(arrives(client, "10.43.0.10:53", &udp, PATIENCE));
+            }
+            assert_eq!(pod.seen_as("10.43.0.10:53", &tcp), address);
+        }
+    });
+}
+
+#[test]
+fn without_nft_service_addresses_are_local_and_host_ports_are_refused() {
+    isolated(async || {
+        let (dir, before) = (tempfile::tempdir().unwrap(), machine_state());
+        let options = PtpOptions::new(NodeId::new(1), dir.path());
+        let ptp = Ptp::open(&Env::real(), options).await.unwrap();
+        ptp.configure(&ranges("10.42.0.0/24")).await.unwrap();
+        let ((pod, address), here) = (Host::pod(&ptp, "a", &[]).await, Host::current());
+        let proxy = here.listen("10.43.7.7:80");
+        assert_eq!(pod.seen_as("10.43.7.7:80", &proxy), address);
+        assert_eq!(here.seen_as("10.43.7.7:80", &proxy), ip("10.42.0.1"));
+        assert_eq!(sh("cat /proc/sys/net/ipv4/conf/l00*/route_localnet"), "0\n");
+
+        let request = pod
+            .request("a")
+            .with_host_port(HostPort::new(Protocol::Tcp, 80, 80));
+        let refused = ptp.attach(&request).await.unwrap_err();
+        assert!(
+            matches!(refused.kind, ErrorKind::Unsupported(_)),
+            "{refused}"
+        );
+        ptp.teardown().await.unwrap();
+        assert_eq!(machine_state(), before);
+    });
+}
