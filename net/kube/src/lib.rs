@@ -27,8 +27,10 @@
 
 mod dns;
 mod endpoints;
+mod nodes;
 mod services;
 mod table;
 
 pub use dns::DnsRecords;
+pub use nodes::{Ranges, Routes};
 pub use services::{Feed, Services};

@@ -1,0 +1,141 @@
+use super::*;
+use luthier_core::{Options, Runner, Shared};
+use luthier_env::{Cancel, Env};
+use luthier_kube::{ObjectKey, key_of};
+use luthier_net::{AttachKey, AttachRequest, Attachment, Capabilities, Place, Result};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// Records the calls of both loops.
+#[derive(Debug, Default)]
+struct Recorder {
+    ranges: Mutex<Vec<NodeRanges>>,
+    peers: Mutex<Vec<Vec<NodeRoute>>>,
+}
+
+#[async_trait]
+impl NetworkPlugin for Recorder {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
+    }
+    async fn status(&self) -> Result<()> {
+        Ok(())
+    }
+    async fn attach(&self, _: &AttachRequest) -> Result<Attachment> {
+        unreachable!("the loops attach nothing")
+    }
+    async fn check(&self, _: &Attachment) -> Result<()> {
+        Ok(())
+    }
+    async fn detach(&self, _: &AttachKey, _: Option<&Place>, _: Option<&Attachment>) -> Result<()> {
+        Ok(())
+    }
+    async fn gc(&self, _: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {
+        Ok(vec![])
+    }
+    async fn configure(&self, ranges: &NodeRanges) -> Result<()> {
+        self.ranges.lock().unwrap().push(ranges.clone());
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Overlay for Recorder {
+    fn mtu(&self, underlay: u32) -> u32 {
+        underlay
+    }
+    async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
+        self.peers.lock().unwrap().push(peers.to_vec());
+        Ok(())
+    }
+}
+
+struct World {
+    env: Env,
+    nodes: Arc<Shared<ObjectKey, Node>>,
+    cidrs: Arc<Shared<ObjectKey, ServiceCIDR>>,
+    seen: Arc<Recorder>,
+}
+
+impl World {
+    fn start() -> Self {
+        let (nodes, cidrs) = (Arc::new(Shared::synced()), Arc::new(Shared::synced()));
+        let (env, seen) = (Env::simulated(1), Arc::<Recorder>::default());
+        let mut runner = Runner::new(env.clone());
+        let ranges = Ranges::over(nodes.clone(), cidrs.clone(), "a", seen.clone());
+        runner.add(ranges, Options::default());
+        runner.add(
+            Routes::over(nodes.clone(), "a", seen.clone()),
+            Options::default(),
+        );
+        env.spawn("loops", runner.run(Cancel::new())).detach();
+        Self {
+            env,
+            nodes,
+            cidrs,
+            seen,
+        }
+    }
+
+    async fn node(&self, name: &str, spec: Value, address: &str) {
+        let addresses = json!([
+            { "type": "ExternalIP", "address": "198.51.100.1" },
+            { "type": "InternalIP", "address": address },
+        ]);
+        let node = json!({
+            "metadata": { "name": name }, "spec": spec, "status": { "addresses": addresses },
+        });
+        let node: Node = serde_json::from_value(node).unwrap();
+        self.nodes.put(key_of(&node), node);
+        self.env.sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn nets(texts: &[&str]) -> Vec<IpNet> {
+    texts.iter().map(|text| text.parse().unwrap()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn ranges_are_handed_over_once_the_node_exists_and_again_only_when_they_change() {
+    let world = World::start();
+    for (name, range) in [("extra", "10.44.0.0/16"), ("kubernetes", "10.43.0.0/16")] {
+        let cidr = json!({ "metadata": { "name": name }, "spec": { "cidrs": [range] } });
+        let cidr: ServiceCIDR = serde_json::from_value(cidr).unwrap();
+        world.cidrs.put(key_of(&cidr), cidr);
+    }
+    world
+        .node("b", json!({ "podCIDR": "10.42.1.0/24" }), "192.0.2.2")
+        .await;
+    assert_eq!(*world.seen.ranges.lock().unwrap(), []);
+
+    world.node("a", json!({}), "192.0.2.1").await;
+    world
+        .node("a", json!({ "podCIDRs": ["10.42.0.0/24"] }), "192.0.2.1")
+        .await;
+    let cordoned = json!({ "podCIDRs": ["10.42.0.0/24"], "unschedulable": true });
+    world.node("a", cordoned, "192.0.2.1").await;
+    let peer = NodeRoute::new("b", nets(&["10.42.1.0/24"]), vec![[192, 0, 2, 2].into()]);
+    let want = [nets(&[]), nets(&["10.42.0.0/24"])].map(|pods| {
+        NodeRanges::new(pods)
+            .with_services(nets(&["10.43.0.0/16", "10.44.0.0/16"]))
+            .with_peers(vec![peer.clone()])
+    });
+    assert_eq!(*world.seen.ranges.lock().unwrap(), want);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overlay_gets_the_other_nodes_at_each_change_and_every_ten_seconds() {
+    let world = World::start();
+    world
+        .node("a", json!({ "podCIDR": "10.42.0.0/24" }), "192.0.2.1")
+        .await;
+    world
+        .node("b", json!({ "podCIDR": "10.42.1.0/24" }), "192.0.2.2")
+        .await;
+    world.env.sleep(RESYNC_INTERVAL).await;
+    world.nodes.remove(&ObjectKey::new("", "b"));
+    world.env.sleep(Duration::from_millis(10)).await;
+    let peer = NodeRoute::new("b", nets(&["10.42.1.0/24"]), vec![[192, 0, 2, 2].into()]);
+    let want = [vec![], vec![peer.clone()], vec![peer], vec![]];
+    assert_eq!(*world.seen.peers.lock().unwrap(), want);
+}
