@@ -12,7 +12,13 @@ use std::{net::IpAddr, sync::Arc};
 /// Whether the cluster finds the pods of this Service, and not someone else its endpoints.
 pub(crate) fn selects(service: &Service) -> bool {
     let spec = service.spec.as_ref();
-    spec.is_some_and(|s| s.selector.is_some() && s.type_.as_deref() != Some("ExternalName"))
+    has_selector(service) && spec.is_some_and(|s| s.type_.as_deref() != Some("ExternalName"))
+}
+
+/// An empty selector counts as none: Kubernetes stores the two alike.
+pub(crate) fn has_selector(service: &Service) -> bool {
+    let selector = service.spec.as_ref().and_then(|s| s.selector.as_ref());
+    selector.is_some_and(|selector| !selector.is_empty())
 }
 
 /// Whether `service` selects `pod` by its labels.

@@ -19,14 +19,16 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use luthier_kube::{KubeSources, ObjectKey, Objects, key_of, version_of};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 pub(super) const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// The most addresses in one object.
 const MOST: usize = 1000;
+/// The wait for an object that exists but is not in the cache yet.
+const CACHE_LAG: Duration = Duration::from_millis(100);
 
 /// Keeps an Endpoints for each Service that selects pods.
 #[derive(Debug)]
@@ -61,7 +63,6 @@ impl ControlLoop for LegacyEndpoints {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        lull(cx).await;
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
             if let Some(e) = existing {
@@ -69,7 +70,7 @@ impl ControlLoop for LegacyEndpoints {
             }
             return Ok(Next::Done);
         };
-        if !selects(&service) || service.metadata.deletion_timestamp.is_some() {
+        if !selects(&service) {
             return Ok(Next::Done);
         }
         let mut subsets = subsets(&service, &pods(&service, &self.pods));
@@ -94,7 +95,12 @@ impl ControlLoop for LegacyEndpoints {
                 },
                 subsets,
             };
-            return crate::root_certificate::made(self.writer.create(&new).await);
+            return match self.writer.create(&new).await {
+                Ok(created) => self.observe(&created).await,
+                // Someone else created it, and only this loop's own objects queue the key.
+                Err(e) if e.has_code(409) => Ok(Next::After(CACHE_LAG)),
+                failed => crate::root_certificate::made(failed),
+            };
         };
         let noted = old.annotations().contains_key(OVER_CAPACITY);
         if old.subsets != subsets || old.metadata.labels.as_ref() != Some(&labels) || noted != cut {
@@ -108,8 +114,19 @@ impl ControlLoop for LegacyEndpoints {
                 }
                 true
             });
-            put.await?;
+            let written = put.await?;
+            // After the write: one change goes out at once, and the rest of a burst together.
+            lull(cx).await;
+            return self.observe(&written).await;
         }
+        Ok(Next::Done)
+    }
+}
+
+impl LegacyEndpoints {
+    /// Waits until the cache has a write, so that the next reconcile does not conflict with it.
+    async fn observe(&self, written: &Endpoints) -> Result<Next> {
+        self.endpoints.observed(version_of(written)).await;
         Ok(Next::Done)
     }
 }

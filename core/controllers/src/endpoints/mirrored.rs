@@ -1,7 +1,7 @@
 //! EndpointSlices for Endpoints that someone wrote by hand, for a Service without a selector.
 
 use super::{
-    backends::family,
+    backends::{family, has_selector},
     packing::{Group, Groups, identity, pack, port_key},
     writing::Slices,
 };
@@ -22,6 +22,11 @@ use std::{collections::BTreeMap, net::IpAddr};
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// The most endpoints in a slice.
 const MOST: usize = 1000;
+/// Annotations that describe the Endpoints object itself.
+const NOT_MIRRORED: [&str; 2] = [
+    "endpoints.kubernetes.io/last-change-trigger-time",
+    "kubectl.kubernetes.io/last-applied-configuration",
+];
 
 /// Keeps slices that say what the Endpoints say.
 #[derive(Debug)]
@@ -47,8 +52,7 @@ impl ControlLoop for MirroredEndpoints {
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         let existing = self.slices.of(key, MANAGER).await;
-        let by_hand = |s: &Service| s.spec.as_ref().is_some_and(|s| s.selector.is_none());
-        let service = self.services.get(key).filter(|s| by_hand(s));
+        let service = self.services.get(key).filter(|s| !has_selector(s));
         let Some(endpoints) = self
             .endpoints
             .get(key)
@@ -56,9 +60,6 @@ impl ControlLoop for MirroredEndpoints {
         else {
             return self.slices.clear(key, existing).await;
         };
-        if endpoints.metadata.deletion_timestamp.is_some() {
-            return Ok(Next::Done);
-        }
         for wanted in ["IPv4", "IPv6"] {
             let groups = group(&endpoints, wanted);
             let old: Vec<_> = existing
@@ -67,10 +68,10 @@ impl ControlLoop for MirroredEndpoints {
                 .cloned()
                 .collect();
             if groups.is_empty() {
-                self.slices.clear(key, old).await?;
+                self.slices.delete(key, old).await?;
             } else {
                 let packing = pack(&blank(&endpoints, wanted), groups, &old, MOST);
-                self.slices.write(key, packing).await?;
+                self.slices.write(key, &*endpoints, packing).await?;
             }
         }
         Ok(Next::Done)
@@ -90,12 +91,15 @@ fn blank(e: &Endpoints, family: &str) -> EndpointSlice {
     let mut labels = e.metadata.labels.clone().unwrap_or_default();
     labels.insert(super::SERVICE.into(), e.name_any());
     labels.insert(super::MANAGED_BY.into(), MANAGER.into());
+    let mut annotations = e.annotations().clone();
+    annotations.retain(|key, _| !NOT_MIRRORED.contains(&key.as_str()));
     EndpointSlice {
         address_type: family.into(),
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", e.name_any())),
             namespace: e.namespace(),
             labels: Some(labels),
+            annotations: Some(annotations),
             owner_references: Some(vec![owned_by(e)]),
             ..Default::default()
         },
@@ -119,31 +123,34 @@ fn group(e: &Endpoints, wanted: &str) -> Groups {
             })
             .collect();
         let sides = [
-            (&subset.not_ready_addresses, false),
             (&subset.addresses, true),
+            (&subset.not_ready_addresses, false),
         ];
         for (address, ready) in sides
             .into_iter()
             .flat_map(|(a, r)| a.iter().flatten().map(move |a| (a, r)))
         {
             let ip = address.ip.parse::<IpAddr>().ok();
-            if ip.is_none_or(|ip| family(ip) != wanted) {
+            let Some(ip) = ip.filter(|ip| family(*ip) == wanted) else {
                 continue;
-            }
+            };
             let group = groups.entry(port_key(&ports)).or_insert_with(|| Group {
                 ports: ports.clone(),
                 endpoints: BTreeMap::new(),
             });
-            let endpoint = endpoint(address, ready);
-            group.endpoints.insert(identity(&endpoint), endpoint);
+            // An address that is listed as both ready and not ready is not ready.
+            let endpoint = endpoint(address, ip, ready);
+            if !ready || !group.endpoints.contains_key(&identity(&endpoint)) {
+                group.endpoints.insert(identity(&endpoint), endpoint);
+            }
         }
     }
     groups
 }
 
-fn endpoint(a: &EndpointAddress, ready: bool) -> Endpoint {
+fn endpoint(a: &EndpointAddress, ip: IpAddr, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![a.ip.clone()],
+        addresses: vec![ip.to_string()],
         conditions: Some(EndpointConditions {
             ready: Some(ready),
             ..Default::default()
@@ -161,14 +168,18 @@ mod tests {
     use k8s_openapi::api::core::v1::EndpointSubset;
 
     #[test]
-    fn an_address_that_is_ready_somewhere_is_ready() {
+    fn address_listed_as_ready_and_not_ready_is_not_ready() {
         let address = |ip: &str| EndpointAddress {
             ip: ip.into(),
             ..Default::default()
         };
         let e = Endpoints {
             subsets: Some(vec![EndpointSubset {
-                addresses: Some(vec![address("192.0.2.1"), address("2001:db8::1")]),
+                addresses: Some(
+                    ["192.0.2.0", "192.0.2.1", "2001:db8::1"]
+                        .map(address)
+                        .into(),
+                ),
                 not_ready_addresses: Some(vec![address("192.0.2.1"), address("192.0.2.2")]),
                 ports: None,
             }]),
@@ -180,7 +191,7 @@ mod tests {
             .flat_map(|g| g.endpoints.values())
             .map(|e| e.conditions.as_ref().unwrap().ready)
             .collect();
-        assert_eq!(ready, [Some(true), Some(false)]);
+        assert_eq!(ready, [Some(true), Some(false), Some(false)]);
         assert_eq!(
             group(&e, "IPv6")
                 .values()

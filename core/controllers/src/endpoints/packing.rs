@@ -1,9 +1,11 @@
 //! How endpoints are laid into EndpointSlices: as few writes as possible, at most so many endpoints in each.
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
+use kube::ResourceExt;
+use luthier_kube::controller_of;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-/// Endpoints that share a family and ports, by what tells them apart (the pod's uid, or an address).
+/// Endpoints that share a family and ports, by [`identity`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Group {
     pub(crate) ports: Vec<EndpointPort>,
@@ -36,9 +38,13 @@ pub(crate) fn port_key(ports: &[EndpointPort]) -> PortKey {
 
 /// What tells an endpoint from others.
 pub(crate) fn identity(e: &Endpoint) -> String {
-    let uid = e.target_ref.as_ref().and_then(|t| t.uid.clone());
-    uid.or_else(|| e.addresses.first().cloned())
-        .unwrap_or_default()
+    let uid = e.target_ref.as_ref().and_then(|t| t.uid.as_deref());
+    let parts = [
+        uid,
+        e.addresses.first().map(|a| &**a),
+        e.hostname.as_deref(),
+    ];
+    parts.map(Option::unwrap_or_default).join(" ")
 }
 
 /// What to write.
@@ -65,6 +71,11 @@ pub(crate) fn pack(
 ) -> Packing {
     let mut out = Packing::default();
     let mut pages: BTreeMap<PortKey, Vec<Page>> = BTreeMap::new();
+    // The garbage collector deletes the slices of an earlier owner of the same name, so they are
+    // replaced and not reused.
+    let owner = |slice| controller_of(slice).map(|owner| &owner.uid);
+    let (existing, foreign): (Vec<_>, Vec<_>) =
+        existing.iter().partition(|s| owner(&***s) == owner(blank));
     for old in existing {
         let key = port_key(old.ports.as_deref().unwrap_or(&[]));
         let Some(group) = groups.get_mut(&key).filter(|g| !g.endpoints.is_empty()) else {
@@ -80,10 +91,10 @@ pub(crate) fn pack(
             out.delete.push(old.clone());
             continue;
         }
-        let changed = left != had || old.metadata.labels != blank.metadata.labels;
+        let changed = left != had || !has_metadata(old, blank);
         let mut new = (**old).clone();
         new.endpoints = Some(left);
-        new.metadata.labels.clone_from(&blank.metadata.labels);
+        copy_metadata(blank, &mut new);
         let old = Some(old.clone());
         pages
             .entry(key)
@@ -128,9 +139,7 @@ pub(crate) fn pack(
     }
     if kept == 0 {
         let is_empty = |s: &Arc<EndpointSlice>| {
-            s.ports.as_ref().is_none_or(Vec::is_empty)
-                && len(s) == 0
-                && s.metadata.labels == blank.metadata.labels
+            s.ports.as_ref().is_none_or(Vec::is_empty) && len(s) == 0 && has_metadata(s, blank)
         };
         match out.delete.iter().position(is_empty) {
             Some(i) => drop(out.delete.remove(i)),
@@ -143,10 +152,24 @@ pub(crate) fn pack(
     {
         let mut new = out.create.remove(0);
         new.metadata = old.metadata.clone();
-        new.metadata.labels.clone_from(&blank.metadata.labels);
+        copy_metadata(blank, &mut new);
         out.update.push((old, new));
     }
+    out.delete.extend(foreign.into_iter().cloned());
     out
+}
+
+/// Compares the labels, and the annotations if `blank` prescribes them.
+fn has_metadata(slice: &EndpointSlice, blank: &EndpointSlice) -> bool {
+    let annotations = blank.metadata.annotations.as_ref();
+    slice.labels() == blank.labels() && annotations.is_none_or(|a| a == slice.annotations())
+}
+
+fn copy_metadata(blank: &EndpointSlice, slice: &mut EndpointSlice) {
+    slice.metadata.labels.clone_from(&blank.metadata.labels);
+    if let Some(annotations) = &blank.metadata.annotations {
+        slice.metadata.annotations = Some(annotations.clone());
+    }
 }
 
 fn len(slice: &EndpointSlice) -> usize {
@@ -167,10 +190,10 @@ mod tests {
         let endpoint = |i: &u32| {
             let address = format!("10.0.{}.{}", i / 256, i % 256);
             let endpoint = Endpoint {
-                addresses: vec![address.clone()],
+                addresses: vec![address],
                 ..Default::default()
             };
-            (address, endpoint)
+            (identity(&endpoint), endpoint)
         };
         let endpoints = ids.iter().map(endpoint).collect();
         [(port_key(&ports), Group { ports, endpoints })].into()

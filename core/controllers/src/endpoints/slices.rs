@@ -56,21 +56,18 @@ impl ControlLoop for EndpointSlices {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        lull(cx).await;
         let existing = self.slices.of(key, MANAGER).await;
         let Some(service) = self.services.get(key).filter(|s| selects(s)) else {
             // Without a Service its slices go by their owner; here only those of one that selects no longer.
             return self.slices.clear(key, existing).await;
         };
-        if service.metadata.deletion_timestamp.is_some() {
-            return Ok(Next::Done);
-        }
         self.nodes.ready().await;
         let pods = pods(&service, &self.pods);
         let zone = |p: &Pod| {
             let name = node(p).unwrap_or("");
             let node = self.nodes.get(&ObjectKey::new("", name))?;
-            Some(node.labels().get("topology.kubernetes.io/zone").cloned())
+            let zone = node.labels().get("topology.kubernetes.io/zone");
+            Some(zone.filter(|zone| !zone.is_empty()).cloned())
         };
         let open = service
             .spec
@@ -99,9 +96,14 @@ impl ControlLoop for EndpointSlices {
         let (_, other): (Vec<_>, Vec<_>) = existing
             .into_iter()
             .partition(|s| families.contains(&s.address_type.as_str()));
-        self.slices.clear(key, other).await?;
+        let updated = out.iter().any(|packing| !packing.update.is_empty());
         for packing in out {
-            self.slices.write(key, packing).await?;
+            self.slices.write(key, &*service, packing).await?;
+        }
+        self.slices.delete(key, other).await?;
+        if updated {
+            // After the write: one change goes out at once, and the rest of a burst together.
+            lull(cx).await;
         }
         // A pod whose node nobody has seen: the cache of nodes lags, or the node is gone and the pod will follow.
         let all_placed = placed.len() == pods.len();

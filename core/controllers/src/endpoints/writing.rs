@@ -7,10 +7,15 @@ use crate::{
     writer::{Delete, Writer},
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::ResourceExt;
+use kube::{Resource, ResourceExt};
 use luthier_core::{Next, Sources};
 use luthier_kube::{ObjectKey, Objects, version_of};
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+type Names = BTreeMap<ObjectKey, BTreeSet<String>>;
 
 /// Reads and writes them, and reads its own writes.
 #[derive(Debug)]
@@ -18,6 +23,9 @@ pub(crate) struct Slices {
     slices: Objects<EndpointSlice>,
     writer: Writer,
     own: OwnWrites<ObjectKey>,
+    /// The names of each Service's slices, so that a reconcile does not scan the namespace. A name
+    /// that no longer applies is removed when it is next read.
+    names: Arc<Mutex<Names>>,
 }
 
 /// The Service of a slice, if `manager` keeps it.
@@ -34,47 +42,82 @@ impl Slices {
             slices,
             writer,
             own: OwnWrites::new(),
+            names: Arc::default(),
         }
     }
 
     /// A change of a slice that `manager` keeps concerns its Service.
     pub(crate) fn source(&self, s: &mut Sources<ObjectKey>, manager: &'static str) {
+        let names = self.names.clone();
         s.watch(&*self.slices, move |slice| {
-            service(slice, manager).into_iter().collect()
+            let key = service(slice, manager);
+            key.iter().for_each(|key| remember(&names, key, slice));
+            key.into_iter().collect()
         });
     }
 
-    /// The slices that `manager` keeps for a Service.
+    /// The slices that `manager` keeps for a Service, except those that are being deleted.
     pub(crate) async fn of(&self, key: &ObjectKey, manager: &str) -> Vec<Arc<EndpointSlice>> {
         self.slices.observed(self.own.last(key).0).await;
-        let mut all = self.slices.by_index("namespace", &key.namespace);
-        all.retain(|s| service(s, manager).as_ref() == Some(key));
+        let mut all = vec![];
+        let mut index = lock(&self.names);
+        if let Some(names) = index.get_mut(key) {
+            names.retain(|name| {
+                let slice = self.slices.get(&ObjectKey::new(&key.namespace, name));
+                let slice = slice.filter(|s| service(s, manager).as_ref() == Some(key));
+                slice.map(|slice| all.push(slice)).is_some()
+            });
+            if names.is_empty() {
+                index.remove(key);
+            }
+        }
+        drop(index);
+        all.retain(|s| s.metadata.deletion_timestamp.is_none());
         self.own
             .without_deleted(key, &mut all, |s| s.metadata.uid.as_deref().unwrap_or(""));
         all
     }
 
-    /// Deletes slices that are needed no longer.
+    /// Deletes all the slices of a Service that is to have none.
     pub(crate) async fn clear(
         &self,
         key: &ObjectKey,
         slices: Vec<Arc<EndpointSlice>>,
     ) -> Result<Next> {
-        for slice in &slices {
-            self.writer.delete(&**slice, Delete::default()).await?;
-            self.own
-                .deleted(key, slice.metadata.uid.as_deref().unwrap_or(""));
-        }
         if slices.is_empty() {
             self.own.forget(key);
         }
-        Ok(Next::Done)
+        self.delete(key, slices).await.map(|()| Next::Done)
     }
 
-    pub(crate) async fn write(&self, key: &ObjectKey, packing: Packing) -> Result<()> {
-        for slice in &packing.create {
+    pub(crate) async fn delete(
+        &self,
+        key: &ObjectKey,
+        slices: Vec<Arc<EndpointSlice>>,
+    ) -> Result<()> {
+        for slice in slices {
+            self.writer.delete(&*slice, Delete::default()).await?;
+            self.own
+                .deleted(key, slice.metadata.uid.as_deref().unwrap_or(""));
+        }
+        Ok(())
+    }
+
+    /// Writes the slices of `owner`. One that is being deleted keeps its slices up to date but gets
+    /// no new ones, which the garbage collector would delete at once.
+    pub(crate) async fn write(
+        &self,
+        key: &ObjectKey,
+        owner: &(impl Resource + Sync),
+        packing: Packing,
+    ) -> Result<()> {
+        let terminating = owner.meta().deletion_timestamp.is_some();
+        for slice in packing.create.iter().filter(|_| !terminating) {
             match self.writer.create(slice).await {
-                Ok(made) => self.own.wrote(key, version_of(&made)),
+                Ok(made) => {
+                    remember(&self.names, key, &made);
+                    self.own.wrote(key, version_of(&made));
+                }
                 Err(e) if e.is_namespace_ending() => return Ok(()),
                 Err(e) => return Err(e),
             }
@@ -86,15 +129,21 @@ impl Slices {
                 s.endpoints.clone_from(&new.endpoints);
                 s.ports.clone_from(&new.ports);
                 s.metadata.labels.clone_from(&new.metadata.labels);
+                s.metadata.annotations.clone_from(&new.metadata.annotations);
                 known
             });
             self.own.wrote(key, version_of(&written.await?));
         }
-        for slice in packing.delete {
-            self.writer.delete(&*slice, Delete::default()).await?;
-            self.own
-                .deleted(key, slice.metadata.uid.as_deref().unwrap_or(""));
-        }
-        Ok(())
+        self.delete(key, packing.delete).await
     }
+}
+
+fn remember(names: &Mutex<Names>, service: &ObjectKey, slice: &EndpointSlice) {
+    let mut names = lock(names);
+    let names = names.entry(service.clone()).or_default();
+    names.insert(slice.name_any());
+}
+
+fn lock(names: &Mutex<Names>) -> MutexGuard<'_, Names> {
+    names.lock().unwrap_or_else(PoisonError::into_inner)
 }
