@@ -23,13 +23,16 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of};
 pub(crate) use plan::is_finished;
 use pods::{TRACKING, is_tracked};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+
+/// How often an orphan is checked while a Job is expected to adopt it.
+const ADOPTION_CHECK: Duration = Duration::from_secs(1);
 
 /// What is looked at.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Job(ObjectKey),
-    /// A pod that waits to be counted by a Job that may be gone.
+    /// A pod with the tracking finalizer that no Job may be left to count.
     Stray(ObjectKey),
 }
 
@@ -68,6 +71,25 @@ fn job_of(pod: &Pod) -> Option<(ObjectKey, &str)> {
     Some((key, &owner.uid))
 }
 
+fn is_managed_elsewhere(job: &Job) -> bool {
+    let manager = job.spec.as_ref().and_then(|s| s.managed_by.as_deref());
+    manager.is_some_and(|m| m != "kubernetes.io/job-controller")
+}
+
+/// Whether `job` is the one with this uid, and its controller will still count its pods.
+fn counts(job: &Job, uid: &str) -> bool {
+    job.metadata.uid.as_deref() == Some(uid) && (!is_finished(job) || is_managed_elsewhere(job))
+}
+
+/// The Jobs that may adopt a pod that has no controller.
+fn adopters(pod: &Pod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
+    claims::parents(pod, jobs, |job: &Job| {
+        let ended = job.metadata.deletion_timestamp.is_some() || is_finished(job);
+        let selector = claims::selector(job.spec.as_ref()?.selector.as_ref()?);
+        selector.filter(|_| !ended && !is_managed_elsewhere(job))
+    })
+}
+
 #[async_trait]
 impl ControlLoop for Jobs {
     type Key = Key;
@@ -82,11 +104,13 @@ impl ControlLoop for Jobs {
         let jobs = self.jobs.clone();
         s.watch(&**self.pods.cache(), move |pod: &Pod| {
             let Some((job, uid)) = job_of(pod) else {
-                return vec![];
+                if !is_tracked(pod) || controller_of(pod).is_some() {
+                    return vec![];
+                }
+                let adopters = adopters(pod, &jobs).into_iter().map(Key::Job);
+                return adopters.chain([Key::Stray(key_of(pod))]).collect();
             };
-            let lives = jobs
-                .get(&job)
-                .is_some_and(|j| j.metadata.uid.as_deref() == Some(uid));
+            let lives = jobs.get(&job).is_some_and(|j| counts(&j, uid));
             let stray = (!lives && is_tracked(pod)).then(|| Key::Stray(key_of(pod)));
             [Key::Job(job)].into_iter().chain(stray).collect()
         });
@@ -117,9 +141,7 @@ impl Jobs {
             return Ok(Next::Done);
         };
         let spec = job.spec.as_ref();
-        let foreign = spec
-            .and_then(|s| s.managed_by.as_deref())
-            .is_some_and(|m| m != "kubernetes.io/job-controller");
+        let foreign = is_managed_elsewhere(&job);
         let selector = spec.and_then(|s| claims::selector(s.selector.as_ref()?));
         let Some(selector) = selector.filter(|_| !foreign && !is_finished(&job)) else {
             return Ok(Next::Done);
@@ -173,18 +195,23 @@ impl Jobs {
         Ok(())
     }
 
-    /// Nobody will count a pod whose Job is gone.
+    /// Removes the finalizer of a pod whose Job is gone, has finished or has released it.
     async fn stray(&self, key: &ObjectKey) -> Result<Next> {
         let Some(pod) = self.pods.cache().get(key).filter(|p| is_tracked(p)) else {
             return Ok(Next::Done);
         };
         if let Some((job, uid)) = job_of(&pod) {
             let now: Option<Job> = self.writer.get(Some(&job.namespace), &job.name).await?;
-            if now.is_some_and(|j| j.metadata.uid.as_deref() == Some(uid)) {
+            if now.is_some_and(|j| counts(&j, uid)) {
                 return Ok(Next::Done);
             }
+        } else if controller_of(&*pod).is_some() {
+            return Ok(Next::Done);
+        } else if !adopters(&pod, &self.jobs).is_empty() {
+            return Ok(Next::After(ADOPTION_CHECK));
         }
-        match self.writer.amend(&*pod, release).await {
+        let unchanged = |now: &mut Pod| controller_of(now) == controller_of(&*pod) && release(now);
+        match self.writer.amend(&*pod, unchanged).await {
             Err(e) if !e.has_code(404) && !e.is_gone() => Err(e),
             _ => Ok(Next::Done),
         }

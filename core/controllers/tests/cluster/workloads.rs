@@ -351,3 +351,34 @@ async fn many_pods_that_change_together_take_few_turns() {
         assert!(turns[name] < 100, "{name} had {} turns", turns[name]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_leaves_its_job_loses_the_tracking_finalizer() {
+    let w = World::start(1).await;
+    let mut pods = template("work", "one");
+    pods["spec"]["restartPolicy"] = json!("Never");
+    let spec = json!({ "parallelism": 3, "template": pods });
+    w.create::<Job>(json!({ "metadata": { "name": "work" }, "spec": spec }))
+        .await;
+    let pods = w.until::<Pod>("three pods", |p| p.len() == 3).await;
+    let (released, orphaned) = (pods[0].name_any(), pods[1].name_any());
+    w.patch::<Pod>(&released, json!({ "metadata": { "labels": null } }))
+        .await;
+    w.patch::<Pod>(
+        &orphaned,
+        json!({ "metadata": { "ownerReferences": null } }),
+    )
+    .await;
+    w.env.sleep(Duration::from_secs(5)).await;
+    let counts = async |name: &str| {
+        let pod = w.api::<Pod>().get(name).await.unwrap();
+        (pod.owner_references().len(), pod.finalizers().len())
+    };
+    assert_eq!(counts(&released).await, (0, 0));
+    assert_eq!(counts(&orphaned).await, (1, 1), "adopted again");
+
+    let orphan = DeleteParams::orphan();
+    w.api::<Job>().delete("work", &orphan).await.unwrap();
+    let untracked = |pods: &[Pod]| pods.iter().all(|p| p.finalizers().is_empty());
+    assert_eq!(w.until::<Pod>("untracked", untracked).await.len(), 4);
+}
