@@ -22,6 +22,9 @@
 //! # Ok(()) }
 //! ```
 //!
+//! [`Options::with_local_storage`] adds a default StorageClass whose volumes are directories on the
+//! nodes. Each node then has to run [`LocalDirectories`].
+//!
 //! # Guarantees
 //! - A loop never makes a pod twice because its cache lags: it notes what it wrote and waits until the cache has seen it.
 //! - A loop may be stopped at any moment and started elsewhere. What it must remember is in the objects; what it only
@@ -48,6 +51,7 @@ mod finished_jobs;
 mod garbage;
 mod history;
 mod job;
+mod local_path;
 mod namespace;
 mod nodes;
 mod options;
@@ -69,5 +73,6 @@ mod volumes;
 mod writer;
 
 pub use error::{Error, ErrorKind, Result};
+pub use local_path::LocalDirectories;
 pub use options::Options;
 pub use roster::{Parts, names, register};

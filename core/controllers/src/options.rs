@@ -21,6 +21,8 @@ pub struct Options {
     pub terminated_pods: usize,
     /// How long signed certificates are good, unless the request asks for less.
     pub certificate_duration: Duration,
+    /// Whether the loop `local-path-provisioner` is among those that `*` selects. Off by default.
+    pub local_storage: bool,
 }
 
 impl Default for Options {
@@ -34,6 +36,7 @@ impl Default for Options {
             node_mask_v6: 64,
             terminated_pods: 12_500,
             certificate_duration: Duration::from_secs(365 * 24 * 3600),
+            local_storage: false,
         }
     }
 }
@@ -63,10 +66,18 @@ impl Options {
         self
     }
 
+    /// Creates the default StorageClass `local-path`, once, and provisions its volumes. Each node
+    /// has to run [`LocalDirectories`](crate::LocalDirectories).
+    pub fn with_local_storage(mut self, enabled: bool) -> Self {
+        self.local_storage = enabled;
+        self
+    }
+
     /// Whether the loop of this name runs.
     pub(crate) fn wants(&self, name: &str) -> bool {
         let says = |word: &str| self.controllers.iter().any(|c| c == word);
-        !says(&format!("-{name}")) && (says(name) || says("*"))
+        let by_default = name != crate::local_path::LOOP_NAME || self.local_storage;
+        !says(&format!("-{name}")) && (says(name) || (says("*") && by_default))
     }
 }
 

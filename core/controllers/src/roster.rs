@@ -9,6 +9,7 @@ use crate::{
     finished_jobs::FinishedJobs,
     garbage::Garbage,
     job::Jobs,
+    local_path::{self, DefaultClass, Provisioner},
     namespace::Namespaces,
     nodes::{Leftovers, NodeHealth, NodeNetworks, TaintEviction},
     options::Options,
@@ -423,6 +424,25 @@ const ROSTER: &[(&str, Start)] = &[
                 claims: i.all(),
                 volumes: i.all(),
                 classes: i.all(),
+                writer: p.writer(),
+                recorder: p.recorder(name),
+            },
+        );
+    }),
+    (local_path::LOOP_NAME, |p, r, name| {
+        let i = &p.informers;
+        let class = DefaultClass {
+            classes: i.all(),
+            writer: p.writer(),
+        };
+        r.add(class, luthier_core::Options::default());
+        add(
+            r,
+            Provisioner {
+                claims: i.all(),
+                volumes: i.all(),
+                classes: i.all(),
+                nodes: i.all(),
                 writer: p.writer(),
                 recorder: p.recorder(name),
             },

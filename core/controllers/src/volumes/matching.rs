@@ -20,6 +20,12 @@ pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> String {
     named.or(spec).cloned().unwrap_or_default()
 }
 
+/// Whether a claim leaves the choice of its class to the cluster. An empty name is a choice.
+pub(crate) fn has_no_class(claim: &PersistentVolumeClaim) -> bool {
+    let named = claim.spec.iter().any(|s| s.storage_class_name.is_some());
+    !named && !claim.annotations().contains_key(BETA_CLASS)
+}
+
 fn class_of_volume(volume: &PersistentVolume) -> String {
     let named = volume.annotations().get(BETA_CLASS);
     let spec = volume

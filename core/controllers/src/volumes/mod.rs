@@ -6,7 +6,8 @@
 mod matching;
 mod protection;
 
-pub(crate) use protection::{ProtectedClaims, ProtectedClasses, ProtectedVolumes};
+pub(crate) use matching::class_of;
+pub(crate) use protection::{ProtectedClaims, ProtectedClasses, ProtectedVolumes, release};
 
 use crate::{
     error::{Error, Result},
@@ -22,8 +23,12 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, version_of};
-use matching::{best, class_of, is_for, suits};
+use matching::{best, has_no_class, is_for, suits};
+use std::cmp::Reverse;
 
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+pub(crate) const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const BETA_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
 const BOUND: &str = "pv.kubernetes.io/bind-completed";
 const BY_US: &str = "pv.kubernetes.io/bound-by-controller";
 const PROVISIONER: [&str; 2] = [
@@ -48,6 +53,11 @@ pub(crate) struct VolumeBinding {
     pub(crate) classes: Objects<StorageClass>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
+}
+
+pub(crate) fn is_default(class: &StorageClass) -> bool {
+    let marked = |key| class.annotations().get(key).is_some_and(|v| v == "true");
+    marked(DEFAULT_CLASS) || marked(BETA_DEFAULT_CLASS)
 }
 
 fn phase(claim: &PersistentVolumeClaim) -> &str {
@@ -78,8 +88,10 @@ impl ControlLoop for VolumeBinding {
                 .as_ref()
                 .and_then(|s| s.volume_name.as_ref())
                 .filter(|v| !v.is_empty());
-            let volume = volume.map(|v| Key::Volume(ObjectKey::new("", v)));
-            [Key::Claim(key_of(c))].into_iter().chain(volume).collect()
+            // A provisioned volume must be released even if its claim is deleted before binding.
+            let provisioned = || format!("pvc-{}", c.uid().unwrap_or_default());
+            let volume = ObjectKey::new("", volume.cloned().unwrap_or_else(provisioned));
+            vec![Key::Claim(key_of(c)), Key::Volume(volume)]
         });
         s.watch(&*self.volumes, |v: &PersistentVolume| {
             let claim = claim_of(v).map(|r| {
@@ -174,11 +186,19 @@ impl VolumeBinding {
             .as_ref()
             .and_then(|c| c.volume_binding_mode.as_deref())
             == Some("WaitForFirstConsumer");
-        let placed = claim
-            .annotations()
-            .contains_key("volume.kubernetes.io/selected-node");
+        let placed = claim.annotations().contains_key(SELECTED_NODE);
         if let Some(volume) = best(claim, &self.volumes.list(), waits) {
             return self.bind(volume, claim).await;
+        }
+        if has_no_class(claim)
+            && let Some(default) = self.default_class()
+        {
+            let assigned = self.writer.amend(claim, |c| {
+                let unset = has_no_class(c);
+                c.spec.get_or_insert_default().storage_class_name = Some(default.clone());
+                unset
+            });
+            return assigned.await.map(drop);
         }
         match class.filter(|c| c.provisioner != "kubernetes.io/no-provisioner") {
             _ if waits && !placed => {
@@ -213,6 +233,14 @@ impl VolumeBinding {
             }
         }
         self.pending(claim).await
+    }
+
+    /// Returns the class for claims that were created before there was a default: the newest
+    /// default, then the first by name.
+    fn default_class(&self) -> Option<String> {
+        let defaults = self.classes.list().into_iter().filter(|c| is_default(c));
+        let best = defaults.min_by_key(|c| (Reverse(c.creation_timestamp()), c.name_any()));
+        best.map(|class| class.name_any())
     }
 
     /// Ties both to each other: the volume first, since only one claim can win it.

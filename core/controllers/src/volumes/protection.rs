@@ -15,7 +15,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
 
 /// Takes a finalizer from an object that is being deleted.
-async fn release<K: Kind>(writer: &Writer, object: &K, finalizer: &str) -> Result<()> {
+pub(crate) async fn release<K: Kind>(writer: &Writer, object: &K, finalizer: &str) -> Result<()> {
     let released = writer.amend(object, |o| {
         o.finalizers_mut().retain(|f| f != finalizer);
         true

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "tests")]
 
 mod collection;
+mod endpoints;
+mod local_path;
 mod nodes;
 mod storage;
 mod workloads;

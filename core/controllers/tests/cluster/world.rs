@@ -60,7 +60,7 @@ pub struct World {
     pub env: Env,
     pub client: Client,
     cancel: Cancel,
-    _server: ApiServer,
+    pub server: ApiServer,
     /// How often each loop had a turn.
     pub turns: Turns,
 }
@@ -85,7 +85,7 @@ impl World {
             env: env.clone(),
             client: client.clone(),
             cancel: Cancel::new(),
-            _server: server,
+            server,
             turns: Turns::default(),
         };
         for name in ["default", "kube-node-lease"] {

@@ -1,0 +1,178 @@
+//! Creating and removing the directories of volumes, inside one root directory.
+
+use super::task::Work;
+use std::{
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, ErrorKind},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::Path,
+};
+
+/// Does the work for a volume and returns the directory's path. Each kind of work is idempotent.
+pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, String> {
+    // Only the owner may enter, because the volumes below are writable for everyone.
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(root);
+    let resolved = made.and_then(|()| root.canonicalize());
+    let root = resolved.map_err(|error| format!("{}: {error}", root.display()))?;
+
+    let (Work::Create(given) | Work::Discard(given) | Work::Delete(given)) = work;
+    let path = root.join(given);
+    let name = path.file_name().and_then(|name| name.to_str());
+    let own = name.is_some_and(|name| name.starts_with(&format!("{volume}_")));
+    // The path is built again from its name, so no trailing `/` or `/.` makes a link resolve.
+    let path = match name {
+        Some(name) if own && path.parent() == Some(&root) => root.join(name),
+        _ => {
+            let root = root.display();
+            return Err(format!("{given} is not a directory of {volume} in {root}"));
+        }
+    };
+    let text = path
+        .to_str()
+        .ok_or_else(|| format!("{path:?} is not UTF-8"))?;
+    let done = match work {
+        Work::Create(_) => create(&path),
+        Work::Discard(_) => fs::remove_dir(&path).or_else(ignore(ErrorKind::NotFound)),
+        Work::Delete(_) => delete(&path).or_else(ignore(ErrorKind::NotFound)),
+    };
+    done.and_then(|()| File::open(&root)?.sync_all())
+        .map(|()| text.to_owned())
+        .map_err(|error| format!("{text}: {error}"))
+}
+
+fn create(path: &Path) -> io::Result<()> {
+    fs::create_dir(path).or_else(ignore(ErrorKind::AlreadyExists))?;
+    if !path.symlink_metadata()?.is_dir() {
+        return Err(ErrorKind::NotADirectory.into());
+    }
+    // A pod may run as any user. A directory that is in use keeps the mode that the pod gave it.
+    if path.read_dir()?.next().is_none() {
+        fs::set_permissions(path, Permissions::from_mode(0o777))?;
+        File::open(path)?.sync_all()?;
+    }
+    Ok(())
+}
+
+fn delete(path: &Path) -> io::Result<()> {
+    // `remove_dir_all` follows no link, but it does descend into mounts.
+    let mounts = match fs::read("/proc/self/mountinfo") {
+        Err(error) if error.kind() == ErrorKind::NotFound => vec![],
+        read => read?,
+    };
+    if let Some(mount) = mount_within(&String::from_utf8_lossy(&mounts), path) {
+        return Err(io::Error::other(format!("{mount} is a mount point")));
+    }
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            make_writable(path)?;
+            fs::remove_dir_all(path)
+        }
+        result => result,
+    }
+}
+
+/// Returns a mount point at or below `path`.
+fn mount_within(mountinfo: &str, path: &Path) -> Option<String> {
+    let escapes = [
+        ("\\040", " "),
+        ("\\011", "\t"),
+        ("\\012", "\n"),
+        ("\\134", "\\"),
+    ];
+    let unescape = |point: &str| {
+        let escapes = escapes.iter();
+        escapes.fold(point.to_owned(), |text, (from, to)| text.replace(from, to))
+    };
+    let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
+    points
+        .map(unescape)
+        .find(|p| Path::new(p).starts_with(path))
+}
+
+/// Without root, a read-only directory that a program left behind cannot be emptied.
+fn make_writable(path: &Path) -> io::Result<()> {
+    let mut pending = vec![path.to_owned()];
+    while let Some(directory) = pending.pop() {
+        if !directory.symlink_metadata()?.is_dir() {
+            continue;
+        }
+        fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
+        for entry in directory.read_dir()? {
+            let entry = entry?;
+            pending.extend(entry.file_type()?.is_dir().then(|| entry.path()));
+        }
+    }
+    Ok(())
+}
+
+fn ignore(kind: ErrorKind) -> impl Fn(io::Error) -> io::Result<()> {
+    move |error| {
+        if error.kind() == kind {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn work_outside_the_root_or_for_another_volume_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, outside) = (dir.path().join("storage"), dir.path().join("v_outside"));
+        let other = perform(&root, "w", &Work::Create("w_a_b".into())).unwrap();
+        fs::create_dir(&outside).unwrap();
+        let shown = |path: &Path| path.to_str().unwrap().to_owned();
+        let paths = [
+            shown(&outside),
+            shown(&root.join("../v_outside")),
+            shown(&root),
+            "../v_outside".into(),
+            "v_a/..".into(),
+            String::new(),
+            other.clone(),
+        ];
+        for path in paths {
+            for work in [Work::Create, Work::Discard, Work::Delete] {
+                let error = perform(&root, "v", &work(path.clone())).unwrap_err();
+                assert!(error.contains("is not a directory of v in"), "{error}");
+            }
+        }
+        assert!(outside.exists() && Path::new(&other).exists());
+    }
+
+    #[test]
+    fn delete_removes_read_only_contents_and_follows_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, outside) = (dir.path().join("storage"), dir.path().join("outside"));
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("keep"), "").unwrap();
+        let path = perform(&root, "v", &Work::Create("v_a_b".into())).unwrap();
+        let inner = Path::new(&path).join("inner");
+        fs::create_dir(&inner).unwrap();
+        symlink(&outside, inner.join("link")).unwrap();
+        fs::set_permissions(&inner, Permissions::from_mode(0o500)).unwrap();
+        assert!(perform(&root, "v", &Work::Discard("v_a_b".into())).is_err());
+        for _ in 0..2 {
+            perform(&root, "v", &Work::Delete(path.clone())).unwrap();
+        }
+        symlink(&outside, &path).unwrap();
+        assert!(perform(&root, "v", &Work::Create("v_a_b".into())).is_err());
+        perform(&root, "v", &Work::Delete(format!("{path}/"))).unwrap();
+        assert_eq!(root.read_dir().unwrap().count(), 0);
+        assert!(outside.join("keep").exists());
+    }
+
+    #[test]
+    fn mount_below_a_volume_is_found_in_spite_of_escapes() {
+        let mountinfo = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+                         2 1 0:9 / /my\\040data/v_a/nfs rw - nfs host:/ rw\n";
+        let found = |path| mount_within(mountinfo, Path::new(path));
+        assert_eq!(found("/my data/v_a").unwrap(), "/my data/v_a/nfs");
+        assert_eq!(found("/my data/v_"), None);
+    }
+}
