@@ -1,5 +1,6 @@
-use crate::{ErrorKind, Protocol, Result};
+use crate::{Error, ErrorKind, Protocol, Result};
 use async_trait::async_trait;
+use ipnet::IpNet;
 use std::{
     collections::BTreeMap,
     fmt,
@@ -11,6 +12,7 @@ use std::{
 ///
 /// # Expected flow
 /// [`resync`](Self::resync) once with everything, then [`apply`](Self::apply) for each change; after any error, `resync` again.
+/// Every few seconds, [`verify`](Self::verify) finds out whether something else has changed the rules.
 ///
 /// # Guarantees asked of an implementation
 /// New connections spread over the endpoints. Connections that exist go on until their own endpoint goes, whatever else changes. A change is seen
@@ -28,6 +30,45 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// When something cannot be had, such as a port that another program has. The rest is in place all the same.
     async fn resync(&self, full: &ServiceState) -> Result<()>;
+
+    /// Checks that the last state is still in force. It must be cheap when nothing was lost.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`], the default, if the dataplane cannot tell; the caller then
+    /// resyncs on a slow timer. Any other error asks for a resync now.
+    async fn verify(&self) -> Result<()> {
+        let kind = ErrorKind::Unsupported("this dataplane cannot read its state back".into());
+        Err(Error::new(kind, "verify", "services"))
+    }
+
+    /// Removes everything that this dataplane, or an earlier run of it, has set up.
+    ///
+    /// The default resyncs to the empty state.
+    ///
+    /// # Errors
+    /// If something could not be removed.
+    async fn clear(&self) -> Result<()> {
+        self.resync(&ServiceState::default()).await
+    }
+}
+
+/// An IP address family.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum IpFamily {
+    /// IPv4
+    V4,
+    /// IPv6
+    V6,
+}
+
+impl IpFamily {
+    /// Returns the family of `address`.
+    pub fn of(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::V4,
+            IpAddr::V6(_) => Self::V6,
+        }
+    }
 }
 
 /// Where clients connect to.
@@ -40,6 +81,9 @@ pub struct Frontend {
     pub protocol: Protocol,
     /// From 1.
     pub port: u16,
+    /// Limits a node port to the node's addresses of one family. On those addresses it takes
+    /// precedence over the same node port without a family.
+    pub family: Option<IpFamily>,
 }
 
 impl Frontend {
@@ -49,6 +93,7 @@ impl Frontend {
             address: Some(address),
             protocol,
             port,
+            family: None,
         }
     }
 
@@ -58,17 +103,44 @@ impl Frontend {
             address: None,
             protocol,
             port,
+            family: None,
+        }
+    }
+
+    /// A port on the node's addresses of one family.
+    pub fn node_port_of(family: IpFamily, protocol: Protocol, port: u16) -> Self {
+        Self {
+            family: Some(family),
+            ..Self::node_port(protocol, port)
         }
     }
 }
 
 impl fmt::Display for Frontend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.address {
-            Some(a) => write!(f, "{:?} {}", self.protocol, SocketAddr::new(a, self.port)),
-            None => write!(f, "{:?} node port {}", self.protocol, self.port),
+        let Self { protocol, port, .. } = self;
+        match (self.address, self.family) {
+            (Some(address), _) => write!(f, "{protocol:?} {}", SocketAddr::new(address, *port)),
+            (None, None) => write!(f, "{protocol:?} node port {port}"),
+            (None, Some(family)) => write!(f, "{protocol:?} node port {port} (IP{family:?})"),
         }
     }
+}
+
+/// The role of a frontend, which decides about masquerading. Where two services claim one
+/// frontend, the kind that sorts first wins.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum FrontendKind {
+    /// An address that belongs to the service alone: its other ports reject connections.
+    #[default]
+    ClusterIp,
+    /// A port of the node. A frontend without an address is one, whatever kind it is given.
+    NodePort,
+    /// The ingress address of a load balancer.
+    LoadBalancer,
+    /// An address that the network routes to the node.
+    ExternalIp,
 }
 
 /// Where a frontend leads.
@@ -83,6 +155,17 @@ pub struct Service {
     pub affinity: Option<Duration>,
     /// The endpoint must see the client's own address. Those that cannot do that ignore it.
     pub keep_client_address: bool,
+    /// The role of the frontend.
+    pub kind: FrontendKind,
+    /// The endpoints for pods and the node itself, where they differ from those for clients
+    /// outside the cluster (`externalTrafficPolicy: Local`).
+    pub internal_endpoints: Option<Vec<Endpoint>>,
+    /// Endpoints that take no new connections here but still serve: their UDP flows are kept.
+    pub draining_endpoints: Vec<Endpoint>,
+    /// Without endpoints, drop packets instead of rejecting them: another node has endpoints.
+    pub drop_when_empty: bool,
+    /// The only clients that may connect. `None` admits all, an empty list none.
+    pub source_ranges: Option<Vec<IpNet>>,
 }
 
 impl Service {
@@ -106,6 +189,31 @@ impl Service {
         self.keep_client_address = true;
         self
     }
+
+    /// Sets the role of the frontend.
+    pub fn with_kind(mut self, kind: FrontendKind) -> Self {
+        self.kind = kind;
+        self
+    }
+
+    /// Admits only clients in `ranges`.
+    pub fn with_source_ranges(mut self, ranges: impl IntoIterator<Item = IpNet>) -> Self {
+        self.source_ranges = Some(ranges.into_iter().collect());
+        self
+    }
+
+    /// Returns whether [`source_ranges`](Self::source_ranges) admits `client`.
+    pub fn admits(&self, client: IpAddr) -> bool {
+        let ranges = self.source_ranges.as_ref();
+        ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)))
+    }
+
+    /// Iterates over every endpoint that an existing flow may keep. One may come up twice.
+    pub fn serving_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        let internal = self.internal_endpoints.iter().flatten();
+        let all = self.endpoints.iter().chain(internal);
+        all.chain(&self.draining_endpoints)
+    }
 }
 
 /// One that serves.
@@ -114,12 +222,32 @@ impl Service {
 pub struct Endpoint {
     /// Where it listens.
     pub address: SocketAddr,
+    /// Whether it is on this node. A local endpoint can reach itself through its service.
+    pub local: bool,
+    /// Whether it is shutting down.
+    pub terminating: bool,
 }
 
 impl Endpoint {
     /// One that listens there.
     pub fn new(address: SocketAddr) -> Self {
-        Self { address }
+        Self {
+            address,
+            local: false,
+            terminating: false,
+        }
+    }
+
+    /// Sets whether it is on this node.
+    pub fn with_local(mut self, local: bool) -> Self {
+        self.local = local;
+        self
+    }
+
+    /// Sets whether it is shutting down.
+    pub fn with_terminating(mut self, terminating: bool) -> Self {
+        self.terminating = terminating;
+        self
     }
 }
 

@@ -3,16 +3,18 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_env::Mono;
 use luthier_kube::{Informers, Objects};
-use luthier_net::{Error, ServiceDataplane};
+use luthier_net::{Error, ErrorKind, Frontend, ServiceDataplane};
 use std::{
     net::IpAddr,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
+
+const VERIFY_PERIOD: Duration = Duration::from_secs(3);
+/// For a dataplane that cannot verify its state.
+const BLIND_RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
 /// The one key of [`Services`]: tell the dataplane what is new.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,16 +23,30 @@ pub struct Feed;
 /// Tells a dataplane where Services lead: cluster, external and load balancer addresses, and node ports.
 ///
 /// Traffic policies `Local` and session affinity are obeyed. Services that are labelled for another proxy are left to it.
+///
+/// # Guarantees
+/// A change costs work for the Service that changed alone. Every 3 seconds the dataplane is asked to
+/// [verify](ServiceDataplane::verify) its state, and gets a resync if something is lost; one that
+/// cannot verify gets a resync every 30 seconds.
+///
+/// Of several claims to one frontend, a [fixed](Self::with_fixed) one wins, then a ClusterIP, a load
+/// balancer address and an externalIP, then the first Service by namespace and name.
 #[derive(Debug)]
 pub struct Services {
     services: Objects<Service>,
     slices: Objects<EndpointSlice>,
     dataplane: Arc<dyn ServiceDataplane>,
     table: Arc<Mutex<Table>>,
-    /// Whether the dataplane is where the table thinks it is.
-    in_step: AtomicBool,
+    /// `None` until the dataplane is known to have the table's state.
+    in_step: Mutex<Option<InStep>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct InStep {
+    resynced_at: Mono,
+    verify_at: Mono,
 }
 
 impl Services {
@@ -62,7 +78,7 @@ impl Services {
             slices,
             dataplane,
             table: Arc::new(Mutex::new(Table::new(here))),
-            in_step: AtomicBool::new(false),
+            in_step: Mutex::default(),
             _informers: None,
         }
     }
@@ -77,7 +93,17 @@ impl Services {
             node: Some(name.into()),
             addresses: addresses.into_iter().collect(),
         };
-        *lock(&self.table) = Table::new(here);
+        lock(&self.table).here = here;
+        self
+    }
+
+    /// Adds frontends that no Service describes, such as the cluster DNS address. They win over
+    /// Services that claim the same address, protocol and port.
+    pub fn with_fixed(
+        self,
+        frontends: impl IntoIterator<Item = (Frontend, luthier_net::Service)>,
+    ) -> Self {
+        lock(&self.table).fixed.extend(frontends);
         self
     }
 }
@@ -104,21 +130,36 @@ impl ControlLoop for Services {
         }));
     }
 
-    async fn reconcile(&self, _: &Ctx, _: &Feed) -> Result<Next, Error> {
-        let Some(delta) = lock(&self.table).news() else {
-            if !self.in_step.load(SeqCst) {
-                self.resync().await?;
-            }
-            return Ok(Next::Done);
-        };
-        // Until it has returned, nobody knows whether the change arrived
-        if self.in_step.swap(false, SeqCst) {
-            self.dataplane.apply(&delta).await?;
-            self.in_step.store(true, SeqCst);
-            return Ok(Next::Done);
+    async fn reconcile(&self, cx: &Ctx, _: &Feed) -> Result<Next, Error> {
+        let delta = lock(&self.table).news();
+        // Taken, because it is unknown what the dataplane has if this call is dropped.
+        let mut in_step = lock(&self.in_step).take();
+        if let (Some(delta), Some(_)) = (delta, in_step)
+            && let Err(error) = self.dataplane.apply(&delta).await
+        {
+            tracing::warn!("resyncing Services after a failed change: {error}");
+            in_step = None;
         }
-        self.resync().await?;
-        Ok(Next::Done)
+        let now = cx.env.now();
+        if let Some(step) = in_step.filter(|step| now >= step.verify_at) {
+            in_step = self.verify(step, now).await;
+        }
+        let step = match in_step {
+            Some(step) => step,
+            None => {
+                let full = lock(&self.table).full();
+                if full.generation == 0 {
+                    return Ok(Next::Done); // The caches are still filling.
+                }
+                self.dataplane.resync(&full).await?;
+                InStep {
+                    resynced_at: now,
+                    verify_at: now + VERIFY_PERIOD,
+                }
+            }
+        };
+        *lock(&self.in_step) = Some(step);
+        Ok(Next::After(step.verify_at - now))
     }
 
     /// A port that another program has must not hold up the other services.
@@ -128,19 +169,27 @@ impl ControlLoop for Services {
 }
 
 impl Services {
-    async fn resync(&self) -> Result<(), Error> {
-        let full = lock(&self.table).full();
-        if full.generation == 0 {
-            return Ok(()); // not everything is known yet
-        }
-        self.dataplane.resync(&full).await?;
-        self.in_step.store(true, SeqCst);
-        Ok(())
+    /// Returns `None` if the dataplane needs a resync.
+    async fn verify(&self, step: InStep, now: Mono) -> Option<InStep> {
+        let intact = match self.dataplane.verify().await {
+            Ok(()) => true,
+            Err(error) if matches!(error.kind, ErrorKind::Unsupported(_)) => {
+                now - step.resynced_at < BLIND_RESYNC_PERIOD
+            }
+            Err(error) => {
+                tracing::warn!("resyncing Services: {error}");
+                false
+            }
+        };
+        intact.then_some(InStep {
+            verify_at: now + VERIFY_PERIOD,
+            ..step
+        })
     }
 }
 
-fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

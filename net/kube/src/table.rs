@@ -11,7 +11,9 @@ use std::{
 /// What the API says of services, and what the dataplane was told. No call and no clock.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    here: Here,
+    pub(crate) here: Here,
+    /// The embedder's frontends, which win over every claim.
+    pub(crate) fixed: BTreeMap<Frontend, Target>,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// By service, then by name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -19,7 +21,7 @@ pub(crate) struct Table {
     slices_known: bool,
     /// Services to be looked at again.
     changed: BTreeSet<ObjectKey>,
-    /// By frontend, who claims it: the first in order has it.
+    /// By frontend, who claims it: the first by kind, then by name, has it.
     claims: BTreeMap<Frontend, BTreeMap<ObjectKey, Target>>,
     claimed: BTreeMap<ObjectKey, BTreeSet<Frontend>>,
     told: ServiceState,
@@ -78,7 +80,10 @@ impl Table {
         if !(self.services_known && self.slices_known) {
             return None;
         }
-        let mut touched = BTreeSet::new();
+        let mut touched = BTreeSet::<Frontend>::new();
+        if self.told.generation == 0 {
+            touched.extend(self.fixed.keys());
+        }
         for key in std::mem::take(&mut self.changed) {
             let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
             let service = self.services.get(&key);
@@ -105,7 +110,10 @@ impl Table {
                 claims.insert(key.clone(), target);
             }
         }
-        let holder = |f: &Frontend| self.claims.get(f).and_then(|c| c.values().next());
+        let holder = |f: &Frontend| {
+            let claims = self.claims.get(f).into_iter().flat_map(BTreeMap::values);
+            self.fixed.get(f).or(claims.min_by_key(|claim| claim.kind))
+        };
         let news = touched.into_iter().map(|f| (f, holder(&f).cloned()));
         let news = news.filter(|(f, target)| self.told.services.get(f) != target.as_ref());
         let (from, set) = (self.told.generation, news.collect::<Vec<_>>());

@@ -55,6 +55,7 @@ pub fn clauses() -> &'static [Contract] {
             Clause::new("a client stays where it was", Level::Optional, |f| {
                 affinity(f)
             }),
+            Clause::new("clear removes every service", Level::Basic, |f| clear(f)),
         ]
     }
 }
@@ -136,6 +137,17 @@ fn full(f: &dyn Fixture) -> Check<'_> {
         plane.resync(&second).await?;
         let got = (f.connect(CLIENT, &web).await, f.connect(CLIENT, &api).await);
         must(got == (None, Some(all[1])), || format!("got {got:?}"))
+    })
+}
+
+fn clear(f: &dyn Fixture) -> Check<'_> {
+    Box::pin(async move {
+        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let state = ServiceState::new(1, [(web, Service::new("web", all))]);
+        plane.resync(&state).await?;
+        plane.clear().await?;
+        let got = f.connect(CLIENT, &web).await;
+        must(got.is_none(), || format!("{web} led to {got:?}"))
     })
 }
 

@@ -48,8 +48,8 @@ impl Target {
         let state = &mut *self.lock();
         let all = &state.service.endpoints;
         let mut order: Vec<_> = all.iter().map(|e| e.address).collect();
-        if order.is_empty() {
-            return order;
+        if order.is_empty() || !state.service.admits(client) {
+            return vec![];
         }
         let first = state.turn % order.len();
         state.turn = state.turn.wrapping_add(1);
@@ -79,12 +79,9 @@ impl Target {
         state.clients.insert(client, (endpoint, now));
     }
 
-    pub(super) fn has(&self, endpoint: SocketAddr) -> bool {
-        let state = self.lock();
-        state
-            .service
-            .endpoints
-            .iter()
-            .any(|e| e.address == endpoint)
+    /// Returns whether the UDP flow of `client` to `endpoint` may go on.
+    pub(super) fn keeps(&self, client: IpAddr, endpoint: SocketAddr) -> bool {
+        let service = &self.lock().service;
+        service.admits(client) && service.serving_endpoints().any(|e| e.address == endpoint)
     }
 }

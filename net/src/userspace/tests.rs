@@ -198,3 +198,63 @@ async fn datagrams_go_to_one_endpoint_until_it_leaves() {
         .unwrap();
     assert_eq!(ask().await, names[other]);
 }
+
+#[tokio::test]
+async fn port_is_left_to_an_endpoint_with_the_address_of_its_frontend() {
+    let s = Sockets::new().await;
+    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    let own = SocketAddr::new(s.address, 30080);
+    let web = Frontend::node_port(Protocol::Tcp, 30080);
+    let state = one(web, &[own, s.endpoints[0]], 1);
+    proxy.resync(&state).await.unwrap();
+    TcpListener::bind(own).await.unwrap();
+}
+
+#[tokio::test]
+async fn endpoints_that_are_listeners_of_other_services_are_passed_over() {
+    let s = Sockets::new().await;
+    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    let [a, b] = [30080, 30081].map(|port| SocketAddr::new(s.address, port));
+    let node_port = |address: SocketAddr| Frontend::node_port(Protocol::Tcp, address.port());
+    let mut state = one(node_port(a), &[b, s.endpoints[0]], 1);
+    let second = one(node_port(b), &[a, s.endpoints[1]], 1);
+    state.services.extend(second.services);
+    proxy.resync(&state).await.unwrap();
+    for _ in 0..4 {
+        let mut stream = TcpStream::connect(a).await.unwrap();
+        assert_eq!(line(&mut stream).await, Some(s.endpoints[0].to_string()));
+    }
+}
+
+#[tokio::test]
+async fn cluster_ip_is_served_only_in_a_local_range() {
+    let s = Sockets::new().await;
+    let cluster_ip = own_address();
+    let web = Frontend::address(cluster_ip, Protocol::Tcp, 30080);
+    let state = one(web, &s.endpoints[..1], 1);
+    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    proxy.resync(&state).await.unwrap();
+    assert!(TcpStream::connect((cluster_ip, 30080)).await.is_err());
+
+    let proxy = proxy.with_local_ranges([cluster_ip.into()]);
+    proxy.resync(&state).await.unwrap();
+    let mut stream = TcpStream::connect((cluster_ip, 30080)).await.unwrap();
+    assert_eq!(line(&mut stream).await, Some(s.endpoints[0].to_string()));
+}
+
+#[tokio::test]
+async fn client_outside_the_source_ranges_is_reset() {
+    let s = Sockets::new().await;
+    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    let web = Frontend::node_port(Protocol::Tcp, 30080);
+    for (range, admitted) in [("127.0.0.0/8", true), ("192.0.2.0/24", false)] {
+        let service = Service::new("web", s.endpoints).with_source_ranges([range.parse().unwrap()]);
+        let state = ServiceState::new(1, [(web, service)]);
+        proxy.resync(&state).await.unwrap();
+        let answer = match TcpStream::connect((s.address, 30080)).await {
+            Ok(mut stream) => line(&mut stream).await,
+            Err(_) => None,
+        };
+        assert_eq!(answer.is_some(), admitted, "{range}");
+    }
+}

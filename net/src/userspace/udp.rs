@@ -56,7 +56,10 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, target: Arc<Target>) {
         };
         let known = {
             let mut all = exchanges.lock().unwrap_or_else(PoisonError::into_inner);
-            if all.get(&client).is_some_and(|x| !target.has(x.endpoint)) {
+            if all
+                .get(&client)
+                .is_some_and(|x| !target.keeps(client.ip(), x.endpoint))
+            {
                 all.remove(&client);
             }
             all.get(&client).map(|x| (x.server.clone(), x.last.clone()))

@@ -4,7 +4,11 @@ use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{ErrorKind, Frontend, MemoryServices, Protocol, ServiceDelta, ServiceState};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+};
 
 struct World {
     env: Env,
@@ -17,6 +21,13 @@ const NODE: [u8; 4] = [192, 0, 2, 1];
 
 impl World {
     fn start(wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>) -> Self {
+        Self::with_fixed(wrap, vec![])
+    }
+
+    fn with_fixed(
+        wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>,
+        fixed: Vec<(Frontend, luthier_net::Service)>,
+    ) -> Self {
         let world = Self {
             env: Env::simulated(1),
             services: Arc::new(Shared::synced()),
@@ -25,7 +36,7 @@ impl World {
         };
         let plane = wrap(world.plane.clone());
         let (services, slices) = (world.services.clone(), world.slices.clone());
-        let looped = Services::over(services, slices, plane, [NODE.into()]);
+        let looped = Services::over(services, slices, plane, [NODE.into()]).with_fixed(fixed);
         let mut runner = Runner::new(world.env.clone());
         runner.add(looped, Options::default());
         world.env.spawn("loops", runner.run(Cancel::new())).detach();
@@ -33,7 +44,11 @@ impl World {
     }
 
     fn service(&self, spec: Value) {
-        let spec = json!({ "metadata": { "name": "web", "namespace": "a" }, "spec": spec });
+        self.named_service("web", spec);
+    }
+
+    fn named_service(&self, name: &str, spec: Value) {
+        let spec = json!({ "metadata": { "name": name, "namespace": "a" }, "spec": spec });
         let service: Service = serde_json::from_value(spec).unwrap();
         self.services.put(key_of(&service), service);
     }
@@ -145,5 +160,83 @@ async fn a_dataplane_that_missed_a_change_is_told_everything() {
     w.service(spec());
     w.slice("web-1", 80, &[("192.0.2.2", true)]);
     w.env.sleep(Duration::from_secs(6)).await;
+    assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
+}
+
+fn cluster_ip() -> Frontend {
+    Frontend::address([10, 43, 0, 5].into(), Protocol::Tcp, 80)
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_ip_wins_over_an_equal_external_ip() {
+    let w = World::start(|plane| plane);
+    w.service(spec());
+    let earlier = json!({
+        "clusterIPs": ["10.43.0.6"], "externalIPs": ["10.43.0.5"], "ports": [{ "port": 80 }],
+    });
+    w.named_service("aaa", earlier);
+    w.reached().await;
+    assert_eq!(w.plane.state().services[&cluster_ip()].name, "a/web:http");
+    w.services.remove(&ObjectKey::new("a", "web"));
+    w.reached().await;
+    assert_eq!(w.plane.state().services[&cluster_ip()].name, "a/aaa");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fixed_frontend_wins_over_a_service_and_outlives_it() {
+    let fixed = luthier_net::Service::new("dns", [(NODE, 5353).into()]);
+    let w = World::with_fixed(|plane| plane, vec![(cluster_ip(), fixed.clone())]);
+    w.reached().await;
+    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
+    w.service(spec());
+    w.reached().await;
+    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
+    w.services.remove(&ObjectKey::new("a", "web"));
+    w.reached().await;
+    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
+}
+
+/// Counts resyncs, and fails to verify once it is empty.
+#[derive(Debug)]
+struct Verifying(Arc<MemoryServices>, Arc<AtomicUsize>);
+
+#[async_trait]
+impl ServiceDataplane for Verifying {
+    async fn apply(&self, delta: &ServiceDelta) -> Result<(), Error> {
+        self.0.apply(delta).await
+    }
+    async fn resync(&self, full: &ServiceState) -> Result<(), Error> {
+        self.1.fetch_add(1, SeqCst);
+        self.0.resync(full).await
+    }
+    async fn verify(&self) -> Result<(), Error> {
+        match self.0.state().generation {
+            0 => Err(Error::new(ErrorKind::Failed("lost".into()), "verify", "")),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dataplane_that_verifies_is_resynced_only_after_a_loss() {
+    let resyncs = Arc::<AtomicUsize>::default();
+    let w = World::start(|plane| Arc::new(Verifying(plane, resyncs.clone())));
+    w.service(spec());
+    w.slice("web-1", 80, &[("192.0.2.2", true)]);
+    w.env.sleep(10 * BLIND_RESYNC_PERIOD).await;
+    assert_eq!(resyncs.load(SeqCst), 1);
+    w.plane.clear().await.unwrap();
+    w.env.sleep(VERIFY_PERIOD).await;
+    assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dataplane_that_cannot_verify_is_resynced_on_a_timer() {
+    let w = World::start(|plane| plane);
+    w.service(spec());
+    w.slice("web-1", 80, &[("192.0.2.2", true)]);
+    w.reached().await;
+    w.plane.clear().await.unwrap();
+    w.env.sleep(BLIND_RESYNC_PERIOD + VERIFY_PERIOD).await;
     assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
 }
