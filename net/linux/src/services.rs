@@ -1,0 +1,164 @@
+//! Services on nftables.
+
+mod affinity;
+mod elements;
+mod rules;
+mod table;
+#[cfg(test)]
+mod tests;
+mod transaction;
+
+use crate::{Nft, NodeId};
+use async_trait::async_trait;
+use elements::NodeAddresses;
+use ipnet::IpNet;
+use luthier_env::Env;
+use luthier_net::{Error, ErrorKind, Result, ServiceDataplane, ServiceDelta, ServiceState};
+use std::{net::IpAddr, sync::Arc};
+use table::Table;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+/// A [`ServiceDataplane`] in the kernel: one nftables table, `inet luthier-ID-services`.
+///
+/// The table's rules never change. `nft` loads them once; services are elements of its sets and
+/// maps, written over netlink, so that a change costs the same with ten services as with ten
+/// thousand.
+///
+/// # Expected flow
+/// [`open`](Self::open), [`set_ranges`](Self::set_ranges) now and whenever the ranges change, then
+/// the flow of the trait. Dropping it leaves the table in force; [`purge`](Self::purge) or
+/// [`clear`](ServiceDataplane::clear) removes it.
+///
+/// # Guarantees
+/// - A change or a resync is one transaction. Neither it nor a restart of the process interrupts
+///   traffic or ends a client's session affinity.
+/// - Pods reach a ClusterIP with their own address. The node, clients outside the pod ranges and a
+///   pod that reaches itself are masqueraded, and so are the clients of other frontends unless the
+///   service keeps client addresses.
+/// - A frontend without endpoints, and any other port of a ClusterIP, rejects connections.
+/// - UDP flows to an endpoint that no longer serves are deleted from conntrack.
+/// - Node ports are served on the node's addresses, and on 127.0.0.1 for the node itself.
+///
+/// # Assumptions
+/// Linux 5.9 and `CAP_NET_ADMIN`. The node has a route to the service ranges. Endpoints on
+/// loopback are used only if the node has no other address; pods reach them only through
+/// interfaces with `route_localnet`.
+///
+/// # Bounds
+/// A frontend uses its first 16,384 endpoints. Session affinity remembers 65,535 pairs of client
+/// and frontend in each family; further clients are balanced without it. In a user namespace, a
+/// transaction larger than `net.core.wmem_max` (some thousand services) is sent in parts.
+#[derive(Debug)]
+pub struct NftServices {
+    env: Env,
+    nft: Nft,
+    name: String,
+    table: Arc<Mutex<Table>>,
+}
+
+impl NftServices {
+    /// Prepares the dataplane of the node `id`, which has `addresses`, in the network namespace of
+    /// the calling thread. Nothing changes before the first resync.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Denied`] without `CAP_NET_ADMIN`, [`ErrorKind::Failed`] if the kernel has no
+    /// nftables.
+    pub fn open(
+        env: &Env,
+        nft: Nft,
+        id: NodeId,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<Self> {
+        let name = table_name(id);
+        let table = Table::open(&name, NodeAddresses::new(addresses))?;
+        Ok(Self {
+            env: env.clone(),
+            nft,
+            name,
+            table: Arc::new(Mutex::new(table)),
+        })
+    }
+
+    /// Sets the pod ranges of all nodes, and the ranges that ClusterIPs come from.
+    ///
+    /// Until a pod's range is known, the pod counts as a client outside the cluster. Packets to an
+    /// unallocated address of `services` are dropped, so that a client that is faster than its
+    /// Service gets through when it retransmits.
+    ///
+    /// # Errors
+    /// If the table cannot be written. The ranges are kept, and the next resync writes them.
+    pub async fn set_ranges(
+        &self,
+        pods: impl IntoIterator<Item = IpNet>,
+        services: impl IntoIterator<Item = IpNet>,
+    ) -> Result<()> {
+        let (pods, services) = (Vec::from_iter(pods), Vec::from_iter(services));
+        self.locked(move |table| table.set_ranges(&pods, &services))
+            .await
+    }
+
+    /// Deletes the table of the node `id`. Succeeds if there is none.
+    ///
+    /// # Errors
+    /// Those of [`Nft::run`].
+    pub async fn purge(nft: &Nft, id: NodeId) -> Result<()> {
+        nft.delete_table("inet", &table_name(id)).await
+    }
+
+    async fn lock(&self) -> OwnedMutexGuard<Table> {
+        self.table.clone().lock_owned().await
+    }
+
+    async fn locked(
+        &self,
+        work: impl FnOnce(&mut Table) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let mut table = self.lock().await;
+        self.blocking(move || work(&mut table)).await
+    }
+
+    /// `work` owns the lock and runs to its end even if the call is dropped.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.env.blocking(work).await.unwrap_or_else(|_| {
+            let kind = ErrorKind::Failed("the task panicked".into());
+            Err(Error::new(kind, "update", &self.name))
+        })
+    }
+}
+
+#[async_trait]
+impl ServiceDataplane for NftServices {
+    async fn apply(&self, delta: &ServiceDelta) -> Result<()> {
+        let delta = delta.clone();
+        self.locked(move |table| table.apply(&delta)).await
+    }
+
+    async fn resync(&self, full: &ServiceState) -> Result<()> {
+        let mut table = self.lock().await;
+        let inspect = move || table.inspect().map(|found| (table, found));
+        let (mut table, found) = self.blocking(inspect).await?;
+        if !found.rules_intact {
+            self.nft.run(table.script()).await?;
+        }
+        let full = full.clone();
+        self.blocking(move || table.load(full, &found)).await
+    }
+
+    /// Reads the table back only if another program has changed nftables since the last check.
+    async fn verify(&self) -> Result<()> {
+        self.locked(Table::verify).await
+    }
+
+    async fn clear(&self) -> Result<()> {
+        let mut table = self.lock().await;
+        table.forget();
+        self.nft.delete_table("inet", &self.name).await
+    }
+}
+
+fn table_name(id: NodeId) -> String {
+    format!("luthier-{id}-services")
+}

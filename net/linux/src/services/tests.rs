@@ -1,0 +1,6 @@
+//! Tests with real packets. Each runs in network namespaces of its own, and needs root, `ip` and
+//! `nft`.
+
+mod changes;
+mod lab;
+mod traffic;
