@@ -41,7 +41,7 @@ impl Channel {
         .find(|c| c.stream_type() == name)
     }
 
-    fn of_number(n: u8) -> Option<Self> {
+    pub(crate) fn of_number(n: u8) -> Option<Self> {
         Some(match n {
             0 => Self::Stdin,
             1 => Self::Stdout,

@@ -7,7 +7,7 @@
 //! | client | asks for | read with |
 //! |---|---|---|
 //! | kubectl exec, attach | WebSocket, `v5.channel.k8s.io` | [`Message`] |
-//! | older clients in other languages | WebSocket, `v4.channel.k8s.io` | [`Message`] |
+//! | older clients in other languages | WebSocket, `v4.channel.k8s.io`, `channel.k8s.io`, their `base64` forms, or no subprotocol | [`Subprotocol`] |
 //! | older kubectl exec, attach | `Upgrade: SPDY/3.1`, `X-Stream-Protocol-Version: v4.channel.k8s.io` | [`spdy::Connection`] |
 //! | kubectl port-forward | the same with `portforward.k8s.io`, or WebSocket `SPDY/3.1+portforward.k8s.io`, whose binary messages are the bytes of SPDY | [`spdy::Connection`] |
 //!
@@ -31,9 +31,11 @@
 mod channel;
 mod outcome;
 pub mod spdy;
+mod websocket;
 
 pub use channel::{Channel, Message, Protocol, TerminalSize};
 pub use outcome::Outcome;
+pub use websocket::Subprotocol;
 
 /// The WebSocket subprotocol that carries the bytes of SPDY in binary messages, for port forwarding (KEP-4006).
 pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
@@ -49,6 +51,9 @@ pub enum Error {
     /// A WebSocket message without a channel number, or with one that does not exist.
     #[error("a message for no known channel")]
     Channel,
+    /// A message of a `base64` subprotocol whose data does not decode.
+    #[error("a message that is not base64")]
+    Base64,
     /// A control frame with a length, version or flag that cannot be.
     #[error("malformed SPDY frame: {0}")]
     Frame(&'static str),

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_runtime::{ContainerId, Input, Output, Outputs, Session, StreamRequest};
 use luthier_streams::{
-    Channel, Message, Outcome, Protocol, TerminalSize,
+    Channel, Message, Outcome, Protocol, Subprotocol, TerminalSize,
     spdy::{Event, StreamId},
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -106,7 +106,7 @@ async fn answer(
     let env = api.agent.env.clone();
     let runtime = api.agent.runtime.clone();
     if let Some(names) = websocket::offered(request.headers()) {
-        let protocol = Protocol::choose(names.iter().map(String::as_str)).ok_or_else(|| {
+        let protocol = Subprotocol::choose(names.iter().map(String::as_str)).ok_or_else(|| {
             bad(format!(
                 "no subprotocol that this node speaks among {names:?}"
             ))
@@ -120,7 +120,7 @@ async fn answer(
                     .open(what)
                     .await
                     .unwrap_or_else(|e| Session::ended(Err(e)));
-                over_websocket(&env, socket, session, wanted).await;
+                over_websocket(&env, socket, protocol, session, wanted).await;
             },
         );
     }
@@ -149,30 +149,39 @@ const GOODBYE: Duration = Duration::from_secs(5);
 /// The most that a client may say before all its streams are open.
 const EARLY: usize = 64;
 
-async fn over_websocket(env: &Env, socket: websocket::Socket, session: Session, wanted: Wanted) {
+async fn over_websocket(
+    env: &Env,
+    socket: websocket::Socket,
+    protocol: Subprotocol,
+    session: Session,
+    wanted: Wanted,
+) {
     let Session { input, mut output } = session;
-    let (mut send, mut receive) = socket.split();
+    let (send, mut receive) = socket.split();
+    let mut client = Messages(send, protocol);
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {
-            let Frame::Binary(payload) = frame else {
-                continue;
-            };
-            match Message::decode(payload) {
-                Ok(message) => take(&input, message).await,
-                Err(_) => break,
+            // As in Kubernetes, a message that cannot be decoded is skipped.
+            if matches!(frame, Frame::Binary(_) | Frame::Text(_))
+                && let Ok(message) = protocol.decode(frame.into_data())
+            {
+                take(&input, message).await;
             }
         }
     };
     let down = async {
         // tells clients that the connection stands, before the program says anything
-        let first = if wanted.stdout {
-            Channel::Stdout
-        } else {
-            Channel::Stderr
+        let first = match wanted {
+            Wanted { stdout: true, .. } => Channel::Stdout,
+            Wanted { stderr: true, .. } => Channel::Stderr,
+            _ => Channel::Error,
         };
-        send.write(first, Bytes::new()).await;
-        pass_on(&mut output, wanted, &mut send).await;
-        websocket::finish(&mut send).await;
+        client.write(first, Bytes::new()).await;
+        let outcome = pass_on(&mut output, wanted, &mut client).await;
+        if let Some(report) = protocol.report(&outcome) {
+            client.write(Channel::Error, report.into()).await;
+        }
+        websocket::finish(&mut client.0).await;
     };
     luthier_env::select! {
         () = down => {}
@@ -203,10 +212,16 @@ trait Client {
     fn write(&mut self, channel: Channel, data: Bytes) -> impl Future<Output = bool> + Send;
 }
 
-impl Client for SplitSink<websocket::Socket, Frame> {
+struct Messages(SplitSink<websocket::Socket, Frame>, Subprotocol);
+
+impl Client for Messages {
     async fn write(&mut self, channel: Channel, data: Bytes) -> bool {
-        let message = Message::Data(channel, data).encode();
-        self.send(Frame::Binary(message)).await.is_ok()
+        let payload = self.1.encode(channel, data);
+        let frame = match self.1.is_text() {
+            true => Frame::text(String::from_utf8_lossy(&payload).into_owned()),
+            false => Frame::Binary(payload),
+        };
+        self.0.send(frame).await.is_ok()
     }
 }
 
@@ -221,14 +236,14 @@ impl<S: AsyncRead + AsyncWrite + Send> Client for Streams<'_, S> {
     }
 }
 
-/// Writes the program's output until it ends, and then how it ended.
-async fn pass_on(output: &mut Outputs, wanted: Wanted, client: &mut impl Client) {
-    let end = loop {
+/// Writes the program's output until it ends, and returns how it ended.
+async fn pass_on(output: &mut Outputs, wanted: Wanted, client: &mut impl Client) -> Outcome {
+    loop {
         match output.next().await {
-            Some(Output::Stdout(data)) if wanted.stdout => {
+            Some(Output::Stdout(data)) if wanted.stdout && !data.is_empty() => {
                 client.write(Channel::Stdout, data).await;
             }
-            Some(Output::Stderr(data)) if wanted.stderr => {
+            Some(Output::Stderr(data)) if wanted.stderr && !data.is_empty() => {
                 client.write(Channel::Stderr, data).await;
             }
             Some(Output::End(Ok(code))) => break Outcome::Exited(code),
@@ -236,8 +251,7 @@ async fn pass_on(output: &mut Outputs, wanted: Wanted, client: &mut impl Client)
             Some(_) => {}
             None => break Outcome::Failed("the connection to the container broke".to_owned()),
         }
-    };
-    client.write(Channel::Error, end.to_json().into()).await;
+    }
 }
 
 async fn over_spdy(
@@ -306,7 +320,8 @@ async fn over_spdy(
     };
     let down = async {
         let mut client = Streams(&writer, &streams);
-        pass_on(&mut output, wanted, &mut client).await;
+        let outcome = pass_on(&mut output, wanted, &mut client).await;
+        client.write(Channel::Error, outcome.to_json().into()).await;
         for id in streams.values() {
             let _ = writer.finish(*id).await;
         }

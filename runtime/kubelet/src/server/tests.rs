@@ -70,13 +70,16 @@ async fn websocket(
         ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
         ("sec-websocket-protocol", protocol),
     ];
+    let headers: Vec<_> = headers.into_iter().filter(|(_, v)| !v.is_empty()).collect();
     let answer = ask(w, api, true, path, &headers).await;
     assert_eq!(answer.status(), StatusCode::SWITCHING_PROTOCOLS);
     assert_eq!(
         answer.headers()["sec-websocket-accept"],
         "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
     );
-    assert_eq!(answer.headers()["sec-websocket-protocol"], protocol);
+    let chosen = answer.headers().get("sec-websocket-protocol");
+    let chosen = chosen.map(|name| name.to_str().unwrap());
+    assert_eq!(chosen, Some(protocol).filter(|name| !name.is_empty()));
     let io = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
     let role = tokio_tungstenite::tungstenite::protocol::Role::Client;
     WebSocketStream::from_raw_socket(io, role, None).await
@@ -252,4 +255,26 @@ async fn ports_are_forwarded_in_all_three_ways() {
     socket.send(Frame::Binary(request)).await.unwrap();
     let answer = socket.next().await.unwrap().unwrap().into_data();
     assert!(answer.starts_with(b"\0HTTP/1.1 200 OK"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn exec_uses_the_framing_of_each_older_websocket_subprotocol() {
+    let (w, api) = node().await;
+    let success = "3eyJtZXRhZGF0YSI6e30sInN0YXR1cyI6IlN1Y2Nlc3MifQ==";
+    for (protocol, expected) in [
+        ("", vec![Frame::binary(vec![1])]),
+        ("channel.k8s.io", vec![Frame::binary(vec![1])]),
+        ("base64.channel.k8s.io", vec![Frame::text("1")]),
+        (
+            "v4.base64.channel.k8s.io",
+            vec![Frame::text("1"), Frame::text(success)],
+        ),
+    ] {
+        let mut socket = websocket(&w, &api, "/exec/ns/a/c?command=true&output=1", protocol).await;
+        let mut frames = Vec::new();
+        while let Some(Ok(frame @ (Frame::Binary(_) | Frame::Text(_)))) = socket.next().await {
+            frames.push(frame);
+        }
+        assert_eq!(frames, expected, "{protocol}");
+    }
 }

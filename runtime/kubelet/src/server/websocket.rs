@@ -39,15 +39,17 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
 ) -> Answer {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
     let key = key.ok_or_else(|| bad("Sec-WebSocket-Key is missing"))?;
-    let answer = Response::builder()
+    let mut answer = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
         .header(
             header::SEC_WEBSOCKET_ACCEPT,
             derive_accept_key(key.as_bytes()),
-        )
-        .header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+        );
+    if !protocol.is_empty() {
+        answer = answer.header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+    }
     let task = async move {
         match hyper::upgrade::on(request).await {
             Ok(upgraded) => {
