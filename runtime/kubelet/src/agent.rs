@@ -1,13 +1,17 @@
 use crate::{
+    dns::{ClusterDns, ResolvConf},
     environment::namespace,
+    id_ranges::IdRanges,
+    locks::KeyedLocks,
     members::{Member, Role},
+    network::PodNetwork,
     quantity::Amounts,
+    watches::Watches,
 };
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::Client;
 use luthier_env::Env;
 use luthier_kube::{Objects, Recorder};
-use luthier_net::NetworkPlugin;
 use luthier_runtime::ContainerRuntime;
 use std::{
     fmt,
@@ -23,7 +27,7 @@ pub(crate) struct Agent {
     pub(crate) client: Client,
     pub(crate) runtime: Arc<dyn ContainerRuntime>,
     /// For runtimes that leave a pod's network to the agent.
-    pub(crate) network: Option<Arc<dyn NetworkPlugin>>,
+    pub(crate) network: Arc<PodNetwork>,
     pub(crate) events: Option<Recorder>,
     pub(crate) services: Objects<Service>,
     /// The node's name.
@@ -35,15 +39,13 @@ pub(crate) struct Agent {
     /// What the node has for pods.
     pub(crate) allocatable: Amounts,
     pub(crate) dns: ClusterDns,
+    pub(crate) resolv_conf: ResolvConf,
+    pub(crate) id_ranges: Arc<IdRanges>,
+    pub(crate) watches: Arc<Watches>,
+    /// By pod UID. Held by whatever changes the pod's directory.
+    pub(crate) pod_directory_locks: Arc<KeyedLocks>,
     /// Where pods find the API, if not at its service's address.
     pub(crate) api_address: Option<SocketAddr>,
-}
-
-/// Where pods look up names of the cluster.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterDns {
-    pub(crate) servers: Vec<IpAddr>,
-    pub(crate) domain: String,
 }
 
 impl fmt::Debug for Agent {

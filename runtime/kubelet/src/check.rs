@@ -1,23 +1,30 @@
-//! The checks that probes and hooks make over the network: a connection, an HTTP request, a gRPC health check.
+//! The checks that probes and hooks make over the network: TCP, HTTP and gRPC health.
 //!
-//! In a simulation there are no sockets: connections go through the runtime's port forwarding there.
+//! Connections start in the pod's network namespace, so a probe reaches nothing that the pod could
+//! not. A simulation has no sockets: there they go through the runtime's port forwarding.
 
 mod grpc;
 mod http;
+mod tls;
+mod url;
 
 pub(crate) use grpc::grpc;
-pub(crate) use http::http;
+pub(crate) use http::{Purpose, http};
 
-use crate::{agent::Agent, environment::namespace};
+use crate::{agent::Agent, network};
 use k8s_openapi::{
     api::core::v1::{Container, Pod, TCPSocketAction},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use luthier_runtime::{Output, Session, StreamRequest};
-use std::{fmt, net::IpAddr, time::Duration};
+use luthier_runtime::{ErrorKind, Output, SandboxNetwork, SandboxView, Session, StreamRequest};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
+    net::{TcpStream, lookup_host},
 };
 
 /// Why a check did not succeed.
@@ -38,18 +45,91 @@ pub(crate) fn refused(why: impl fmt::Display) -> Refused {
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Whether something accepts connections.
+/// The pod from which checks connect.
+#[derive(Debug)]
+pub(crate) struct Origin<'a> {
+    agent: &'a Agent,
+    sandbox: SandboxView,
+    pod_ip: IpAddr,
+}
+
+impl<'a> Origin<'a> {
+    /// Finds the pod's sandbox and main address.
+    ///
+    /// # Errors
+    /// One of them is not known, which says nothing about the pod's containers.
+    pub(crate) async fn of(agent: &'a Agent, pod: &Pod) -> Result<Self, Refused> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let view = agent.runtime.view(uid).await.map_err(refused)?;
+        let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
+        let sandbox = sandbox.ok_or_else(|| refused("the pod has no sandbox"))?;
+        let attached = network::addresses(agent, &sandbox).and_then(|all| all.first().copied());
+        // A restarted agent has only the status until it has attached the sandbox again.
+        let reported = || pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok();
+        let pod_ip = attached.or_else(reported);
+        Ok(Self {
+            agent,
+            sandbox,
+            pod_ip: pod_ip.ok_or_else(|| refused("the pod has no address"))?,
+        })
+    }
+
+    /// Returns the host that a check names, or else the pod's address.
+    fn host(&self, given: Option<&str>) -> String {
+        let given = given.filter(|host| !host.is_empty());
+        given.map_or_else(|| self.pod_ip.to_string(), str::to_owned)
+    }
+
+    /// Connects to an address, or to a name, which the node resolves.
+    async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, Refused> {
+        if self.agent.env.is_simulated() {
+            return self.forward(port).await;
+        }
+        let addresses = lookup_host((host, port)).await;
+        let addresses = addresses.map_err(|e| refused(format!("lookup {host}: {e}")))?;
+        let mut failure = format!("lookup {host}: no address");
+        for address in addresses {
+            match self.connect(address).await {
+                Ok(stream) => return Ok(Box::new(stream)),
+                Err(e) => failure = format!("dial tcp {address}: {e}"),
+            }
+        }
+        Err(Refused(failure))
+    }
+
+    async fn connect(&self, address: SocketAddr) -> Result<TcpStream, Refused> {
+        if self.sandbox.network != SandboxNetwork::Host {
+            match self.agent.runtime.dial(&self.sandbox.id, address).await {
+                Ok(stream) => return TcpStream::from_std(stream).map_err(refused),
+                Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => {}
+                Err(e) => return Err(refused(e.kind)),
+            }
+        }
+        TcpStream::connect(address).await.map_err(refused)
+    }
+
+    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, Refused> {
+        let sandbox = self.sandbox.id.clone();
+        let request = StreamRequest::PortForward { sandbox, port };
+        let session = self.agent.runtime.open(request).await.map_err(refused)?;
+        let (near, far) = tokio::io::duplex(16 << 10);
+        let env = &self.agent.env;
+        env.spawn("simulated connection", pump(session, far))
+            .detach();
+        Ok(Box::new(near))
+    }
+}
+
+/// Checks that something accepts connections.
 pub(crate) async fn tcp(
-    agent: &Agent,
-    pod: &Pod,
+    origin: &Origin<'_>,
     container: &Container,
     at: &TCPSocketAction,
     limit: Duration,
 ) -> Result<(), Refused> {
-    let port = port(container, &at.port)?;
-    let dial = dial(agent, pod, at.host.as_deref(), port);
-    let connected = agent.env.timeout(limit, dial).await;
-    connected.map_err(refused)?.map(drop)
+    let (host, port) = (origin.host(at.host.as_deref()), port(container, &at.port)?);
+    let connected = origin.agent.env.timeout(limit, origin.dial(&host, port));
+    connected.await.map_err(refused)?.map(drop)
 }
 
 /// A port by its number, or by the name that the container gives it.
@@ -69,53 +149,6 @@ pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Ref
         .ok()
         .filter(|n| *n > 0)
         .ok_or_else(|| refused(format!("invalid port number: {number}")))
-}
-
-/// A connection to a port of the pod, or of another host.
-pub(crate) async fn dial(
-    agent: &Agent,
-    pod: &Pod,
-    host: Option<&str>,
-    port: u16,
-) -> Result<Box<dyn Duplex>, Refused> {
-    if agent.env.is_simulated() {
-        return through_runtime(agent, pod, port).await;
-    }
-    let host = match host.filter(|h| !h.is_empty()) {
-        Some(host) => host.to_owned(),
-        None => address(agent, pod)
-            .ok_or_else(|| refused("the pod has no address"))?
-            .to_string(),
-    };
-    let stream = TcpStream::connect((host.as_str(), port)).await;
-    let stream = stream.map_err(|e| refused(format!("dial tcp {host}:{port}: {e}")))?;
-    Ok(Box::new(stream))
-}
-
-/// Where the pod is reached from its node. Programs on the node's network often listen on loopback alone.
-fn address(agent: &Agent, pod: &Pod) -> Option<IpAddr> {
-    let of_pod = pod.status.as_ref().and_then(|s| s.pod_ip.as_deref());
-    let of_pod = of_pod.and_then(|ip| ip.parse().ok());
-    of_pod.or_else(|| agent.addresses.first().copied())
-}
-
-async fn through_runtime(agent: &Agent, pod: &Pod, port: u16) -> Result<Box<dyn Duplex>, Refused> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let view = agent.runtime.view(uid).await.map_err(refused)?;
-    let sandbox = view
-        .sandbox()
-        .ok_or_else(|| refused(format!("no sandbox of {}/{uid}", namespace(pod))))?;
-    let request = StreamRequest::PortForward {
-        sandbox: sandbox.id.clone(),
-        port,
-    };
-    let session = agent.runtime.open(request).await.map_err(refused)?;
-    let (near, far) = tokio::io::duplex(16 << 10);
-    agent
-        .env
-        .spawn("simulated connection", pump(session, far))
-        .detach();
-    Ok(Box::new(near))
 }
 
 /// Carries a session's bytes to and from a pipe until either side ends.

@@ -1,6 +1,6 @@
 //! What a pod refers to, read from the API.
 
-use crate::{agent::Agent, environment::namespace, members::members};
+use crate::{agent::Agent, environment::namespace, members::members, watches::Source};
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
     core::v1::{
@@ -25,6 +25,38 @@ pub(crate) struct Fetched {
     pub(crate) claims: BTreeMap<String, PersistentVolume>,
     /// Tokens by the volume's name and the path in it.
     pub(crate) tokens: BTreeMap<(String, String), Token>,
+}
+
+impl Fetched {
+    /// Returns the resourceVersion of an object, empty if it does not exist.
+    pub(crate) fn version(&self, source: &Source) -> &str {
+        let meta = match source {
+            Source::ConfigMap(name) => self
+                .config_maps
+                .get(name)
+                .and_then(|o| Some(&o.as_ref()?.metadata)),
+            Source::Secret(name) => self
+                .secrets
+                .get(name)
+                .and_then(|o| Some(&o.as_ref()?.metadata)),
+        };
+        meta.and_then(|m| m.resource_version.as_deref())
+            .unwrap_or_default()
+    }
+
+    /// Returns whether it has a result for each object that the pod's environment refers to.
+    pub(crate) fn covers_environment(&self, pod: &Pod) -> bool {
+        let mut names = Names::default();
+        names.of_environment(pod);
+        names
+            .config_maps
+            .iter()
+            .all(|name| self.config_maps.contains_key(name))
+            && names
+                .secrets
+                .iter()
+                .all(|name| self.secrets.contains_key(name))
+    }
 }
 
 /// A service account's token for one pod.
@@ -88,26 +120,60 @@ fn projections(
     sources.flatten()
 }
 
-/// Whether the pod has files that follow what the API says.
-pub(crate) fn has_live_files(pod: &Pod) -> bool {
-    volumes(pod).any(|v| {
-        v.config_map.is_some()
-            || v.secret.is_some()
-            || v.downward_api.is_some()
-            || v.projected.is_some()
+/// Returns whether the agent writes the volume's files, from what the API has.
+pub(crate) fn is_projected(v: &Volume) -> bool {
+    v.config_map.is_some()
+        || v.secret.is_some()
+        || v.downward_api.is_some()
+        || v.projected.is_some()
+}
+
+/// Returns the objects whose content the pod's volumes have.
+pub(crate) fn sources(pod: &Pod) -> Vec<Source> {
+    let mut names = Names::default();
+    names.of_volumes(pod);
+    let config_maps = names.config_maps.into_iter().map(Source::ConfigMap);
+    config_maps
+        .chain(names.secrets.into_iter().map(Source::Secret))
+        .collect()
+}
+
+/// Reads what the environment of the pod's containers refers to.
+///
+/// # Errors
+/// The API does not answer. An object that does not exist is no error here.
+pub(crate) async fn for_environment(agent: &Agent, pod: &Pod) -> Result<Fetched, String> {
+    let mut names = Names::default();
+    names.of_environment(pod);
+    objects(agent, pod, names).await
+}
+
+/// Reads what the pod's volumes refer to. The claims of `before` are kept, and so are its tokens
+/// until they are due.
+///
+/// # Errors
+/// The API does not answer, or a claim cannot be used yet. A ConfigMap or Secret that does not
+/// exist is no error here.
+pub(crate) async fn for_volumes(
+    agent: &Agent,
+    pod: &Pod,
+    before: &Fetched,
+) -> Result<Fetched, String> {
+    let mut names = Names::default();
+    names.of_volumes(pod);
+    let (objects, rest) = futures::join!(
+        objects(agent, pod, names),
+        claims_and_tokens(agent, pod, before)
+    );
+    let Fetched { claims, tokens, .. } = rest?;
+    Ok(Fetched {
+        claims,
+        tokens,
+        ..objects?
     })
 }
 
-/// Reads what the pod refers to. Tokens of `before` that are still good are kept.
-///
-/// # Errors
-/// When the API does not answer, or a claim cannot be used yet; what does not exist is no error here.
-pub(crate) async fn fetch(agent: &Agent, pod: &Pod, before: &Fetched) -> Result<Fetched, String> {
-    let mut names = Names::default();
-    names.of_environment(pod);
-    if agent.root.is_some() {
-        names.of_volumes(pod);
-    }
+async fn objects(agent: &Agent, pod: &Pod, names: Names) -> Result<Fetched, String> {
     let ns = namespace(pod);
     let mut out = Fetched::default();
     let failed =
@@ -124,13 +190,18 @@ pub(crate) async fn fetch(agent: &Agent, pod: &Pod, before: &Fetched) -> Result<
         let found = found.map_err(|e| failed("Secret", &name, e))?;
         out.secrets.insert(name, found.map(Arc::new));
     }
-    if agent.root.is_none() {
-        return Ok(out);
-    }
+    Ok(out)
+}
+
+async fn claims_and_tokens(agent: &Agent, pod: &Pod, before: &Fetched) -> Result<Fetched, String> {
+    let mut out = Fetched::default();
     for volume in volumes(pod) {
         if let Some(claim) = &volume.persistent_volume_claim {
             let name = &claim.claim_name;
-            let bound = bound(agent, ns, name).await?;
+            let bound = match before.claims.get(name) {
+                Some(bound) => bound.clone(),
+                None => bound(agent, namespace(pod), name).await?,
+            };
             out.claims.insert(name.clone(), bound);
         }
         for wanted in projections(volume).filter_map(|s| s.service_account_token.as_ref()) {

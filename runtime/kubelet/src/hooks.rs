@@ -1,6 +1,10 @@
 //! postStart and preStop: what a container's author wants done beside its program.
 
-use crate::{agent::Agent, check, members::Member};
+use crate::{
+    agent::Agent,
+    check::{self, Origin, Purpose},
+    members::Member,
+};
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
 use luthier_runtime::ContainerId;
 use std::time::Duration;
@@ -34,8 +38,10 @@ pub(crate) async fn run(
         };
     }
     if let Some(get) = &hook.http_get {
-        let checked = check::http(agent, pod, &member.container, get, limit).await;
-        return checked.map(drop).map_err(|f| f.to_string());
+        let origin = Origin::of(agent, pod).await.map_err(|e| e.0)?;
+        let status = check::http(&origin, &member.container, get, Purpose::Hook, limit).await;
+        // As in Kubernetes, a hook was delivered whatever the status of the response.
+        return status.map(drop).map_err(|e| e.0);
     }
     if let Some(sleep) = &hook.sleep {
         let time = Duration::from_secs(sleep.seconds.max(0) as u64);

@@ -1,12 +1,14 @@
 use crate::{
-    agent::{Agent, ClusterDns},
+    agent::Agent,
+    dns::{ClusterDns, ResolvConf},
     ending::{end_container, next_to_end},
     error::{Error, ErrorKind, Result},
+    id_ranges::IdRanges,
     logs,
     machine::Machine,
+    network::{self, PodNetwork},
     node::NodeKeeper,
     pods::Pods,
-    sandbox,
     server::NodeApi,
     volumes,
 };
@@ -52,7 +54,12 @@ impl Kubelet {
         let machine = env
             .is_simulated()
             .then(|| Machine::simulated(4000, 16 << 30, 110));
+        let resolv_conf = match env.is_simulated() {
+            true => ResolvConf::Empty,
+            false => ResolvConf::System,
+        };
         Builder {
+            resolv_conf,
             env,
             client,
             runtime,
@@ -156,13 +163,17 @@ async fn end_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Mono) {
     }
     if let Ok(view) = agent.runtime.view(uid).await {
         for ready in view.sandboxes.iter().filter(|s| s.ready) {
-            let _ = sandbox::disconnect(agent, ready).await;
+            if let Err(e) = network::detach(agent, ready).await {
+                tracing::warn!(sandbox = %ready.id, "not detached: {e}");
+            }
             if let Err(e) = agent.runtime.stop_sandbox(&ready.id).await {
                 tracing::warn!(sandbox = %ready.id, "not stopped: {e}");
             }
         }
     }
-    volumes::unbind(agent, uid).await;
+    if let Err(e) = volumes::unmount(agent, uid).await {
+        tracing::warn!(pod = uid, "volumes not unmounted: {e}");
+    }
 }
 
 /// What a [`Kubelet`] is made of.
@@ -182,6 +193,7 @@ pub struct Builder {
     network: Option<Arc<dyn NetworkPlugin>>,
     events: bool,
     dns: ClusterDns,
+    resolv_conf: ResolvConf,
     api_address: Option<SocketAddr>,
     server: Option<Server>,
 }
@@ -252,7 +264,8 @@ impl Builder {
         self
     }
 
-    /// Who connects pods, for runtimes that leave it to the agent.
+    /// Sets the plugin that attaches pods, for runtimes that leave that to the agent. The node is
+    /// Ready only while the plugin is. The agent calls its `gc`, so it must serve this node alone.
     pub fn network(mut self, network: Arc<dyn NetworkPlugin>) -> Self {
         self.network = Some(network);
         self
@@ -274,6 +287,17 @@ impl Builder {
             servers: servers.into_iter().collect(),
             domain: domain.into(),
         };
+        self
+    }
+
+    /// Sets the node's resolver configuration, which pods with `dnsPolicy: Default` inherit. The
+    /// file is read for each new sandbox and must exist.
+    ///
+    /// The default is `/etc/resolv.conf`. Pods with their own network then get its servers without
+    /// those on loopback. If none is left, they get those of `/run/systemd/resolve/resolv.conf`,
+    /// or else the [cluster's](Self::cluster_dns).
+    pub fn resolv_conf(mut self, path: impl Into<PathBuf>) -> Self {
+        self.resolv_conf = ResolvConf::File(path.into());
         self
     }
 
@@ -341,7 +365,11 @@ impl Builder {
             env: self.env,
             client: self.client,
             runtime: self.runtime,
-            network: self.network,
+            network: Arc::new(PodNetwork::new(self.network)),
+            resolv_conf: self.resolv_conf,
+            id_ranges: Arc::new(self.root.as_deref().map(IdRanges::load).unwrap_or_default()),
+            watches: Arc::default(),
+            pod_directory_locks: Arc::default(),
             events,
             services: informers.all(),
             name: self.name,
@@ -359,7 +387,7 @@ impl Builder {
             identity,
             port,
         };
-        let node = keeper.register().await?;
+        let (node, status) = keeper.register().await?;
         agent.services.ready().await; // containers are told of services when they start
 
         let mut runner = Runner::new(agent.env.clone());
@@ -367,7 +395,11 @@ impl Builder {
             .with_workers(16)
             .with_limit(Duration::from_secs(10));
         runner.add(Pods::new(agent.clone(), pods.clone()), options);
-        runner.service("node", |_, cancel| keeper.keep(node, cancel));
+        runner.service("node", |_, cancel| keeper.keep(node, status, cancel));
+        let of_network = agent.clone();
+        runner.service("pod network", |_, cancel| {
+            network::maintain(of_network, cancel)
+        });
         if let Some(Server {
             listener,
             tls,

@@ -4,12 +4,14 @@ use crate::{
     actions::{Failure, Start, Waiting},
     agent::Agent,
     environment::{ConfigError, References, environment, expand},
-    hooks, images,
+    hooks, hosts, images,
     members::{BACK_OFF, Member, Role},
     qos, sandbox, volumes,
 };
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, SeccompProfile, SecurityContext};
-use luthier_runtime::{ContainerConfig, ErrorKind, Image, SandboxId, Seccomp, User};
+use luthier_runtime::{
+    ContainerConfig, ContainerId, ErrorKind, Image, SandboxNetwork, SandboxView, Seccomp, User,
+};
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 /// Everything that containers of one pod have in common when they start.
@@ -17,7 +19,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 pub(crate) struct Ground<'a> {
     pub(crate) agent: &'a Agent,
     pub(crate) pod: &'a Pod,
-    pub(crate) sandbox: &'a SandboxId,
+    pub(crate) sandbox: &'a SandboxView,
     pub(crate) refs: &'a References,
 }
 
@@ -40,7 +42,7 @@ impl Ground<'_> {
         };
         let config = self.config(member, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
-        let made = agent.runtime.create(self.sandbox, &config).await;
+        let made = agent.runtime.create(&self.sandbox.id, &config).await;
         let id = made.map_err(|e| match &e.kind {
             ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
                 fails("CreateContainerConfigError", why.clone())
@@ -85,8 +87,16 @@ impl Ground<'_> {
         } = *self;
         let c = &member.container;
         let mut env = environment(pod, c, refs)?;
+        if sandbox::is_host_program(member) && self.sandbox.network != SandboxNetwork::Host {
+            let why = "a host: program runs on the node's network, so it cannot join a pod that \
+                has a network of its own; use an image";
+            return Err(ConfigError(why.to_owned()));
+        }
+        let pid_target = self.pid_target(member).await?;
         let hosts = agent.runtime.capabilities().own_root && agent.root.is_some();
-        let hosts = hosts.then(|| sandbox::hosts(agent, pod, &refs.pod_ips));
+        let hosts = hosts.then(|| hosts::file(pod, &agent.dns.domain, &refs.pod_ips));
+        let unreadable = |e| ConfigError(format!("cannot read the node's /etc/hosts: {e}"));
+        let hosts = hosts.transpose().map_err(unreadable)?;
         let mounts = volumes::place(agent, pod, member, start.attempt, &env, hosts).await?;
         if let Some(at) = agent.api_address {
             for (name, value) in [
@@ -143,6 +153,7 @@ impl Ground<'_> {
                     own.and_then(|s| s.allow_privilege_escalation) == Some(false),
                 )
                 .with_seccomp(seccomp(agent, of_pod, own))
+                .with_pid_target(pid_target)
                 .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
                 .with_log_path(if agent.root.is_some() {
                     log
@@ -153,6 +164,34 @@ impl Ground<'_> {
                 .with_annotations(annotations)
                 .with_env(env),
         )
+    }
+
+    /// Returns the container whose processes an ephemeral container is to see.
+    async fn pid_target(&self, member: &Member<'_>) -> Result<Option<ContainerId>, ConfigError> {
+        let Some(spec) = &self.pod.spec else {
+            return Ok(None);
+        };
+        let mut ephemeral = spec.ephemeral_containers.iter().flatten();
+        let own = ephemeral.find(|c| c.name == member.name());
+        let target = own.and_then(|c| c.target_container_name.as_deref());
+        let sees_all = spec.host_pid == Some(true)
+            || spec.share_process_namespace == Some(true)
+            || sandbox::is_host_program(member);
+        let Some(target) = target.filter(|name| !name.is_empty() && !sees_all) else {
+            return Ok(None);
+        };
+        let runtime = &self.agent.runtime;
+        let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
+        if !runtime.capabilities().shared_pids {
+            return Err(fails(
+                "the runtime of this node cannot share PID namespaces",
+            ));
+        }
+        let view = runtime.view(self.pod.metadata.uid.as_deref().unwrap_or_default());
+        let view = view.await.map_err(|e| fails(&e.to_string()))?;
+        let running = view.container(target).filter(|c| c.state.is_running());
+        let running = running.ok_or_else(|| fails("that container is not running"))?;
+        Ok(Some(running.id.clone()))
     }
 }
 

@@ -3,12 +3,19 @@
 use crate::{agent::Agent, members::member, volumes::termination_file};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerId, PodView, State};
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, Read, Seek, SeekFrom},
+    path::{Path, PathBuf},
+};
 
 /// The most that is read of the file, of the log, and of its lines.
 const FILE: usize = 4096;
 const LOG: usize = 2048;
 const LINES: usize = 80;
+/// The end of a log that is searched for those lines.
+const LOG_WINDOW_BYTES: u64 = 64 << 10;
 
 /// Where one ended container may have said why.
 struct Place {
@@ -63,20 +70,29 @@ pub(crate) async fn add_messages(
 }
 
 fn said(place: Place) -> (ContainerId, String) {
-    let mut text = fs::read(&place.file).unwrap_or_default();
-    text.truncate(FILE);
+    let mut text = read_end(&place.file, FILE as u64).unwrap_or_default();
     if text.is_empty()
         && let Some(log) = place.log
     {
-        text = tail(&fs::read(log).unwrap_or_default()).into_bytes();
+        text = tail(&read_end(&log, LOG_WINDOW_BYTES).unwrap_or_default()).into_bytes();
     }
     (place.id, String::from_utf8_lossy(&text).into_owned())
 }
 
+/// Reads the last `limit` bytes of a file whose size the container chooses.
+fn read_end(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let mut file = fs::File::open(path)?;
+    file.seek(SeekFrom::Start(
+        file.metadata()?.len().saturating_sub(limit),
+    ))?;
+    let mut bytes = Vec::new();
+    file.take(limit).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// The last lines of a log, without what each begins with.
 fn tail(log: &[u8]) -> String {
-    let end = &log[log.len().saturating_sub(64 << 10)..];
-    let text = String::from_utf8_lossy(end);
+    let text = String::from_utf8_lossy(log);
     let lines: Vec<&str> = text
         .lines()
         .filter_map(|l| l.splitn(4, ' ').nth(3))

@@ -54,15 +54,16 @@ pub(crate) struct NodeKeeper {
 }
 
 impl NodeKeeper {
-    /// Claims the name and writes the first status. Waits as long as the API does not answer.
+    /// Claims the name and writes the first status, which it returns with the node. Waits as long
+    /// as the API does not answer.
     ///
     /// # Errors
     /// [`ErrorKind::NameTaken`], or a refusal that will not change.
-    pub(crate) async fn register(&self) -> Result<Node, Error> {
+    pub(crate) async fn register(&self) -> Result<(Node, NodeStatus), Error> {
         let mut wait = Duration::from_millis(50);
         loop {
             match self.claim().await {
-                Ok(node) => return Ok(node),
+                Ok(claimed) => return Ok(claimed),
                 Err(Refusal::Final(e)) => return Err(e),
                 Err(Refusal::ForNow(e)) => {
                     tracing::info!(node = self.agent.name, "not registered yet: {e}");
@@ -73,7 +74,7 @@ impl NodeKeeper {
         }
     }
 
-    async fn claim(&self) -> Result<Node, Refusal> {
+    async fn claim(&self) -> Result<(Node, NodeStatus), Refusal> {
         let api = Api::<Node>::all(self.agent.client.clone());
         let name = &self.agent.name;
         let fails = |e: kube::Error| {
@@ -114,7 +115,7 @@ impl NodeKeeper {
         self.write(&status, node.status.as_ref())
             .await
             .map_err(fails)?;
-        Ok(node)
+        Ok((node, status))
     }
 
     fn fresh(&self) -> Node {
@@ -148,8 +149,7 @@ impl NodeKeeper {
 
     /// Renews the lease, every 10 s unless the cluster wants to hear of its nodes more often, and writes the status when it changes, at the
     /// latest after 5 minutes.
-    pub(crate) async fn keep(self, node: Node, cancel: Cancel) {
-        let mut written = self.status().await;
+    pub(crate) async fn keep(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
         let mut at = self.agent.env.now();
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
@@ -163,9 +163,14 @@ impl NodeKeeper {
             loop {
                 let begun = self.agent.env.now();
                 let holds = self.renew(&owner).await;
-                self.report(&mut written, &mut at).await;
-                let wait = first.next().unwrap_or(holds / 4);
-                self.agent.env.sleep_until(begun + wait).await;
+                let next = begun + first.next().unwrap_or(holds / 4);
+                loop {
+                    self.report(&mut written, &mut at).await;
+                    luthier_env::select! {
+                        () = self.agent.env.sleep_until(next) => break,
+                        () = self.agent.network.status_changed() => {}
+                    }
+                }
             }
         };
         luthier_env::select! { () = rounds => {}, () = cancel.cancelled() => {} }
@@ -236,15 +241,10 @@ impl NodeKeeper {
             Ok(s) => vec![format!("container runtime is not ready: {}", s.message)],
             Err(e) => vec![format!("container runtime is down: {e}")],
         };
-        if crate::sandbox::agent_connects(agent) {
-            match &agent.network {
-                None => trouble.push("there is no network for pods".to_owned()),
-                Some(network) => {
-                    if let Err(e) = network.status().await {
-                        trouble.push(format!("container runtime network not ready: {e}"));
-                    }
-                }
-            }
+        if crate::sandbox::agent_connects(agent)
+            && let Err(e) = agent.network.status(&agent.env).await
+        {
+            trouble.push(format!("container runtime network not ready: {e}"));
         }
         let mut info = self.machine.info.clone();
         let runtime = &agent.runtime.capabilities().name;

@@ -8,12 +8,13 @@
 //! |---|---|
 //! | `work` | sandbox, network, volumes, containers: one at a time for each pod |
 //! | `stop <id>` | preStop hook and stop signal of one container |
-//! | `sandbox` | takes network and sandbox away once nothing runs |
+//! | `sandbox` | takes network, mounts and sandbox away once nothing runs |
 //! | `probe <question> <id>` | asks until the probe's word changes |
 //! | `status`, `delete` | writes to the API, waits until the cache has it |
-//! | `refresh` | brings mounted files up to date |
+//! | `refresh` | keeps mounted files up to date while the pod runs |
 //! | `remove` | forgets a pod that the API no longer has |
 
+mod files;
 mod known;
 mod look;
 mod probing;
@@ -100,6 +101,7 @@ impl ControlLoop for Pods {
                 }
             }
         }));
+        s.stream(self.agent.network.clone().broken_pods());
         // Folders of pods that are gone, left by an agent that was killed while it removed them
         let folders = self.agent.root.as_ref().map(|root| root.join("pods"));
         let left = folders.and_then(|f| std::fs::read_dir(f).ok());

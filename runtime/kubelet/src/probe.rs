@@ -129,14 +129,26 @@ pub(crate) async fn ask(
         };
     }
     let c = &member.container;
+    let origin = check::Origin::of(agent, pod).await.ok()?;
     if let Some(get) = &probe.http_get {
-        return Some(check::http(agent, pod, c, get, limit).await.map(drop));
+        let status = check::http(&origin, c, get, check::Purpose::Probe, limit).await;
+        return Some(status.and_then(|status| match status {
+            200..300 => Ok(()),
+            300..400 => {
+                let note = format!("Probe terminated redirects with statuscode: {status}");
+                agent.say_of(pod, member, true, "ProbeWarning", note);
+                Ok(())
+            }
+            _ => Err(refused(format!(
+                "HTTP probe failed with statuscode: {status}"
+            ))),
+        }));
     }
     if let Some(at) = &probe.tcp_socket {
-        return Some(check::tcp(agent, pod, c, at, limit).await);
+        return Some(check::tcp(&origin, c, at, limit).await);
     }
     if let Some(at) = &probe.grpc {
-        return Some(check::grpc(agent, pod, at, limit).await);
+        return Some(check::grpc(&origin, at, limit).await);
     }
     None
 }

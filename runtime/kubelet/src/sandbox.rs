@@ -1,233 +1,164 @@
-//! The place that a pod's containers share, and its network.
+//! The configuration of a pod's sandbox, and the pods that this node cannot give one.
 
 use crate::{
     agent::Agent,
+    dns,
     environment::namespace,
-    members::{Role, members},
+    hosts, id_ranges,
+    members::{Member, Role, members},
     qos::qos_class,
 };
-use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
-use luthier_net::{AttachKey, AttachRequest, HostPort, Place, Protocol};
-use luthier_runtime::{Dns, NetworkOwner, SandboxConfig, SandboxId, SandboxNetwork, SandboxView};
-use std::{fmt::Write, net::IpAddr};
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use luthier_runtime::{NetworkOwner, SandboxConfig};
+use std::collections::BTreeMap;
 
-/// The name of the one network that pods are on, and of their interface.
-const NETWORK: &str = "pods";
-const INTERFACE: &str = "eth0";
+/// The prefix of the image names that mean a program of the host.
+const HOST_PROGRAM_PREFIX: &str = "host:";
+/// The kernel's limit.
+const MAX_HOSTNAME_BYTES: usize = 64;
 
+/// Returns whether the spec has `hostNetwork`.
 pub(crate) fn uses_host_network(pod: &Pod) -> bool {
-    pod.spec.as_ref().and_then(|s| s.host_network) == Some(true)
+    is(pod, |s| s.host_network, true)
 }
 
-/// What the runtime is asked for.
-pub(crate) fn config(agent: &Agent, pod: &Pod, attempt: u32) -> SandboxConfig {
+/// Returns whether the pod's next sandbox gets a network namespace.
+pub(crate) fn has_own_network(agent: &Agent, pod: &Pod) -> bool {
+    has_pod_networks(agent) && !uses_host_network(pod) && !runs_host_programs(pod)
+}
+
+pub(crate) fn is_host_program(member: &Member<'_>) -> bool {
+    let image = member.container.image.as_deref();
+    image.is_some_and(|image| image.starts_with(HOST_PROGRAM_PREFIX))
+}
+
+/// Returns whether the runtime leaves the pods' network to the agent.
+pub(crate) fn agent_connects(agent: &Agent) -> bool {
+    agent.runtime.capabilities().network == NetworkOwner::Agent
+}
+
+/// Returns why this node cannot make the sandbox that the pod asks for. Retrying does not help.
+pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
+    let capabilities = agent.runtime.capabilities();
+    let lacks = |field: &str, what: &str| {
+        let runtime = &capabilities.name;
+        format!("{field} needs {what}, which the runtime {runtime:?} of this node does not support")
+    };
+    if is(pod, |s| s.host_users, false) {
+        if !capabilities.user_namespaces {
+            return Some(lacks("hostUsers: false", "user namespaces"));
+        }
+        if runs_host_programs(pod) {
+            return Some("hostUsers: false cannot be applied to a host: program".to_owned());
+        }
+    }
+    if is(pod, |s| s.share_process_namespace, true) && !capabilities.shared_pids {
+        // Programs of the host share the host's PID namespace anyway.
+        if !members(pod).iter().all(is_host_program) {
+            return Some(lacks("shareProcessNamespace", "shared PID namespaces"));
+        }
+    }
+    let hostname = hostname(agent, pod);
+    (hostname.len() > MAX_HOSTNAME_BYTES).then(|| {
+        format!("setHostnameAsFQDN: {hostname} is longer than {MAX_HOSTNAME_BYTES} characters")
+    })
+}
+
+/// Returns what the runtime is asked for. Allocates the pod's ID range if it needs one.
+///
+/// # Errors
+/// The node's `resolv.conf` cannot be read, or no ID range can be allocated.
+pub(crate) async fn config(
+    agent: &Agent,
+    pod: &Pod,
+    attempt: u32,
+) -> Result<SandboxConfig, String> {
     let meta = &pod.metadata;
     let uid = meta.uid.clone().unwrap_or_default();
-    let spec = pod.spec.as_ref();
-    let on = |value: Option<bool>| value == Some(true);
-    let security = spec.and_then(|s| s.security_context.as_ref());
-    let sysctls = security.and_then(|s| s.sysctls.as_ref());
-    let sysctls = sysctls.into_iter().flatten();
     let group = match qos_class(pod) {
         "Guaranteed" => format!("pod{uid}"),
         class => format!("{}/pod{uid}", class.to_ascii_lowercase()),
     };
-    SandboxConfig::new(uid, attempt)
+    let user_namespace = match is(pod, |s| s.host_users, false) {
+        true => Some(id_ranges::allocate(agent, &uid).await?),
+        false => None,
+    };
+    let privileged = members(pod).iter().any(|m| {
+        let security = m.container.security_context.as_ref();
+        security.and_then(|s| s.privileged) == Some(true)
+    });
+    let host_network =
+        uses_host_network(pod) || (has_pod_networks(agent) && runs_host_programs(pod));
+    let share_pids =
+        is(pod, |s| s.share_process_namespace, true) && !members(pod).iter().all(is_host_program);
+    Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())
-        .with_hostname(if uses_host_network(pod) {
-            String::new()
-        } else {
-            hostname(agent, pod)
-        })
+        .with_hostname(hostname(agent, pod))
         .with_labels(meta.labels.clone().unwrap_or_default())
-        .with_host_network(uses_host_network(pod))
-        .with_host_pid(on(spec.and_then(|s| s.host_pid)))
-        .with_host_ipc(on(spec.and_then(|s| s.host_ipc)))
+        .with_host_network(host_network)
+        .with_host_pid(is(pod, |s| s.host_pid, true))
+        .with_host_ipc(is(pod, |s| s.host_ipc, true))
+        .with_share_pids(share_pids)
+        .with_user_namespace(user_namespace)
+        .with_privileged(privileged)
         .with_log_directory(agent.logs_of(pod).unwrap_or_default())
         .with_cgroup_parent(group)
-        .with_sysctls(
-            sysctls
-                .map(|s| (s.name.clone(), s.value.clone()))
-                .collect::<std::collections::BTreeMap<_, _>>(),
-        )
-        .with_dns(dns(agent, pod))
+        .with_sysctls(sysctls(pod))
+        .with_dns(dns::for_pod(agent, pod).await?))
 }
 
-/// What `hostname` says in the pod: at most 63 characters.
+fn is(pod: &Pod, field: fn(&PodSpec) -> Option<bool>, value: bool) -> bool {
+    pod.spec.as_ref().and_then(field) == Some(value)
+}
+
+fn has_pod_networks(agent: &Agent) -> bool {
+    agent.runtime.capabilities().network != NetworkOwner::Host
+}
+
+/// Ephemeral containers do not count: they must not move a pod to the host's network.
+fn runs_host_programs(pod: &Pod) -> bool {
+    let counts = |m: &Member<'_>| m.role != Role::Ephemeral && is_host_program(m);
+    members(pod).iter().any(counts)
+}
+
+/// Empty for the node's own name.
 fn hostname(agent: &Agent, pod: &Pod) -> String {
-    let spec = pod.spec.as_ref();
-    if let Some(name) = spec.and_then(|s| s.hostname_override.clone()) {
-        return name;
-    }
-    let own = spec
-        .and_then(|s| s.hostname.clone())
-        .filter(|h| !h.is_empty());
-    let mut name = own
-        .or_else(|| pod.metadata.name.clone())
-        .unwrap_or_default();
-    name.truncate(63);
-    let name = name.trim_end_matches(['-', '.']).to_owned();
-    match fully_qualified(agent, pod, &name) {
-        Some(full) if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) => full,
-        _ => name,
+    match uses_host_network(pod) {
+        true => String::new(),
+        false => hosts::kernel_hostname(pod, &agent.dns.domain),
     }
 }
 
-fn fully_qualified(agent: &Agent, pod: &Pod, hostname: &str) -> Option<String> {
-    let subdomain = pod.spec.as_ref()?.subdomain.as_ref()?;
-    let domain = &agent.dns.domain;
-    Some(format!(
-        "{hostname}.{subdomain}.{}.svc.{domain}",
-        namespace(pod)
-    ))
+fn sysctls(pod: &Pod) -> BTreeMap<String, String> {
+    let security = pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
+    let all = security
+        .into_iter()
+        .flat_map(|s| s.sysctls.iter().flatten());
+    all.map(|s| (dotted(&s.name), s.value.clone())).collect()
 }
 
-/// What `/etc/hosts` says in the pod.
-pub(crate) fn hosts(agent: &Agent, pod: &Pod, addresses: &[IpAddr]) -> String {
-    let spec = pod.spec.as_ref();
-    let mut text = if uses_host_network(pod) {
-        std::fs::read_to_string("/etc/hosts").unwrap_or_default()
-    } else {
-        let name = hostname(agent, pod);
-        let names = match fully_qualified(agent, pod, &name) {
-            Some(full) if full != name => format!("{full}\t{name}"),
-            _ => name,
-        };
-        let mut text =
-            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".to_owned();
-        for ip in addresses {
-            let _ = writeln!(text, "{ip}\t{names}");
+/// Converts `net/ipv4/conf/eth0.1/x` to `net.ipv4.conf.eth0/1.x`. The first separator of a sysctl's
+/// name decides which form it has.
+fn dotted(name: &str) -> String {
+    if name.chars().find(|c| matches!(c, '.' | '/')) != Some('/') {
+        return name.to_owned();
+    }
+    let parts: Vec<_> = name.split('/').map(|part| part.replace('.', "/")).collect();
+    parts.join(".")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn sysctl_names_with_slashes_become_dotted() {
+        for (name, expected) in [
+            ("kernel.shm_rmid_forced", "kernel.shm_rmid_forced"),
+            ("kernel/shm_rmid_forced", "kernel.shm_rmid_forced"),
+            ("net/ipv4/conf/eth0.1/x", "net.ipv4.conf.eth0/1.x"),
+            ("net.ipv4.conf.eth0/1.x", "net.ipv4.conf.eth0/1.x"),
+        ] {
+            assert_eq!(super::dotted(name), expected);
         }
-        text
-    };
-    for alias in spec.iter().flat_map(|s| s.host_aliases.iter().flatten()) {
-        let names = alias.hostnames.clone().unwrap_or_default().join("\t");
-        let _ = writeln!(text, "{}\t{names}", alias.ip);
     }
-    text
-}
-
-/// `None`: what the node itself uses.
-fn dns(agent: &Agent, pod: &Pod) -> Option<Dns> {
-    let spec = pod.spec.as_ref()?;
-    let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let of_cluster = match policy {
-        "ClusterFirst" => !uses_host_network(pod),
-        "ClusterFirstWithHostNet" => true,
-        _ => false,
-    };
-    let mut dns = Dns::default();
-    if of_cluster && !agent.dns.servers.is_empty() {
-        let domain = &agent.dns.domain;
-        dns.servers = agent.dns.servers.iter().map(ToString::to_string).collect();
-        dns.searches = vec![
-            format!("{}.svc.{domain}", namespace(pod)),
-            format!("svc.{domain}"),
-            domain.clone(),
-        ];
-        dns.options = vec!["ndots:5".to_owned()];
-    } else if policy != "None" {
-        return None;
-    }
-    if let Some(more) = &spec.dns_config {
-        add(&mut dns, more);
-    }
-    Some(dns)
-}
-
-fn add(dns: &mut Dns, more: &PodDNSConfig) {
-    dns.servers
-        .extend(more.nameservers.iter().flatten().cloned());
-    dns.searches.extend(more.searches.iter().flatten().cloned());
-    for option in more.options.iter().flatten() {
-        let name = option.name.clone().unwrap_or_default();
-        // one that is there already takes the new value
-        dns.options
-            .retain(|o| o.split(':').next() != Some(name.as_str()));
-        dns.options.push(match &option.value {
-            Some(value) => format!("{name}:{value}"),
-            None => name,
-        });
-    }
-}
-
-/// The pod's addresses, once its sandbox has a network. Plugging in again answers the same, so nothing is remembered on disk.
-///
-/// # Errors
-/// Why the network is not there yet.
-pub(crate) async fn connect(
-    agent: &Agent,
-    pod: &Pod,
-    sandbox: &SandboxView,
-) -> Result<Vec<IpAddr>, String> {
-    let place = match &sandbox.network {
-        SandboxNetwork::Done(addresses) => return Ok(addresses.clone()),
-        SandboxNetwork::AttachTo(path) => Place::Netns(path.clone()),
-        SandboxNetwork::Simulated(name) => Place::Simulated(name.clone()),
-        _ => return Ok(agent.addresses.clone()),
-    };
-    let network = agent
-        .network
-        .as_ref()
-        .ok_or("this node has no network for pods")?;
-    let mut request = AttachRequest::new(key(&sandbox.id), place)
-        .with_label("namespace", namespace(pod))
-        .with_label("pod", pod.metadata.name.clone().unwrap_or_default())
-        .with_label("uid", pod.metadata.uid.clone().unwrap_or_default());
-    for port in host_ports(pod) {
-        request = request.with_host_port(port);
-    }
-    let attached = network.attach(&request).await.map_err(|e| e.to_string())?;
-    Ok(attached.addresses.iter().map(|net| net.addr()).collect())
-}
-
-/// Unplugs it, if it was the agent who plugged it in.
-pub(crate) async fn disconnect(agent: &Agent, sandbox: &SandboxView) -> Result<(), String> {
-    let place = match &sandbox.network {
-        SandboxNetwork::AttachTo(path) => Place::Netns(path.clone()),
-        SandboxNetwork::Simulated(name) => Place::Simulated(name.clone()),
-        _ => return Ok(()),
-    };
-    match &agent.network {
-        Some(network) => network
-            .detach(&key(&sandbox.id), Some(&place), None)
-            .await
-            .map_err(|e| e.to_string()),
-        None => Ok(()),
-    }
-}
-
-fn key(id: &SandboxId) -> AttachKey {
-    AttachKey::new(NETWORK, &id.0, INTERFACE)
-}
-
-fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let members = members(pod);
-    let ports = members
-        .iter()
-        .filter(|m| matches!(m.role, Role::Main | Role::Sidecar))
-        .flat_map(|m| m.container.ports.iter().flatten());
-    ports
-        .filter_map(|p| {
-            let host = u16::try_from(p.host_port?).ok().filter(|n| *n > 0)?;
-            let inside = u16::try_from(p.container_port).ok()?;
-            let protocol = match p.protocol.as_deref() {
-                Some("UDP") => Protocol::Udp,
-                Some("SCTP") => Protocol::Sctp,
-                _ => Protocol::Tcp,
-            };
-            let port = HostPort::new(protocol, host, inside);
-            let address = p.host_ip.as_ref().and_then(|ip| ip.parse::<IpAddr>().ok());
-            Some(match address.filter(|ip| !ip.is_unspecified()) {
-                Some(address) => port.with_address(address),
-                None => port,
-            })
-        })
-        .collect()
-}
-
-/// Whether the agent has to plug pods in.
-pub(crate) fn agent_connects(agent: &Agent) -> bool {
-    agent.runtime.capabilities().network == NetworkOwner::Agent
 }

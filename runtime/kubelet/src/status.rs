@@ -19,7 +19,7 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use luthier_env::Wall;
-use luthier_runtime::PodView;
+use luthier_runtime::{PodView, SandboxNetwork};
 use std::net::IpAddr;
 
 /// What a status tells beside the pod and its containers.
@@ -89,7 +89,9 @@ pub fn pod_status(
         None if keeps => (old.reason, old.message),
         None => (None, None),
     };
-    let sandbox = view.sandbox().is_some_and(|s| s.ready);
+    let sandbox = view.sandbox().is_some_and(|s| {
+        s.ready && (s.network == SandboxNetwork::Host || !around.pod_ips.is_empty())
+    });
     status.conditions = Some(conditions::conditions(pod, &status, sandbox));
     status
 }

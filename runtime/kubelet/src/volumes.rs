@@ -1,38 +1,54 @@
-//! A pod's volumes on the node's disk: `<root>/pods/<uid>/volumes/<name>`.
+//! A pod's volumes on the node: `<root>/pods/<uid>/volumes/<name>`.
 //!
 //! | kind | what is there |
 //! |---|---|
-//! | emptyDir | a folder that goes with the pod |
+//! | emptyDir | a directory that goes with the pod; a tmpfs with `medium: Memory` |
 //! | hostPath, a claim bound to a hostPath or local volume | a link to that place |
-//! | configMap, secret, downwardAPI, projected | files that follow the API within about a minute, all at once ([`atomic`]) |
+//! | configMap | files that follow the API, all at once ([`atomic`]) |
+//! | secret, downwardAPI, projected | the same on a tmpfs |
 //!
-//! Containers see them at their mount paths. A program of the host has no root of its own: the process runtime shows it the
-//! same tree below `$CONTAINER_SANDBOX_MOUNT_POINT`.
+//! An agent that may not mount keeps everything on disk. Containers see the volumes at their mount
+//! paths; without root, a program of the host finds them below `$CONTAINER_SANDBOX_MOUNT_POINT`.
+//!
+//! Whatever changes a pod's directory holds that pod's lock, so nothing is mounted after teardown.
 
 mod atomic;
 mod host_path;
 mod mounts;
+mod ownership;
 mod payload;
 mod sub_path;
+mod tmpfs;
+mod unmount;
+
+#[cfg(test)]
+mod tests;
 
 pub(crate) use mounts::{place, termination_file};
+pub use unmount::unmount_volumes;
 
 use crate::{
     agent::Agent,
     environment::References,
     fetch::{Fetched, volumes},
+    members::{Role, members},
+    quantity::whole,
 };
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
+use nix::unistd::geteuid;
+use ownership::FsGroup;
 use std::{
     fs, io,
     os::unix::fs::{PermissionsExt, chown, symlink},
     path::{Path, PathBuf},
 };
+use tmpfs::Tmpfs;
 
-/// Puts all volumes of a pod in place, or brings them up to date. May be repeated at any time.
+/// Sets up all volumes of a pod, or brings them up to date. Idempotent. A volume that cannot be
+/// updated keeps its files, with a warning event.
 ///
 /// # Errors
-/// Which volume cannot be had, and why.
+/// The volumes that cannot be used, and why. All others were set up.
 pub(crate) async fn prepare(
     agent: &Agent,
     pod: &Pod,
@@ -43,124 +59,283 @@ pub(crate) async fn prepare(
     let Some(folder) = agent.pod_folder(uid) else {
         return Ok(());
     };
-    let mut plans = Vec::new();
-    for volume in volumes(pod) {
-        let plan = plan(pod, volume, fetched, refs);
-        let plan = plan.map_err(|e| format!("volume {:?}: {e}", volume.name))?;
-        plans.push((volume.name.clone(), plan));
-    }
-    let security = pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
-    let group = security
-        .and_then(|s| s.fs_group)
-        .and_then(|g| u32::try_from(g).ok());
+    let plans: Vec<_> = volumes(pod)
+        .map(|volume| (volume.name.clone(), plan(pod, volume, fetched, refs)))
+        .collect();
+    let setup = Setup {
+        base: folder.join("volumes"),
+        fs_group: fs_group(pod),
+        // Simulated containers use no files, so their nodes leave no mounts behind.
+        may_mount: geteuid().is_root() && agent.runtime.capabilities().name != "simulated",
+    };
+    let guard = agent.pod_directory_locks.acquire(uid).await;
     let work = move || {
-        let base = folder.join("volumes");
-        fs::create_dir_all(&base).map_err(|e| format!("{}: {e}", base.display()))?;
-        for (name, plan) in plans {
-            let at = base.join(&name);
-            carry_out(&at, plan, group).map_err(|e| format!("volume {name:?}: {e}"))?;
+        let _guard = guard;
+        setup.all(plans)
+    };
+    let Report { warnings, errors } = agent.env.blocking(work).await.map_err(|e| e.to_string())?;
+    for (reason, note) in warnings {
+        agent.say(pod, true, reason, note);
+    }
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(errors.join("; ")),
+    }
+}
+
+/// Unmounts a pod's memory volumes and subPaths. Its files on disk stay.
+///
+/// # Errors
+/// What is still mounted.
+pub(crate) async fn unmount(agent: &Agent, uid: &str) -> Result<(), String> {
+    in_pod_directory(agent, uid, unmount::below).await
+}
+
+/// Removes what a pod had on the node, but never what links lead to, and the logs at `logs`.
+///
+/// # Errors
+/// What is still mounted. Nothing was deleted then.
+pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> Result<(), String> {
+    let work = move |folder: &Path| {
+        unmount::below(folder)?;
+        for folder in [folder].into_iter().chain(logs.as_deref()) {
+            if let Err(e) = fs::remove_dir_all(folder)
+                && e.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(folder = %folder.display(), "not removed: {e}");
+            }
         }
         Ok(())
+    };
+    in_pod_directory(agent, uid, work).await
+}
+
+async fn in_pod_directory(
+    agent: &Agent,
+    uid: &str,
+    work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+) -> Result<(), String> {
+    let Some(folder) = agent.pod_folder(uid) else {
+        return Ok(());
+    };
+    let guard = agent.pod_directory_locks.acquire(uid).await;
+    let work = move || {
+        let _guard = guard;
+        work(&folder).map_err(|e| e.to_string())
     };
     agent.env.blocking(work).await.map_err(|e| e.to_string())?
 }
 
-/// Removes what a pod had on disk, but never what links lead to. Logs go too if `logs` names them.
-pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) {
-    let Some(folder) = agent.pod_folder(uid) else {
-        return;
-    };
-    let work = move || {
-        if sub_path::release(&folder) {
-            gone(&folder);
-        }
-        if let Some(logs) = logs {
-            gone(&logs);
-        }
-    };
-    let _ = agent.env.blocking(work).await;
-}
-
-/// Takes away what was bound below a pod's folder; its files stay.
-pub(crate) async fn unbind(agent: &Agent, uid: &str) {
-    if let Some(folder) = agent.pod_folder(uid) {
-        let _ = agent.env.blocking(move || sub_path::release(&folder)).await;
-    }
-}
-
-fn gone(folder: &Path) {
-    match fs::remove_dir_all(folder) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(folder = %folder.display(), "not removed: {e}");
-        }
-        _ => {}
-    }
-}
-
 /// What is to be at a volume's place.
 enum Plan {
-    Folder,
-    Link(HostPathVolumeSource),
-    Files(Vec<payload::File>),
+    Directory,
+    Memory {
+        size_bytes: Option<u64>,
+    },
+    Link {
+        source: HostPathVolumeSource,
+        apply_fs_group: bool,
+    },
+    Files {
+        files: Vec<payload::File>,
+        in_memory: bool,
+    },
 }
 
 fn plan(pod: &Pod, volume: &Volume, fetched: &Fetched, refs: &References) -> Result<Plan, String> {
-    if volume.empty_dir.is_some() || volume.ephemeral.is_some() {
-        return Ok(Plan::Folder);
+    let host_path = |source: &HostPathVolumeSource| Plan::Link {
+        source: source.clone(),
+        apply_fs_group: false,
+    };
+    if let Some(empty_dir) = &volume.empty_dir {
+        return match empty_dir.medium.as_deref().unwrap_or_default() {
+            "" => Ok(Plan::Directory),
+            "Memory" => Ok(Plan::Memory {
+                size_bytes: memory_size(pod, empty_dir, refs),
+            }),
+            medium => Err(format!("this node does not support the medium {medium:?}")),
+        };
     }
-    if let Some(at) = &volume.host_path {
-        return Ok(Plan::Link(at.clone()));
+    if volume.ephemeral.is_some() {
+        return Ok(Plan::Directory);
+    }
+    if let Some(source) = &volume.host_path {
+        return Ok(host_path(source));
     }
     if let Some(claim) = &volume.persistent_volume_claim {
         let bound = fetched.claims.get(&claim.claim_name);
         let spec = bound.and_then(|v| v.spec.as_ref());
         let spec = spec.ok_or("its claim is not bound")?;
-        if let Some(at) = &spec.host_path {
-            return Ok(Plan::Link(at.clone()));
+        if let Some(source) = &spec.host_path {
+            return Ok(host_path(source));
         }
-        let local = spec
-            .local
-            .as_ref()
-            .ok_or("this node has no driver for its volume")?;
-        return Ok(Plan::Link(HostPathVolumeSource {
-            path: local.path.clone(),
-            type_: None,
-        }));
+        let local = spec.local.as_ref();
+        let local = local.ok_or("this node has no driver for its volume")?;
+        return Ok(Plan::Link {
+            source: HostPathVolumeSource {
+                path: local.path.clone(),
+                type_: Some("Directory".to_owned()),
+            },
+            apply_fs_group: claim.read_only != Some(true),
+        });
     }
     match payload::files(pod, volume, fetched, refs)? {
-        Some(files) => Ok(Plan::Files(files)),
+        Some(files) => Ok(Plan::Files {
+            files,
+            in_memory: volume.config_map.is_none(),
+        }),
         None => Err("this node has no driver for volumes of this kind".to_owned()),
     }
 }
 
-fn carry_out(at: &Path, plan: Plan, group: Option<u32>) -> Result<(), String> {
-    let told = |e: io::Error| e.to_string();
-    match plan {
-        Plan::Folder => {
-            if !at.exists() {
-                fs::create_dir_all(at).map_err(told)?;
-                fs::set_permissions(at, fs::Permissions::from_mode(0o777)).map_err(told)?;
-                if let Some(group) = group {
-                    // Only root may give files away; others go on without.
-                    if chown(at, None, Some(group)).is_ok() {
-                        let mode = fs::Permissions::from_mode(0o2777);
-                        fs::set_permissions(at, mode).map_err(told)?;
-                    }
-                }
-            }
-            Ok(())
+/// Returns the least of the volume's `sizeLimit`, the pod's memory limit and the node's memory.
+fn memory_size(pod: &Pod, volume: &EmptyDirVolumeSource, refs: &References) -> Option<u64> {
+    let limits = [
+        volume.size_limit.as_ref().and_then(whole),
+        pod_memory_limit(pod),
+        refs.allocatable.get("memory").and_then(whole),
+    ];
+    let limits = limits.into_iter().flatten().filter(|bytes| *bytes > 0);
+    limits.min().map(i64::unsigned_abs)
+}
+
+/// Returns the most that the pod's containers can use at a time, if each has a limit.
+fn pod_memory_limit(pod: &Pod) -> Option<i64> {
+    let of_pod = pod.spec.as_ref()?.resources.as_ref();
+    if let Some(limit) = of_pod.and_then(|r| r.limits.as_ref()?.get("memory")) {
+        return whole(limit);
+    }
+    let (mut running, mut peak) = (0i64, 0);
+    for member in members(pod).iter().filter(|m| m.role != Role::Ephemeral) {
+        let limits = member.container.resources.as_ref()?.limits.as_ref()?;
+        let total = running.saturating_add(whole(limits.get("memory")?)?);
+        peak = peak.max(total);
+        if member.role != Role::Init {
+            running = total;
         }
-        Plan::Link(source) => {
-            let target = host_path::check(&source)?;
-            match fs::read_link(at) {
-                Ok(there) if there == target => Ok(()),
-                Ok(_) => {
-                    fs::remove_file(at).map_err(told)?;
-                    symlink(&target, at).map_err(told)
+    }
+    Some(peak)
+}
+
+fn fs_group(pod: &Pod) -> Option<FsGroup> {
+    let security = pod.spec.as_ref()?.security_context.as_ref()?;
+    Some(FsGroup {
+        id: u32::try_from(security.fs_group?).ok()?,
+        trust_root: security.fs_group_change_policy.as_deref() == Some("OnRootMismatch"),
+    })
+}
+
+/// The setup of one pod's volumes. Each step can be repeated after a kill at any point.
+struct Setup {
+    base: PathBuf,
+    fs_group: Option<FsGroup>,
+    may_mount: bool,
+}
+
+#[derive(Default)]
+struct Report {
+    /// Reasons and notes of events.
+    warnings: Vec<(&'static str, String)>,
+    errors: Vec<String>,
+}
+
+impl Setup {
+    fn all(&self, plans: Vec<(String, Result<Plan, String>)>) -> Report {
+        let mut report = Report::default();
+        for (name, plan) in plans {
+            let at = self.base.join(&name);
+            let done = plan.and_then(|plan| self.one(&at, plan).map_err(|e| e.to_string()));
+            match done {
+                Ok(None) => {}
+                Ok(Some(limitation)) => {
+                    let note = format!("Volume {name:?}: {limitation}");
+                    report.warnings.push(("VolumeLimited", note));
                 }
-                Err(_) => symlink(&target, at).map_err(told),
+                Err(e) if !at.is_symlink() && atomic::current(&at).is_some() => {
+                    let note = format!("Unable to update volume {name:?}: {e}");
+                    report.warnings.push(("FailedMount", note));
+                }
+                Err(e) => report.errors.push(format!("volume {name:?}: {e}")),
             }
         }
-        Plan::Files(files) => atomic::write(at, &files, group).map_err(told),
+        report
+    }
+
+    /// Returns what a new volume lacks because the agent has no right to provide it.
+    fn one(&self, at: &Path, plan: Plan) -> io::Result<Option<&'static str>> {
+        fs::create_dir_all(&self.base)?;
+        let group = self.fs_group.map(|group| group.id);
+        let setgid = if group.is_some() { 0o2000 } else { 0 };
+        match plan {
+            Plan::Directory => self.directory(at).map(|_| None),
+            Plan::Memory { size_bytes } => {
+                let mode = 0o1777 | setgid;
+                let tmpfs = Tmpfs {
+                    mode,
+                    group,
+                    size_bytes,
+                };
+                let on_disk = !(self.may_mount && tmpfs.ensure(at)?) && self.directory(at)?;
+                Ok(on_disk.then_some("it is on disk and has no size limit: tmpfs needs root"))
+            }
+            Plan::Link {
+                source,
+                apply_fs_group,
+            } => self.link(at, &source, self.fs_group.filter(|_| apply_fs_group)),
+            Plan::Files { files, in_memory } => {
+                let tmpfs = Tmpfs {
+                    mode: 0o755,
+                    group,
+                    size_bytes: None,
+                };
+                if in_memory && self.may_mount {
+                    tmpfs.ensure(at)?;
+                }
+                atomic::write(at, &files, group).map(|()| None)
+            }
+        }
+    }
+
+    /// Creates a directory that every user can write to. Returns false if it was there already.
+    fn directory(&self, at: &Path) -> io::Result<bool> {
+        if at.exists() {
+            return Ok(false);
+        }
+        // Volume names have no dots.
+        let new = at.with_extension("new");
+        fs::create_dir_all(&new)?;
+        let group = self.fs_group.map(|group| group.id);
+        // Only root may give files away. Without it, containers run as the agent's user anyway.
+        let has_group = group.is_some() && chown(&new, None, group).is_ok();
+        let mode = if has_group { 0o2777 } else { 0o777 };
+        fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
+        fs::rename(new, at).map(|()| true)
+    }
+
+    /// The link comes last, so `fsGroup` is applied once for each pod, and completely.
+    fn link(
+        &self,
+        at: &Path,
+        source: &HostPathVolumeSource,
+        fs_group: Option<FsGroup>,
+    ) -> io::Result<Option<&'static str>> {
+        let target = host_path::check(source).map_err(io::Error::other)?;
+        if fs::read_link(at).is_ok_and(|there| there == target) {
+            return Ok(None);
+        }
+        let limitation = match fs_group.map_or(Ok(()), |group| group.apply(&target)) {
+            Ok(()) => None,
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root() => {
+                Some("fsGroup was not applied: that needs root")
+            }
+            Err(e) => {
+                let why = format!("cannot apply fsGroup to {}: {e}", target.display());
+                return Err(io::Error::other(why));
+            }
+        };
+        if at.is_symlink() {
+            fs::remove_file(at)?;
+        }
+        symlink(target, at).map(|()| limitation)
     }
 }

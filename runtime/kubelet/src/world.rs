@@ -1,7 +1,9 @@
 //! A node in virtual time: the loop of pods over the simulated runtime, and as much of an API as it needs.
 
 use crate::{
-    agent::{Agent, ClusterDns},
+    agent::Agent,
+    dns::{ClusterDns, ResolvConf},
+    network::{self, PodNetwork},
     pods::Pods,
 };
 use http::{Method, Request, Response};
@@ -11,6 +13,7 @@ use kube::{Client, client::Body};
 use luthier_core::{Cache, Options, Runner, Shared};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, time};
+use luthier_net::NetworkPlugin;
 use luthier_runtime::{ContainerRuntime, Simulated};
 use serde_json::{Map, Value, json};
 use std::{
@@ -28,6 +31,7 @@ pub(crate) struct World {
     pub(crate) pods: Arc<Shared<ObjectKey, Pod>>,
     pub(crate) api: Arc<Api>,
     pub(crate) agent: Arc<Agent>,
+    plugin: Option<Arc<dyn NetworkPlugin>>,
     stop: Cancel,
 }
 
@@ -48,8 +52,18 @@ struct State {
 impl World {
     /// A node called `node` that runs.
     pub(crate) fn new(seed: u64, runtime: impl FnOnce(Simulated) -> Simulated) -> Self {
+        Self::with_network(seed, runtime, |_| None)
+    }
+
+    /// The same with a network plugin.
+    pub(crate) fn with_network(
+        seed: u64,
+        runtime: impl FnOnce(Simulated) -> Simulated,
+        plugin: impl FnOnce(&Env) -> Option<Arc<dyn NetworkPlugin>>,
+    ) -> Self {
         let env = Env::simulated(seed);
         let runtime = runtime(Simulated::new(env.node("runtime", None)));
+        let plugin = plugin(&env);
         let node = |p: &Pod| p.spec.iter().flat_map(|s| s.node_name.clone()).collect();
         let pods = Arc::new(Shared::synced().with_index("node", node));
         let api = Arc::new(Api::default());
@@ -59,7 +73,11 @@ impl World {
             env: env.clone(),
             client: client.clone(),
             runtime: Arc::new(runtime.clone()),
-            network: None,
+            network: Arc::new(PodNetwork::new(plugin.clone())),
+            resolv_conf: ResolvConf::Empty,
+            id_ranges: Arc::default(),
+            watches: Arc::default(),
+            pod_directory_locks: Arc::default(),
             events: Some(Recorder::new(&env, client, "kubelet", "node")),
             services,
             name: "node".into(),
@@ -75,6 +93,7 @@ impl World {
             pods,
             api,
             agent,
+            plugin,
             stop: Cancel::new(),
         };
         world.start();
@@ -88,6 +107,7 @@ impl World {
         self.agent = Arc::new(Agent {
             env: self.env.node("again", None),
             events: None,
+            network: Arc::new(PodNetwork::new(self.plugin.clone())),
             ..(*self.agent).clone()
         });
         self.start();
@@ -100,6 +120,8 @@ impl World {
             Pods::new(self.agent.clone(), self.pods.clone()),
             Options::default(),
         );
+        let agent = self.agent.clone();
+        runner.service("pod network", |_, cancel| network::maintain(agent, cancel));
         env.spawn("kubelet", runner.run(self.stop.clone())).detach();
     }
 

@@ -5,7 +5,7 @@
 use futures::future::join_all;
 use k8s_openapi::api::{
     coordination::v1::Lease,
-    core::v1::{Event, Namespace, Node, Pod, ServiceAccount},
+    core::v1::{ConfigMap, Event, Namespace, Node, Pod, ServiceAccount},
 };
 use kube::{
     Api, Client,
@@ -15,10 +15,19 @@ use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::Env;
 use luthier_kube::{Informers, Objects};
 use luthier_kubelet::{ErrorKind, Kubelet};
-use luthier_runtime::Simulated;
+use luthier_net::{AttachKey, AttachRequest, Attachment, NetworkPlugin, Place};
+use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
 use luthier_store::MemoryStore;
-use serde_json::json;
-use std::{sync::Arc, time::Duration};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 struct Cluster {
     env: Env,
@@ -46,21 +55,28 @@ impl Cluster {
     }
 
     fn node(&self, name: &str) -> luthier_kubelet::Builder {
-        let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let runtime = Simulated::new(self.env.node(&format!("runtime {name}"), None));
+        self.node_with(name, runtime)
+    }
+
+    fn node_with(&self, name: &str, runtime: Simulated) -> luthier_kubelet::Builder {
+        let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let client = self.api.client(identity);
         let env = self.env.node(name, None);
         Kubelet::builder(env, client, Arc::new(runtime)).node_name(name)
     }
 
     async fn run(&self, name: &str, node: &str) {
-        let pod: Pod = serde_json::from_value(json!({
-            "metadata": {"name": name},
-            "spec": {"nodeName": node, "containers": [{"name": "c", "image": "web"}]}
-        }))
-        .unwrap();
+        self.run_with(name, node, json!({})).await;
+    }
+
+    async fn run_with(&self, name: &str, node: &str, mut spec: Value) -> Pod {
+        spec["nodeName"] = json!(node);
+        spec["containers"] = json!([{"name": "c", "image": "web"}]);
+        let pod = json!({"metadata": {"name": name}, "spec": spec});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
         let made = self.pods().create(&PostParams::default(), &pod).await;
-        made.unwrap();
+        made.unwrap()
     }
 
     fn pods(&self) -> Api<Pod> {
@@ -198,4 +214,139 @@ async fn many_nodes_share_one_watch() {
     c.after(2).await;
     let seen: Objects<Pod> = all.all();
     assert_eq!(seen.list().iter().filter(|p| is_ready(p)).count(), pods);
+}
+
+/// A plugin that has nothing but a status.
+#[derive(Debug, Default)]
+struct Switch(AtomicBool);
+
+#[async_trait::async_trait]
+impl NetworkPlugin for Switch {
+    fn capabilities(&self) -> luthier_net::Capabilities {
+        luthier_net::Capabilities::default()
+    }
+
+    async fn status(&self) -> luthier_net::Result<()> {
+        let off = luthier_net::ErrorKind::NotReady("switched off".into());
+        match self.0.load(SeqCst) {
+            true => Ok(()),
+            false => Err(luthier_net::Error::new(off, "status", "pods")),
+        }
+    }
+
+    async fn attach(&self, request: &AttachRequest) -> luthier_net::Result<Attachment> {
+        Ok(Attachment::new(request.key.clone(), Vec::new()))
+    }
+
+    async fn check(&self, _: &Attachment) -> luthier_net::Result<()> {
+        Ok(())
+    }
+
+    async fn detach(
+        &self,
+        _: &AttachKey,
+        _: Option<&Place>,
+        _: Option<&Attachment>,
+    ) -> luthier_net::Result<()> {
+        Ok(())
+    }
+
+    async fn gc(&self, _: &BTreeSet<AttachKey>) -> luthier_net::Result<Vec<AttachKey>> {
+        Ok(Vec::new())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_condition_follows_the_network_plugin_promptly() {
+    let c = Cluster::new().await;
+    let plugin = Arc::new(Switch::default());
+    let runtime = Simulated::new(c.env.clone()).with_network(NetworkOwner::Agent);
+    let kubelet = c.node_with("n1", runtime).network(plugin.clone());
+    let _kubelet = kubelet.start().await.unwrap();
+    let nodes = Api::<Node>::all(c.admin.clone());
+    for (ready, within_millis) in [(false, 20), (true, 10), (false, 1100), (true, 200)] {
+        plugin.0.store(ready, SeqCst);
+        c.env.sleep(Duration::from_millis(within_millis)).await;
+        let status = nodes.get("n1").await.unwrap().status.unwrap();
+        let mut conditions = status.conditions.into_iter().flatten();
+        let condition = conditions.find(|c| c.type_ == "Ready").unwrap();
+        assert_eq!(condition.status == "True", ready, "{within_millis} ms");
+        assert_eq!(condition.message.unwrap().contains("switched off"), !ready);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mounted_files_follow_the_api_within_a_second_also_after_an_agent_restart() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let runtime = Simulated::new(c.env.node("runtime", None));
+    let start = || {
+        c.node_with("n1", runtime.clone())
+            .root_dir(root.path())
+            .start()
+    };
+    let first = start().await.unwrap();
+    let maps = Api::<ConfigMap>::namespaced(c.admin.clone(), "ns");
+    let map = json!({"metadata": {"name": "m"}, "data": {"key": "0"}});
+    let map = serde_json::from_value(map).unwrap();
+    maps.create(&PostParams::default(), &map).await.unwrap();
+    let label = json!({"path": "label", "fieldRef": {"fieldPath": "metadata.labels['l']"}});
+    let spec = json!({"automountServiceAccountToken": false, "volumes": [
+        {"name": "map", "configMap": {"name": "m"}},
+        {"name": "downward", "downwardAPI": {"items": [label]}}
+    ]});
+    let uid = c.run_with("a", "n1", spec).await.metadata.uid.unwrap();
+    let volumes = root.path().join("pods").join(&uid).join("volumes");
+    let read = |path: &str| fs::read_to_string(volumes.join(path)).unwrap();
+    let change = async |value: &str| {
+        let params = PatchParams::default();
+        c.after(1).await;
+        let data = Patch::Merge(json!({"data": {"key": value}}));
+        maps.patch("m", &params, &data).await.unwrap();
+        c.after(1).await;
+        assert_eq!(read("map/key"), value);
+        let labels = Patch::Merge(json!({"metadata": {"labels": {"l": value}}}));
+        c.pods().patch("a", &params, &labels).await.unwrap();
+        c.after(1).await;
+        assert_eq!(read("downward/label"), value);
+    };
+    change("1").await;
+    assert!(first.stop().await.stragglers.is_empty());
+    let _second = start().await.unwrap();
+    change("2").await;
+
+    // A container restarts with the files it had when their ConfigMap is gone.
+    maps.delete("m", &DeleteParams::default()).await.unwrap();
+    c.after(1).await;
+    let container = async || {
+        runtime
+            .view(&uid)
+            .await
+            .unwrap()
+            .container("c")
+            .cloned()
+            .unwrap()
+    };
+    runtime.exit(&container().await.id, 1);
+    c.after(1).await;
+    let restarted = container().await;
+    assert!(restarted.attempt == 1 && restarted.state.is_running());
+    assert_eq!(read("map/key"), "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn id_range_is_recorded_for_the_life_of_its_pod() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    let spec = json!({"automountServiceAccountToken": false, "hostUsers": false});
+    let uid = c.run_with("a", "n1", spec).await.metadata.uid.unwrap();
+    c.after(1).await;
+    assert!(is_ready(&c.pods().get("a").await.unwrap()));
+    let record = root.path().join("pods").join(uid).join("userns");
+    assert!(record.exists());
+    c.pods()
+        .delete("a", &DeleteParams::default())
+        .await
+        .unwrap();
+    c.after(2).await;
+    assert!(!record.exists());
 }

@@ -47,7 +47,15 @@ fn main() {
         }),
         ("a new agent adopts what runs", |n| Box::pin(adopt(n))),
     ];
-    let only = std::env::args().nth(1).filter(|a| !a.starts_with('-'));
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    // nextest lists the tests first, then the ignored ones, and runs each by its name.
+    if args.iter().any(|a| a == "--list") {
+        if !args.iter().any(|a| a == "--ignored") {
+            tests.iter().for_each(|(name, _)| println!("{name}: test"));
+        }
+        return;
+    }
+    let only = args.iter().find(|a| !a.starts_with('-'));
     for (name, test) in tests {
         if only.as_ref().is_some_and(|o| !name.contains(o.as_str())) {
             continue;
@@ -65,6 +73,7 @@ fn main() {
             ProcessRuntime::purge(&Env::real(), &options(dir.path()))
                 .await
                 .unwrap();
+            luthier_kubelet::unmount_volumes(&dir.path().join("kubelet")).unwrap();
             done.unwrap_or_else(|panic| resume_unwind(panic));
         });
         println!("test {name} ... ok");

@@ -1,23 +1,24 @@
-use super::{Refused, dial, refused};
-use crate::agent::Agent;
+use super::{Origin, Refused, refused};
 use bytes::{BufMut, Bytes, BytesMut};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, rt::Executor};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::{GRPCAction, Pod};
+use k8s_openapi::api::core::v1::GRPCAction;
 use luthier_env::Env;
 use std::time::Duration;
 
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+
 /// Asks a server by the gRPC health checking protocol (`grpc.health.v1.Health/Check`) whether it serves.
 pub(crate) async fn grpc(
-    agent: &Agent,
-    pod: &Pod,
+    origin: &Origin<'_>,
     at: &GRPCAction,
     limit: Duration,
 ) -> Result<(), Refused> {
+    let agent = origin.agent;
     let port = u16::try_from(at.port).map_err(refused)?;
     let ask = async {
-        let stream = dial(agent, pod, None, port).await?;
+        let stream = origin.dial(&origin.host(None), port).await?;
         if agent.env.is_simulated() {
             return Ok(()); // simulated servers speak HTTP/1 at most: that they answer must do
         }
@@ -26,10 +27,14 @@ pub(crate) async fn grpc(
             hyper::client::conn::http2::handshake(spawn, TokioIo::new(stream))
                 .await
                 .map_err(refused)?;
-        let pump = agent.env.spawn("gRPC probe", connection);
-        let answer = check(&mut send, at, port).await;
-        pump.abort();
-        answer
+        let drive = async {
+            let _ = connection.await; // the request reports what went wrong
+            std::future::pending().await
+        };
+        luthier_env::select! {
+            answer = check(&mut send, at, port) => answer,
+            never = drive => never,
+        }
     };
     agent.env.timeout(limit, ask).await.map_err(refused)?
 }
@@ -49,10 +54,12 @@ async fn check(
     .body(Full::new(message(service)))
     .map_err(refused)?;
     let answer = send.send_request(request).await.map_err(refused)?;
-    let body = answer.into_body().collect().await.map_err(refused)?;
-    let code = body
-        .trailers()
-        .and_then(|t| t.get("grpc-status")?.to_str().ok()?.parse::<u32>().ok());
+    let (head, body) = answer.into_parts();
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+    let body = body.map_err(refused)?;
+    // A response without a message has its status in the headers.
+    let code = body.trailers().unwrap_or(&head.headers).get("grpc-status");
+    let code = code.and_then(|code| code.to_str().ok()?.parse::<u32>().ok());
     let data = body.to_bytes();
     // a frame's head of 5 bytes, then field 1 (status) as a varint: 1 is SERVING
     match (code.unwrap_or(0), data.get(5..7)) {

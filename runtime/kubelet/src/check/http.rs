@@ -1,143 +1,273 @@
-use super::{Duplex, Refused, dial, port, refused};
-use crate::agent::Agent;
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Pod};
-use rustls::{
-    ClientConfig, DigitallySignedStruct, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, ServerName, UnixTime},
-};
-use std::{fmt::Write, sync::Arc, time::Duration};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+//! HTTP requests of probes and hooks.
+//!
+//! The exchange is written out here because a probe must accept servers that an HTTP library
+//! rejects, such as a shell loop that answers before it has read the request.
 
-/// Asks for a page and answers its status, 200 to 399. The server's certificate is not checked: the question is whether it answers.
+use super::{
+    Duplex, Origin, Refused, port, refused, tls,
+    url::{Url, is_absolute},
+};
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
+use std::{fmt::Write, time::Duration};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+
+/// The most requests of one check, redirects included.
+const MAX_REQUESTS: usize = 10;
+const MAX_HEAD_BYTES: u64 = 64 << 10;
+/// The most that is read of a body, so that the server's write does not fail.
+const MAX_BODY_BYTES: u64 = 10 << 10;
+
+/// The reason for a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Probe,
+    /// A hook falls back to HTTP if the server does not speak TLS.
+    Hook,
+}
+
+/// Sends a GET and returns the last status. Redirects to the same host are followed; one to
+/// another host is the last response. The server's certificate is not verified.
 pub(crate) async fn http(
-    agent: &Agent,
-    pod: &Pod,
+    origin: &Origin<'_>,
     container: &Container,
     get: &HTTPGetAction,
+    purpose: Purpose,
     limit: Duration,
 ) -> Result<u16, Refused> {
-    let port = port(container, &get.port)?;
-    let ask = async {
-        let host = get.host.as_deref().filter(|h| !h.is_empty());
-        let plain = dial(agent, pod, host, port).await?;
-        let tls = get.scheme.as_deref() == Some("HTTPS") && !agent.env.is_simulated();
-        let stream = if tls { encrypted(plain).await? } else { plain };
-        status(stream, &request(pod, get, port)).await
-    };
-    match agent.env.timeout(limit, ask).await.map_err(refused)?? {
-        code @ 200..400 => Ok(code),
-        code => Err(refused(format!(
-            "HTTP probe failed with statuscode: {code}"
-        ))),
-    }
+    let env = &origin.agent.env;
+    let url = Url::new(
+        get.scheme.as_deref() == Some("HTTPS") && !env.is_simulated(),
+        origin.host(get.host.as_deref()),
+        port(container, &get.port)?,
+        get.path.as_deref().unwrap_or_default(),
+    );
+    let headers = get.http_headers.clone().unwrap_or_default();
+    let dial = |host: String, port| async move { origin.dial(&host, port).await };
+    let exchange = follow(dial, url.clone(), headers, purpose);
+    let status = env.timeout(limit, exchange).await.map_err(refused);
+    status
+        .and_then(|status| status)
+        .map_err(|e| refused(format!("Get \"{url}\": {e}")))
 }
 
-fn request(pod: &Pod, get: &HTTPGetAction, port: u16) -> String {
-    let given = |name: &str| {
-        let mut all = get.http_headers.iter().flatten();
-        all.any(|h| h.name.eq_ignore_ascii_case(name))
-    };
-    let path = get.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
-    let slash = if path.starts_with('/') { "" } else { "/" };
-    let path = path.replace([' ', '\r', '\n'], "%20");
-    let mut text = format!("GET {slash}{path} HTTP/1.1\r\nConnection: close\r\n");
-    if !given("host") {
-        let ip = pod.status.as_ref().and_then(|s| s.pod_ip.as_deref());
-        let host = get.host.as_deref().filter(|h| !h.is_empty()).or(ip);
-        let _ = write!(text, "Host: {}:{port}\r\n", host.unwrap_or("localhost"));
+async fn follow<F: Future<Output = Result<Box<dyn Duplex>, Refused>>>(
+    dial: impl Fn(String, u16) -> F,
+    mut url: Url,
+    mut headers: Vec<HTTPHeader>,
+    purpose: Purpose,
+) -> Result<u16, Refused> {
+    for _ in 0..MAX_REQUESTS {
+        let mut stream = dial(url.host.clone(), url.port).await?;
+        if url.https {
+            stream = match tls::connect(stream, &url.host).await {
+                Ok(stream) => stream,
+                Err(e) if purpose == Purpose::Hook && tls::peer_is_plain(&e) => {
+                    url.https = false;
+                    headers.retain(|h| !h.name.eq_ignore_ascii_case("authorization"));
+                    continue;
+                }
+                Err(e) => return Err(refused(e)),
+            };
+        }
+        let request = request(&url, &headers, purpose);
+        let sent = stream.write_all(request.as_bytes()).await;
+        sent.and(stream.flush().await).map_err(refused)?;
+        let head = receive(&mut BufReader::new(stream)).await?;
+        let redirects = matches!(head.status, 301 | 302 | 303 | 307 | 308);
+        let Some(location) = head.location.filter(|l| redirects && !l.is_empty()) else {
+            return Ok(head.status);
+        };
+        let next = url.join(&location)?;
+        if next.host != url.host {
+            return Ok(head.status);
+        }
+        if is_absolute(&location) {
+            headers.retain(|h| !h.name.eq_ignore_ascii_case("host"));
+        }
+        url = next;
     }
-    if !given("user-agent") {
-        text.push_str("User-Agent: kube-probe/1.36\r\n");
-    }
-    if !given("accept") {
-        text.push_str("Accept: */*\r\n");
-    }
-    for h in get.http_headers.iter().flatten() {
-        let clean = |t: &str| t.replace(['\r', '\n'], " ");
-        let _ = write!(text, "{}: {}\r\n", clean(&h.name), clean(&h.value));
-    }
-    text.push_str("\r\n");
-    text
+    Err(refused(format!("stopped after {MAX_REQUESTS} redirects")))
 }
 
-/// Sends the request and reads the first line of the answer.
-async fn status(mut stream: Box<dyn Duplex>, request: &str) -> Result<u16, Refused> {
-    stream
-        .write_all(request.as_bytes())
-        .await
-        .map_err(refused)?;
-    stream.flush().await.map_err(refused)?;
-    let mut line = Vec::new();
-    let mut buffer = [0; 256];
-    while !line.contains(&b'\n') && line.len() < 4096 {
-        match stream.read(&mut buffer).await.map_err(refused)? {
-            0 => break,
-            n => line.extend_from_slice(&buffer[..n]),
+fn request(url: &Url, headers: &[HTTPHeader], purpose: Purpose) -> String {
+    let agent = match purpose {
+        Purpose::Probe => "kube-probe/1.36",
+        Purpose::Hook => "kube-lifecycle/1.36",
+    };
+    let authority = url.authority();
+    let defaults = [
+        ("Host", &*authority),
+        ("User-Agent", agent),
+        ("Accept", "*/*"),
+    ];
+    let mut text = format!("GET {} HTTP/1.1\r\n", url.target);
+    let mut add = |name: &str, value: &str| {
+        let clean = |text: &str| text.replace(['\r', '\n'], " ");
+        let _ = write!(text, "{}: {}\r\n", clean(name), clean(value));
+    };
+    // An empty value removes a default header, except the one that HTTP requires.
+    for (name, value) in defaults {
+        let mut given = headers.iter().filter(|h| h.name.eq_ignore_ascii_case(name));
+        if !given.any(|h| name != "Host" || !h.value.is_empty()) {
+            add(name, value);
         }
     }
-    let line = String::from_utf8_lossy(&line);
-    line.strip_prefix("HTTP/")
-        .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok())
-        .ok_or_else(|| refused("the answer is not HTTP"))
+    for HTTPHeader { name, value } in headers {
+        if !value.is_empty() || !defaults.iter().any(|(n, _)| n.eq_ignore_ascii_case(name)) {
+            add(name, value);
+        }
+    }
+    text + "Connection: close\r\n\r\n"
 }
 
-async fn encrypted(plain: Box<dyn Duplex>) -> Result<Box<dyn Duplex>, Refused> {
-    let provider = Arc::new(provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(refused)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone))
-        .with_no_client_auth();
-    let name = ServerName::try_from("probe.invalid").map_err(refused)?;
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let stream = connector.connect(name, plain).await.map_err(refused)?;
-    Ok(Box::new(stream))
+#[derive(Debug, Default)]
+struct Head {
+    status: u16,
+    location: Option<String>,
+    length: Option<u64>,
+    chunked: bool,
 }
 
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, and a probe keeps no secret"
-)]
-fn provider() -> CryptoProvider {
-    ring::default_provider()
+/// Reads the final response. A body that breaks off changes nothing about its status.
+async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Refused> {
+    let mut limited = (&mut *stream).take(MAX_HEAD_BYTES);
+    let head = loop {
+        let head = read_head(&mut limited).await?;
+        if !matches!(head.status, 100 | 102..200) {
+            break head;
+        }
+    };
+    let length = match head.status {
+        101 | 204 | 304 => 0,
+        _ => head.length.unwrap_or(u64::MAX),
+    };
+    let mut body = stream.take(length.min(MAX_BODY_BYTES));
+    let mut line = Vec::new();
+    while let Ok(1..) = body.read_until(b'\n', &mut line).await {
+        if head.chunked && line == b"0\r\n" {
+            break;
+        }
+        line.clear();
+    }
+    Ok(head)
 }
 
-#[derive(Debug)]
-struct Anyone;
+async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Refused> {
+    let mut head = Head::default();
+    loop {
+        let mut line = Vec::new();
+        stream.read_until(b'\n', &mut line).await.map_err(refused)?;
+        let line = String::from_utf8_lossy(&line);
+        let line = line.trim();
+        if head.status == 0 {
+            let code = line.strip_prefix("HTTP/").and_then(|rest| {
+                let code = rest.split_whitespace().nth(1)?.parse().ok();
+                code.filter(|code| (100..1000).contains(code))
+            });
+            head.status = code.ok_or_else(|| refused("the response is not HTTP"))?;
+        } else if line.is_empty() {
+            return Ok(head);
+        } else if let Some((name, value)) = line.split_once(':') {
+            let value = value.trim();
+            match name.to_ascii_lowercase().as_str() {
+                "location" => head.location = Some(value.to_owned()),
+                "content-length" => head.length = value.parse().ok(),
+                "transfer-encoding" => head.chunked = value.eq_ignore_ascii_case("chunked"),
+                _ => {}
+            }
+        }
+    }
+}
 
-impl ServerCertVerifier for Anyone {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Mutex;
+    use tokio::io::DuplexStream;
+
+    /// Runs a check against servers that send these responses and keep their connections open.
+    /// Returns its result and the requests.
+    async fn run(
+        url: Url,
+        headers: &[(&str, &str)],
+        purpose: Purpose,
+        responses: &[&str],
+    ) -> (Result<u16, Refused>, Vec<String>) {
+        let servers = Mutex::new(Vec::<DuplexStream>::new());
+        let dial = |_, _| async {
+            let (near, mut far) = tokio::io::duplex(64 << 10);
+            let index = servers.lock().unwrap().len().min(responses.len() - 1);
+            far.write_all(responses[index].as_bytes()).await.unwrap();
+            servers.lock().unwrap().push(far);
+            Ok(Box::new(near) as Box<dyn Duplex>)
+        };
+        let header = |(name, value): &(&str, &str)| HTTPHeader {
+            name: (*name).to_owned(),
+            value: (*value).to_owned(),
+        };
+        let result = follow(dial, url, headers.iter().map(header).collect(), purpose).await;
+        let mut requests = Vec::new();
+        for mut server in servers.into_inner().unwrap() {
+            let mut bytes = Vec::new();
+            server.read_to_end(&mut bytes).await.unwrap();
+            requests.push(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        (result, requests)
     }
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
+
+    fn url(https: bool) -> Url {
+        Url::new(https, "fd00::2".into(), 80, "/start")
     }
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
+
+    fn redirect(to: &str) -> String {
+        format!("HTTP/1.1 302 Found\r\nlocation: {to}\r\nContent-Length: 0\r\n\r\n")
     }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider()
-            .signature_verification_algorithms
-            .supported_schemes()
+
+    const MISSING: &str = "HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 404 Not Found\r\n\
+        Transfer-Encoding: chunked\r\n\r\n2\r\nno\r\n0\r\n\r\n";
+
+    #[tokio::test]
+    async fn redirect_on_the_same_host_is_followed_and_the_last_status_counts() {
+        let responses = [
+            &redirect("next"),
+            &redirect("http://[fd00::2]:81/end"),
+            MISSING,
+        ];
+        let headers = [("Host", "app"), ("accept", "")];
+        let (status, requests) = run(url(false), &headers, Purpose::Probe, &responses).await;
+        assert_eq!(status, Ok(404));
+        let agent = "User-Agent: kube-probe/1.36\r\n";
+        let end = "Connection: close\r\n\r\n";
+        assert_eq!(
+            requests[1..],
+            [
+                format!("GET /next HTTP/1.1\r\n{agent}Host: app\r\n{end}"),
+                format!("GET /end HTTP/1.1\r\nHost: [fd00::2]:81\r\n{agent}{end}")
+            ]
+        );
+    }
+
+    #[tokio::test]
+    async fn redirect_to_another_host_is_the_last_response() {
+        let responses = [&redirect("http://other.test/"), MISSING];
+        let (status, requests) = run(url(false), &[], Purpose::Probe, &responses).await;
+        assert_eq!((status, requests.len()), (Ok(302), 1));
+    }
+
+    #[tokio::test]
+    async fn redirect_loop_fails_after_ten_requests() {
+        let (status, requests) = run(url(false), &[], Purpose::Probe, &[&redirect("/")]).await;
+        assert_eq!(status, Err(refused("stopped after 10 redirects")));
+        assert_eq!(requests.len(), 10);
+    }
+
+    #[tokio::test]
+    async fn only_a_hook_falls_back_to_http_and_then_sends_no_credentials() {
+        let headers = [("Authorization", "secret")];
+        let (status, requests) = run(url(true), &headers, Purpose::Hook, &[MISSING]).await;
+        assert_eq!(status, Ok(404));
+        assert!(requests[1].contains("kube-lifecycle") && !requests[1].contains("secret"));
+        let (status, _) = run(url(true), &headers, Purpose::Probe, &[MISSING]).await;
+        assert!(status.is_err());
     }
 }

@@ -10,33 +10,34 @@ pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> BTreeMap<String
         .as_ref()
         .and_then(|s| s.enable_service_links)
         .unwrap_or(true);
-    let mut all = BTreeMap::new();
-    // the API's own first, so that a service of that name in the pod's namespace wins
-    for api in [true, false] {
-        for service in services {
-            let meta = &service.metadata;
-            let is_api = meta.name.as_deref() == Some("kubernetes")
-                && meta.namespace.as_deref() == Some("default");
-            let wanted = if api {
-                is_api
-            } else {
-                links && meta.namespace.as_deref() == Some(namespace(pod))
-            };
-            if wanted {
-                add(service, &mut all);
-            }
+    let mut by_name = BTreeMap::new();
+    for service in services.iter().filter(|s| cluster_ip(s).is_some()) {
+        let meta = &service.metadata;
+        let name = meta.name.as_deref().unwrap_or_default();
+        // A service of the pod's namespace takes the place of the API's, whole.
+        if links && meta.namespace.as_deref() == Some(namespace(pod)) {
+            by_name.insert(name, service);
+        } else if name == "kubernetes" && meta.namespace.as_deref() == Some("default") {
+            by_name.entry(name).or_insert(service);
         }
+    }
+    let mut all = BTreeMap::new();
+    for service in by_name.into_values() {
+        add(service, &mut all);
     }
     all
 }
 
+fn cluster_ip(service: &Service) -> Option<&str> {
+    let ip = service.spec.as_ref()?.cluster_ip.as_deref();
+    ip.filter(|ip| !matches!(*ip, "" | "None"))
+}
+
 fn add(service: &Service, all: &mut BTreeMap<String, String>) {
-    let (Some(name), Some(spec)) = (&service.metadata.name, &service.spec) else {
+    let (Some(name), Some(spec), Some(ip)) =
+        (&service.metadata.name, &service.spec, cluster_ip(service))
+    else {
         return;
-    };
-    let ip = match spec.cluster_ip.as_deref() {
-        None | Some("" | "None") => return,
-        Some(ip) => ip,
     };
     let upper = |text: &str| text.to_ascii_uppercase().replace('-', "_");
     let name = upper(name);

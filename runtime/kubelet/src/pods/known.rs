@@ -1,3 +1,4 @@
+pub(super) use crate::locks::lock;
 use crate::{
     actions::Memory,
     fetch::Fetched,
@@ -9,9 +10,10 @@ use luthier_runtime::ContainerId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
+use tokio::sync::Notify;
 
 /// What is remembered of a pod between two looks. An agent that was restarted begins without it, and nothing is lost but
 /// back-offs of images and what probes were about to say.
@@ -20,7 +22,7 @@ pub(super) struct Known {
     /// As the API last had it.
     pub(super) pod: Option<Arc<Pod>>,
     pub(super) memory: Memory,
-    /// Once its network is there.
+    /// Those of its last sandbox that had a network. They stay in the status after its end.
     pub(super) addresses: Option<Vec<IpAddr>>,
     /// When everything must have ended, for a pod that goes.
     pub(super) deadline: Option<Mono>,
@@ -35,13 +37,26 @@ pub(super) struct Known {
     pub(super) sent: Option<PodStatus>,
     /// Since when the API has an older status.
     pub(super) stale: Option<Mono>,
-    pub(super) fetched: Arc<Fetched>,
-    /// When mounted files were last brought up to date.
-    pub(super) refreshed: Option<Mono>,
+    /// The objects from which containers last got their environment.
+    pub(super) environment: Option<Arc<Fetched>>,
+    /// `None` until this agent has set up all volumes.
+    pub(super) refreshed: Option<Refreshed>,
+    /// Notified when mounted files may be out of date.
+    pub(super) files_changed: Arc<Notify>,
+    /// Whether the event that refuses the pod was sent.
+    pub(super) refused: bool,
     /// Sandbox, network or volumes failed: not again before this, and how long was waited.
     pub(super) trouble: Option<(Mono, Duration)>,
     /// Nothing of it is left on disk.
     pub(super) clean: bool,
+}
+
+/// The inputs of the last update of a pod's volumes.
+#[derive(Debug)]
+pub(super) struct Refreshed {
+    pub(super) fetched: Arc<Fetched>,
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    pub(super) annotations: Option<BTreeMap<String, String>>,
 }
 
 impl Known {
@@ -52,8 +67,4 @@ impl Known {
         });
         self.trouble = Some((now + wait, wait));
     }
-}
-
-pub(super) fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
 use super::{
+    files,
     known::{Known, lock},
     probing,
     report::{self, Told},
@@ -8,9 +9,10 @@ use crate::{
     actions::{Actions, Stop, Waiting, Why, compute_pod_actions, described},
     agent::Agent,
     ending::{end_container, grace, next_to_end},
-    fetch::has_live_files,
-    members::member,
+    fetch::{is_projected, volumes},
+    members::{member, members},
     message::add_messages,
+    network,
     probe::Question,
     sandbox,
     status::{Surroundings, pod_status},
@@ -19,15 +21,12 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
 use luthier_env::{Mono, Wall};
 use luthier_kube::Objects;
-use luthier_runtime::{ContainerId, ContainerView, PodView, SandboxNetwork};
+use luthier_runtime::{ContainerId, ContainerView, PodView};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
-
-/// How often mounted files are brought up to date.
-const REFRESH: Duration = Duration::from_secs(60);
 
 /// One look at one pod.
 pub(super) struct Look<'a> {
@@ -51,12 +50,15 @@ impl Look<'_> {
 
         let memory = {
             let mut known = lock(&self.known);
-            known.pod = Some(pod.clone());
+            let before = known.pod.replace(pod.clone());
+            if before.is_none_or(|before| !Arc::ptr_eq(&before, &pod)) {
+                known.files_changed.notify_one();
+            }
             known.messages = messages;
             self.keep_memory(&mut known);
             known.memory.clone()
         };
-        let actions = if over || deleted || verdict.is_some() {
+        let mut actions = if over || deleted || verdict.is_some() {
             Actions::default()
         } else {
             compute_pod_actions(&pod, &self.view, &memory, wall)
@@ -70,7 +72,9 @@ impl Look<'_> {
                 self.replace(&pod, stop, now);
             }
             self.tell_back_off(&pod, &actions);
+            self.refuse_if_unsupported(&pod, &mut actions);
             self.start_work(&pod, &actions, now);
+            self.follow_files(&pod);
         }
         probing::tend(&self, &pod, &memory, ends, wall);
 
@@ -88,7 +92,7 @@ impl Look<'_> {
             Told::Later(d) => soon = Some(soon.map_or(d, |s| s.min(d))),
             Told::Yes | Told::Soon => {}
         }
-        self.next(&pod, soon, ends, now)
+        self.next(soon, ends, now)
     }
 
     /// For a pod that the API does not have. True once nothing of it is left.
@@ -138,12 +142,18 @@ impl Look<'_> {
         {
             return false;
         }
-        let Some(ready) = self.view.sandboxes.iter().find(|s| s.ready).cloned() else {
+        // A sandbox that died by itself may still have its addresses.
+        let network = &self.agent.network;
+        let mut sandboxes = self.view.sandboxes.iter();
+        let Some(live) = sandboxes
+            .find(|s| s.ready || network.needs_detach(&s.id))
+            .cloned()
+        else {
             return true;
         };
-        let (agent, pod) = (self.agent.clone(), pod.cloned());
+        let (agent, pod, uid) = (self.agent.clone(), pod.cloned(), self.view.pod_uid.clone());
         self.cx.child("sandbox", async move {
-            work::stop_sandbox(&agent, pod.as_ref(), &ready).await;
+            work::stop_sandbox(&agent, pod.as_ref(), &uid, &live).await;
         });
         false
     }
@@ -211,17 +221,46 @@ impl Look<'_> {
         });
     }
 
-    fn start_work(&self, pod: &Arc<Pod>, actions: &Actions, now: Mono) {
-        let waits = {
-            let known = lock(&self.known);
-            let connected = known.addresses.is_some();
-            let ready = self.view.sandbox().is_some_and(|s| s.ready);
-            let nothing = actions.sandbox.is_none()
-                && actions.start.is_empty()
-                && actions.remove.is_empty()
-                && (connected || !ready);
-            nothing || known.trouble.is_some_and(|(until, _)| until > now)
+    /// Leaves a pod Pending, with the reason in its status, if its sandbox cannot be made here. A
+    /// failed pod would be replaced at once by its controller, and that one would fail too.
+    fn refuse_if_unsupported(&self, pod: &Pod, actions: &mut Actions) {
+        let Some(why) = actions
+            .sandbox
+            .and_then(|_| sandbox::refusal(self.agent, pod))
+        else {
+            return;
         };
+        actions.sandbox = None;
+        let waiting = Waiting::new("CreateContainerConfigError", &why);
+        for member in members(pod) {
+            actions
+                .waiting
+                .insert(member.name().to_owned(), waiting.clone());
+        }
+        if !std::mem::replace(&mut lock(&self.known).refused, true) {
+            self.agent.say(pod, true, "FailedCreatePodSandBox", why);
+        }
+    }
+
+    fn follow_files(&self, pod: &Arc<Pod>) {
+        let started = !self.view.containers.is_empty() || lock(&self.known).refreshed.is_some();
+        let has_files = self.agent.root.is_some() && volumes(pod).any(is_projected);
+        if started && has_files && !self.cx.running("refresh") {
+            let (agent, known, pod) = (self.agent.clone(), self.known.clone(), pod.clone());
+            self.cx.child("refresh", async move {
+                files::follow(&agent, &known, &pod).await;
+            });
+        }
+    }
+
+    fn start_work(&self, pod: &Arc<Pod>, actions: &Actions, now: Mono) {
+        let ready = self.view.sandbox().filter(|s| s.ready);
+        let nothing = actions.sandbox.is_none()
+            && actions.start.is_empty()
+            && actions.remove.is_empty()
+            && ready.is_none_or(|s| network::addresses(self.agent, s).is_some());
+        let trouble = lock(&self.known).trouble;
+        let waits = nothing || trouble.is_some_and(|(until, _)| until > now);
         if waits {
             return;
         }
@@ -257,12 +296,10 @@ impl Look<'_> {
         known.memory.replaced.retain(|id| there(id));
         known.stopping.retain(|id, _| there(id));
         known.told.retain(|id| there(id));
-        known.addresses = match self.view.sandbox().filter(|s| s.ready).map(|s| &s.network) {
-            Some(SandboxNetwork::Host) => Some(self.agent.addresses.clone()),
-            Some(SandboxNetwork::Done(addresses)) => Some(addresses.clone()),
-            Some(_) => known.addresses.take(),
-            None => None,
-        };
+        let ready = self.view.sandbox().filter(|s| s.ready);
+        if let Some(addresses) = ready.and_then(|s| network::addresses(self.agent, s)) {
+            known.addresses = Some(addresses);
+        }
     }
 
     /// The pod's addresses; while it has none, those that the API remembers.
@@ -278,7 +315,7 @@ impl Look<'_> {
     }
 
     /// When to look again if nothing happens.
-    fn next(&self, pod: &Arc<Pod>, mut after: Option<Duration>, ends: bool, now: Mono) -> Next {
+    fn next(&self, mut after: Option<Duration>, ends: bool, now: Mono) -> Next {
         let mut sooner = |d: Duration| after = Some(after.map_or(d, |a| a.min(d)));
         if ends {
             return after.map_or(Next::Done, Next::After);
@@ -286,19 +323,6 @@ impl Look<'_> {
         let known = lock(&self.known);
         if let Some((until, _)) = known.trouble.filter(|(until, _)| *until > now) {
             sooner(until - now);
-        }
-        if let Some(last) = known.refreshed
-            && has_live_files(pod)
-        {
-            let due = last + REFRESH;
-            if due <= now {
-                let (agent, known, pod) = (self.agent.clone(), self.known.clone(), pod.clone());
-                self.cx.child("refresh", async move {
-                    work::refresh(&agent, &known, &pod).await;
-                });
-            } else {
-                sooner(due - now);
-            }
         }
         after.map_or(Next::Done, Next::After)
     }

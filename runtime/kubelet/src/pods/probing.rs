@@ -1,7 +1,6 @@
 use super::{
     known::{Known, lock},
     look::Look,
-    work::with_addresses,
 };
 use crate::{
     actions::Memory,
@@ -72,8 +71,6 @@ async fn run(
     q: Question,
     started: Mono,
 ) {
-    let addresses = lock(known).addresses.clone().unwrap_or_default();
-    let pod = &with_addresses(pod, &addresses);
     let Some(member) = member(pod, name) else {
         return;
     };

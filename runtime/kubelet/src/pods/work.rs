@@ -1,23 +1,20 @@
 //! What takes time for one pod. Each of these may be dropped where it stands and started over.
 
-use super::known::{Known, lock};
+use super::{
+    files,
+    known::{Known, lock},
+};
 use crate::{
-    actions::Actions,
-    agent::Agent,
-    environment::{References, namespace},
-    fetch::{Fetched, fetch},
-    launch::Ground,
-    members::member,
-    sandbox, volumes,
+    actions::Actions, agent::Agent, launch::Ground, members::member, network, sandbox, volumes,
 };
-use k8s_openapi::api::core::v1::{Pod, PodIP};
-use luthier_kube::ObjectKey;
+use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{PodView, SandboxView};
-use std::{
-    net::IpAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
+
+/// How long a pod waits for the node's network before an event reports it.
+const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
+/// The delay before a failed teardown is tried again.
+const TEARDOWN_RETRY: Duration = Duration::from_secs(1);
 
 /// Reason and note of the event that tells it.
 type Trouble = (&'static str, String);
@@ -72,9 +69,9 @@ async fn steps(
                 "SandboxChanged",
                 "Pod sandbox changed, it will be killed and re-created.",
             );
-            sandbox::disconnect(agent, old).await.map_err(fails)?;
+            network::detach(agent, old).await.map_err(fails)?;
         }
-        let config = sandbox::config(agent, pod, attempt);
+        let config = sandbox::config(agent, pod, attempt).await.map_err(fails)?;
         let made = agent.runtime.create_sandbox(&config).await;
         made.map_err(|e| fails(e.to_string()))?;
         return Ok(()); // the next look sees it, and goes on
@@ -82,31 +79,24 @@ async fn steps(
     let Some(ready) = view.sandbox().filter(|s| s.ready) else {
         return Ok(());
     };
-    let addresses = lock(known).addresses.clone();
-    let addresses = match addresses {
-        Some(addresses) => addresses,
-        None => {
-            let addresses = sandbox::connect(agent, pod, ready).await.map_err(|e| {
-                (
-                    "FailedCreatePodSandBox",
-                    format!("Failed to set up the pod's network: {e}"),
-                )
-            })?;
-            lock(known).addresses = Some(addresses.clone());
-            addresses
-        }
-    };
+    if network::addresses(agent, ready).is_none() && !agent.network.is_ready() {
+        wait_for_network(agent, pod).await;
+        return Ok(()); // the pod may have changed meanwhile: the next look goes on
+    }
+    let addresses = network::attach(agent, pod, ready).await.map_err(|e| {
+        let note = format!("Failed to set up the pod's network: {e}");
+        ("FailedCreatePodSandBox", note)
+    })?;
     if actions.start.is_empty() {
         return Ok(());
     }
-    let pod = &with_addresses(pod, &addresses);
-    let refs = prepare(agent, known, pod, addresses)
+    let refs = files::prepare(agent, known, pod, addresses)
         .await
         .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
     let ground = Ground {
         agent,
         pod,
-        sandbox: &ready.id,
+        sandbox: ready,
         refs: &refs,
     };
     for start in &actions.start {
@@ -124,73 +114,40 @@ async fn steps(
     Ok(())
 }
 
-/// Reads what the pod refers to and puts its volumes in place.
-async fn prepare(
-    agent: &Agent,
-    known: &Mutex<Known>,
-    pod: &Pod,
-    addresses: Vec<IpAddr>,
-) -> Result<References, String> {
-    let before = lock(known).fetched.clone();
-    let fetched = fetch(agent, pod, &before).await?;
-    let refs = references(agent, pod, &fetched, addresses);
-    volumes::prepare(agent, pod, &fetched, &refs).await?;
-    let mut known = lock(known);
-    known.fetched = Arc::new(fetched);
-    known.refreshed = agent.root.is_some().then(|| agent.env.now());
-    Ok(refs)
-}
-
-/// Lets mounted files follow the API.
-pub(super) async fn refresh(agent: &Agent, known: &Mutex<Known>, pod: &Pod) {
-    let addresses = lock(known).addresses.clone().unwrap_or_default();
-    if let Err(e) = prepare(agent, known, pod, addresses).await {
+async fn wait_for_network(agent: &Agent, pod: &Pod) {
+    let Agent { env, network, .. } = agent;
+    let soon = env
+        .timeout(NETWORK_EVENT_DELAY, network.until_ready())
+        .await;
+    if soon.is_err()
+        && let Err(e) = network.status(env).await
+    {
         agent.say(
             pod,
             true,
-            "FailedMount",
-            format!("Unable to update volumes: {e}"),
+            "NetworkNotReady",
+            format!("network is not ready: {e}"),
         );
-        lock(known).refreshed = Some(agent.env.now());
     }
+    network.until_ready().await;
 }
 
-fn references(agent: &Agent, pod: &Pod, fetched: &Fetched, pod_ips: Vec<IpAddr>) -> References {
-    let mut services = agent.services.by_index("namespace", namespace(pod));
-    if namespace(pod) != "default" {
-        services.extend(agent.services.get(&ObjectKey::new("default", "kubernetes")));
-    }
-    References {
-        config_maps: fetched.config_maps.clone(),
-        secrets: fetched.secrets.clone(),
-        services,
-        host_ips: agent.addresses.clone(),
-        pod_ips,
-        allocatable: agent.allocatable.clone(),
-    }
-}
-
-/// The pod as its own checks and hooks need it: with its addresses, which the API may not have yet.
-pub(super) fn with_addresses(pod: &Pod, addresses: &[IpAddr]) -> Pod {
-    let mut pod = pod.clone();
-    let status = pod.status.get_or_insert_default();
-    status.pod_ip = addresses.first().map(ToString::to_string);
-    let all = addresses.iter().map(|ip| PodIP { ip: ip.to_string() });
-    status.pod_ips = Some(all.collect());
-    pod
-}
-
-/// Takes a pod's network and sandbox away; how its containers ended stays to be seen.
-pub(super) async fn stop_sandbox(agent: &Agent, pod: Option<&Pod>, sandbox: &SandboxView) {
-    let done = match sandbox::disconnect(agent, sandbox).await {
-        Ok(()) => agent
-            .runtime
-            .stop_sandbox(&sandbox.id)
-            .await
-            .map_err(|e| e.to_string()),
-        Err(e) => Err(e),
+/// Takes a pod's network, mounts and sandbox away; how its containers ended stays to be seen. The
+/// sandbox goes last, so an agent that is killed here starts over.
+pub(super) async fn stop_sandbox(
+    agent: &Agent,
+    pod: Option<&Pod>,
+    uid: &str,
+    sandbox: &SandboxView,
+) {
+    let steps = async {
+        network::detach(agent, sandbox).await?;
+        volumes::unmount(agent, uid).await?;
+        let stopped = agent.runtime.stop_sandbox(&sandbox.id).await;
+        stopped.map_err(|e| e.to_string())
     };
-    if let Err(e) = done {
+    if let Err(e) = steps.await {
+        tracing::warn!(sandbox = %sandbox.id, "not stopped: {e}");
         if let Some(pod) = pod {
             agent.say(
                 pod,
@@ -199,7 +156,7 @@ pub(super) async fn stop_sandbox(agent: &Agent, pod: Option<&Pod>, sandbox: &San
                 format!("error killing pod: {e}"),
             );
         }
-        agent.env.sleep(Duration::from_secs(1)).await; // then the pod is looked at again
+        agent.env.sleep(TEARDOWN_RETRY).await; // then the pod is looked at again
     }
 }
 
@@ -208,7 +165,7 @@ pub(super) async fn remove(agent: &Agent, known: &Mutex<Known>, pod: Option<&Pod
     for sandbox in &view.sandboxes {
         if let Err(e) = agent.runtime.remove_sandbox(&sandbox.id).await {
             tracing::warn!(sandbox = %sandbox.id, "not removed: {e}");
-            agent.env.sleep(Duration::from_secs(1)).await;
+            agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
     }
@@ -217,6 +174,10 @@ pub(super) async fn remove(agent: &Agent, known: &Mutex<Known>, pod: Option<&Pod
         agent.log_folder(&sandbox.namespace, &sandbox.name, &view.pod_uid)
     };
     let logs = pod.and_then(|p| agent.logs_of(p)).or_else(of_view);
-    volumes::remove(agent, &view.pod_uid, logs).await;
+    if let Err(e) = volumes::remove(agent, &view.pod_uid, logs).await {
+        tracing::warn!(pod = view.pod_uid, "volumes not removed: {e}");
+        return agent.env.sleep(TEARDOWN_RETRY).await;
+    }
+    agent.id_ranges.release(&view.pod_uid);
     lock(known).clean = true;
 }

@@ -1,117 +1,197 @@
 //! Files that change together: a reader sees all of the old ones or all of the new ones.
 //!
-//! The files lie in a folder of their own; `..data` is a link to it, and what users see are links through `..data`. An
-//! update writes a new folder and swaps that one link.
+//! The files lie in a directory `..v<number>`. `..data` is a link to it, and users see links
+//! through `..data`. An update writes a new directory and swaps that one link. It removes only
+//! links, so the mount points of nested mounts stay.
 
 use super::payload::File;
 use std::{
     collections::BTreeSet,
-    fs, io,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink},
-    path::Path,
+    fs,
+    io::{self, Write},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown, symlink},
+    path::{Component, Path, PathBuf},
 };
 
 const DATA: &str = "..data";
+const VERSION_PREFIX: &str = "..v";
+/// The permissions that `fsGroup` adds to each file.
+const FS_GROUP_BITS: u32 = 0o440;
 
 /// Makes `folder` hold exactly these files. Does nothing if it does already.
 pub(super) fn write(folder: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
-    let data = folder.join(DATA);
-    let current = fs::read_link(&data).ok();
-    if current.is_none() || !holds(&data, files)? {
-        let next = fresh(folder, current.as_deref())?;
+    if !folder.exists() {
+        create_dir(folder)?;
+    }
+    let mut name = version(folder).map(|number| format!("{VERSION_PREFIX}{number}"));
+    if !name.as_ref().is_some_and(|n| holds(&folder.join(n), files)) {
+        let number = version(folder).map_or(1, |number| number.wrapping_add(1));
+        let next = format!("{VERSION_PREFIX}{number}");
+        remove_other_versions(folder, name.as_deref())?;
         fill(&folder.join(&next), files, group)?;
         let swap = folder.join("..data_tmp");
         let _ = fs::remove_file(&swap); // left by an agent that was killed here
         symlink(&next, &swap)?;
-        fs::rename(&swap, &data)?;
-        link(folder, files)?;
-        if let Some(old) = current.filter(|old| old.as_os_str() != next.as_str()) {
-            fs::remove_dir_all(folder.join(old))?;
-        }
-        return Ok(());
+        fs::rename(&swap, folder.join(DATA))?;
+        name = Some(next);
     }
-    link(folder, files) // perhaps an agent was killed before it came to this
+    // Also without a change, since an agent may have been killed before these.
+    link(folder, Path::new(""))?;
+    remove_other_versions(folder, name.as_deref())
 }
 
-/// A name for the next folder that is not in use. What has it already was left by an agent that was killed.
-fn fresh(folder: &Path, current: Option<&Path>) -> io::Result<String> {
-    let number = current
-        .and_then(|c| c.to_str()?.strip_prefix("..v")?.parse::<u64>().ok())
-        .unwrap_or(0);
-    let name = format!("..v{}", number + 1);
-    match fs::remove_dir_all(folder.join(&name)) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(name),
+/// Returns the directory with the current files, if some were written.
+pub(super) fn current(folder: &Path) -> Option<PathBuf> {
+    version(folder).map(|number| folder.join(format!("{VERSION_PREFIX}{number}")))
+}
+
+/// Returns the directory and the path in it that a subPath of the volume means. A mount point may
+/// have taken the place of the link that users see.
+pub(super) fn resolve<'a>(folder: &Path, path: &'a Path) -> io::Result<(PathBuf, &'a Path)> {
+    let base = current(folder).ok_or_else(|| io::Error::other("the volume has no files yet"))?;
+    Ok((base, path.strip_prefix(DATA).unwrap_or(path)))
+}
+
+/// Creates a mount point that updates leave alone. It hides a file of the same path, and no other.
+pub(super) fn add_mount_point(folder: &Path, path: &Path, is_dir: bool) -> io::Result<()> {
+    if path.as_os_str().as_encoded_bytes().starts_with(b"..") {
+        return Err(io::Error::other("names that begin with '..' are reserved"));
     }
+    create_mount_point(folder, path, is_dir)?;
+    link(folder, Path::new(""))
+}
+
+/// Creates a directory or an empty file without permissions at `path` below `base`. Links on the
+/// way are replaced, not followed.
+pub(super) fn create_mount_point(base: &Path, path: &Path, is_dir: bool) -> io::Result<()> {
+    let mut at = base.to_owned();
+    let names = path
+        .components()
+        .filter(|c| matches!(c, Component::Normal(_)));
+    let mut names = names.peekable();
+    while let Some(name) = names.next() {
+        at.push(name);
+        if at.is_symlink() {
+            fs::remove_file(&at)?;
+        }
+        if at.exists() {
+            continue;
+        }
+        if is_dir || names.peek().is_some() {
+            create_dir(&at)?;
+        } else {
+            create_file(&at)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the link `..data`, whose target is never used as a path.
+fn version(folder: &Path) -> Option<u64> {
+    let target = fs::read_link(folder.join(DATA)).ok()?;
+    target.to_str()?.strip_prefix(VERSION_PREFIX)?.parse().ok()
+}
+
+fn remove_other_versions(folder: &Path, keep: Option<&str>) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with(VERSION_PREFIX) && keep != Some(&*name) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 fn fill(to: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
-    fs::create_dir(to)?;
-    fs::set_permissions(to, fs::Permissions::from_mode(0o755))?;
+    create_dir(to)?;
     for file in files {
-        let path = to.join(&file.path);
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent)?;
-        }
-        let mut options = fs::OpenOptions::new();
-        let mut out = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
-        io::Write::write_all(&mut out, &file.data)?;
-        let mut mode = file.mode;
-        if let Some(group) = group
-            && chown(&path, None, Some(group)).is_ok()
-        {
-            mode |= 0o040 & (mode >> 3); // what its owner may read, the group may too
-        }
-        fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
+        let path = Path::new(&file.path);
+        create_mount_point(to, path.parent().unwrap_or(Path::new("")), true)?;
+        let mut out = create_file(&to.join(path))?;
+        out.write_all(&file.data)?;
+        // Only root may give files away. Without it, containers run as the agent's user anyway.
+        let owned =
+            (file.owner.is_some() || group.is_some()) && fchown(&out, file.owner, group).is_ok();
+        let extra = if owned && group.is_some() {
+            FS_GROUP_BITS
+        } else {
+            0
+        };
+        out.set_permissions(fs::Permissions::from_mode(file.mode | extra))?;
     }
     Ok(())
 }
 
-/// Links for users: one for each first part of a path. What no file begins with any more goes.
-fn link(folder: &Path, files: &[File]) -> io::Result<()> {
-    let first = |f: &File| f.path.split('/').next().unwrap_or_default().to_owned();
-    let wanted: BTreeSet<String> = files.iter().map(first).collect();
+/// Brings the links in the directory `inside` of the volume up to date: one for each entry of
+/// `..data` there. Real directories lead to mount points, and get links of their own.
+fn link(folder: &Path, inside: &Path) -> io::Result<()> {
+    let (visible, data) = (folder.join(inside), folder.join(DATA).join(inside));
+    let mut missing = BTreeSet::new();
+    if data.is_dir() {
+        for entry in fs::read_dir(&data)? {
+            missing.insert(entry?.file_name());
+        }
+    }
+    for entry in fs::read_dir(&visible)? {
+        let entry = entry?;
+        let (name, kind) = (entry.file_name(), entry.file_type()?);
+        if inside.as_os_str().is_empty() && name.as_encoded_bytes().starts_with(b"..") {
+            continue;
+        }
+        let wanted = missing.remove(&name);
+        if kind.is_dir() {
+            link(folder, &inside.join(name))?;
+        } else if kind.is_symlink() && !wanted {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    let up: PathBuf = inside.components().map(|_| "..").collect();
+    for name in missing {
+        symlink(up.join(DATA).join(inside).join(&name), visible.join(&name))?;
+    }
+    Ok(())
+}
+
+/// Returns whether just these files are there, with this content and these modes.
+fn holds(data: &Path, files: &[File]) -> bool {
+    let is_there = |file: &File| {
+        let path = data.join(&file.path);
+        let mode = fs::metadata(&path).map(|m| m.permissions().mode() & 0o777);
+        mode.is_ok_and(|mode| mode == file.mode || mode == file.mode | FS_GROUP_BITS)
+            && fs::read(&path).is_ok_and(|content| content == file.data)
+    };
+    let wanted: BTreeSet<_> = files.iter().map(|file| data.join(&file.path)).collect();
+    files.iter().all(is_there) && has_only(data, &wanted).unwrap_or(false)
+}
+
+/// Returns whether each file below `folder` is wanted or a mount point.
+fn has_only(folder: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<bool> {
     for entry in fs::read_dir(folder)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with("..") && !wanted.contains(&name) {
-            fs::remove_file(folder.join(name))?;
+        let entry = entry?;
+        let (path, found) = (entry.path(), entry.metadata()?);
+        let is_mount_point = found.len() == 0 && found.permissions().mode() & 0o777 == 0;
+        let fits = match found.is_dir() {
+            true => has_only(&path, wanted)?,
+            false => is_mount_point || wanted.contains(&path),
+        };
+        if !fits {
+            return Ok(false);
         }
     }
-    for name in wanted {
-        let at = folder.join(&name);
-        if fs::symlink_metadata(&at).is_err() {
-            symlink(Path::new(DATA).join(&name), at)?;
-        }
-    }
-    Ok(())
+    Ok(true)
 }
 
-/// Whether just these files are there, with this content and these modes.
-fn holds(data: &Path, files: &[File]) -> io::Result<bool> {
-    let mut count = 0;
-    let mut folders = vec![data.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder)? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                folders.push(entry.path());
-            } else {
-                count += 1;
-            }
-        }
-    }
-    Ok(count == files.len()
-        && files.iter().all(|f| {
-            let path = data.join(&f.path);
-            let mode = fs::metadata(&path).map(|m| m.permissions().mode() & 0o700);
-            mode.is_ok_and(|m| m == f.mode & 0o700) && fs::read(&path).is_ok_and(|d| d == f.data)
-        }))
+/// Creates a directory that every user can read, whatever the umask.
+fn create_dir(path: &Path) -> io::Result<()> {
+    fs::create_dir(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+}
+
+fn create_file(path: &Path) -> io::Result<fs::File> {
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create_new(true).mode(0o000).open(path)
 }
 
 #[cfg(test)]
@@ -123,6 +203,7 @@ mod tests {
             path: path.into(),
             data: data.into(),
             mode: 0o640,
+            owner: None,
         }
     }
 
@@ -167,5 +248,33 @@ mod tests {
         fs::remove_file(at.join("a")).unwrap();
         write(at, &[file("a", "1")], None).unwrap();
         assert_eq!(fs::read_to_string(at.join("a")).unwrap(), "1");
+    }
+
+    #[test]
+    fn mount_points_survive_updates_and_hide_no_other_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = dir.path();
+        let read = |path: &str| fs::read_to_string(at.join(path)).unwrap();
+        write(at, &[file("conf/a", "1"), file("key", "2")], None).unwrap();
+        add_mount_point(at, Path::new("conf/inner"), true).unwrap();
+        add_mount_point(at, Path::new("key"), false).unwrap();
+        assert_eq!([read("conf/a"), read("..data/key")], ["1", "2"]);
+        write(at, &[file("conf/b", "3")], None).unwrap();
+        assert_eq!(names(at), ["..data", "..v2", "conf", "key"]);
+        assert_eq!(names(&at.join("conf")), ["b", "inner"]);
+        assert_eq!(read("conf/b"), "3");
+    }
+
+    #[test]
+    fn target_of_a_foreign_data_link_is_left_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (at, canary) = (dir.path().join("v"), dir.path().join("canary"));
+        fs::create_dir(&canary).unwrap();
+        write(&at, &[file("a", "1")], None).unwrap();
+        fs::remove_file(at.join(DATA)).unwrap();
+        symlink(&canary, at.join(DATA)).unwrap();
+        write(&at, &[file("a", "2")], None).unwrap();
+        assert!(canary.exists());
+        assert_eq!(fs::read_to_string(at.join("a")).unwrap(), "2");
     }
 }

@@ -1,17 +1,22 @@
-use super::sub_path;
+//! The mounts of one container.
+
+use super::{atomic, sub_path};
 use crate::{
     agent::Agent,
     environment::{ConfigError, expand},
-    fetch::volumes,
+    fetch::{is_projected, volumes},
     members::Member,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use luthier_runtime::{Mount, Propagation};
 use std::{
+    cell::RefCell,
     fs, io,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Component, Path, PathBuf},
 };
+
+const HOSTS_PATH: &str = "/etc/hosts";
 
 /// The file in which a container may say why it ended.
 pub(crate) fn termination_file(pod_folder: &Path, container: &str, attempt: u32) -> PathBuf {
@@ -19,10 +24,11 @@ pub(crate) fn termination_file(pod_folder: &Path, container: &str, attempt: u32)
     folder.join(format!("{attempt}.end"))
 }
 
-/// Makes ready what a container mounts. Its volumes are there already.
+/// Prepares what a container mounts, once its pod's volumes are set up. `hosts` is the content of
+/// `/etc/hosts`, unless the container mounts its own.
 ///
 /// # Errors
-/// When a mount cannot be had.
+/// A mount is invalid or cannot be prepared.
 pub(crate) async fn place(
     agent: &Agent,
     pod: &Pod,
@@ -36,79 +42,209 @@ pub(crate) async fn place(
         return Ok(Vec::new());
     };
     let c = &member.container;
-    let mut wanted = Vec::new();
-    for mount in c.volume_mounts.iter().flatten() {
-        if !volumes(pod).any(|v| v.name == mount.name) {
-            return Err(ConfigError(format!(
-                "no volume {:?} in the pod",
-                mount.name
-            )));
-        }
-        let part = match (&mount.sub_path, &mount.sub_path_expr) {
-            (Some(part), _) if !part.is_empty() => Some(part.clone()),
-            (_, Some(text)) if !text.is_empty() => Some(expand(text, |name| {
-                env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone())
-            })),
-            _ => None,
-        };
-        wanted.push((mount.clone(), part));
-    }
+    let mounts = c.volume_mounts.iter().flatten();
+    let wanted = mounts.map(|mount| Wanted::of(pod, mount, env));
     let message = c.termination_message_path.as_deref();
     let work = Place {
+        wanted: wanted.collect::<Result<_, _>>().map_err(ConfigError)?,
         end: termination_file(&folder, member.name(), attempt),
         message: message.unwrap_or("/dev/termination-log").to_owned(),
         container: member.name().to_owned(),
         folder,
         hosts,
     };
-    let done = agent.env.blocking(move || work.carry_out(wanted)).await;
+    let guard = agent.pod_directory_locks.acquire(uid).await;
+    let work = move || {
+        let _guard = guard;
+        work.carry_out()
+    };
+    let done = agent.env.blocking(work).await;
     done.map_err(|e| ConfigError(e.to_string()))?
         .map_err(|e| ConfigError(format!("mounting volumes: {e}")))
 }
 
-struct Place {
-    folder: PathBuf,
-    container: String,
-    end: PathBuf,
-    message: String,
-    hosts: Option<String>,
+/// One entry of `volumeMounts`, checked.
+pub(super) struct Wanted {
+    volume: String,
+    /// Absolute.
+    path: PathBuf,
+    sub_path: Option<PathBuf>,
+    /// Whether the agent writes the volume's files.
+    projected: bool,
+    read_only: bool,
+    propagation: Propagation,
 }
 
-impl Place {
-    fn carry_out(self, wanted: Vec<(VolumeMount, Option<String>)>) -> io::Result<Vec<Mount>> {
-        if let Some(parent) = self.end.parent() {
-            fs::create_dir_all(parent)?;
+impl Wanted {
+    pub(super) fn of(
+        pod: &Pod,
+        mount: &VolumeMount,
+        env: &[(String, String)],
+    ) -> Result<Self, String> {
+        let name = &mount.name;
+        let volume = volumes(pod).find(|v| v.name == *name);
+        let volume = volume.ok_or_else(|| format!("no volume {name:?} in the pod"))?;
+        if mount.recursive_read_only.as_deref() == Some("Enabled") {
+            return Err(format!(
+                "volume {name:?}: this node does not support recursiveReadOnly: Enabled"
+            ));
         }
-        fs::File::create(&self.end)?;
-        // whoever the container runs as may write there
-        fs::set_permissions(&self.end, fs::Permissions::from_mode(0o666))?;
-        let mut out = Vec::new();
-        let hosts_are_mounted = wanted.iter().any(|(m, _)| m.mount_path == "/etc/hosts");
-        for (i, (mount, part)) in wanted.into_iter().enumerate() {
-            let volume = fs::canonicalize(self.folder.join("volumes").join(&mount.name))?;
-            let source = match part {
-                Some(part) => {
-                    sub_path::bind(&self.folder, &volume, Path::new(&part), &self.container, i)?
-                }
-                None => volume,
-            };
-            let propagation = match mount.mount_propagation.as_deref() {
+        let claim = volume.persistent_volume_claim.as_ref();
+        let projected = is_projected(volume);
+        Ok(Self {
+            volume: name.clone(),
+            path: Path::new("/").join(&mount.mount_path),
+            sub_path: sub_path_of(mount, env).map_err(|e| format!("volume {name:?}: {e}"))?,
+            projected,
+            // The agent writes projected files with its own rights, so no container may.
+            read_only: projected
+                || mount.read_only == Some(true)
+                || claim.is_some_and(|claim| claim.read_only == Some(true)),
+            propagation: match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => Propagation::HostToContainer,
                 Some("Bidirectional") => Propagation::Bidirectional,
                 _ => Propagation::Private,
-            };
-            out.push(
-                Mount::new(source, mount.mount_path)
-                    .with_read_only(mount.read_only == Some(true))
-                    .with_propagation(propagation),
-            );
-        }
-        if let Some(text) = self.hosts.as_ref().filter(|_| !hosts_are_mounted) {
-            let path = self.folder.join("hosts");
-            fs::write(&path, text)?;
-            out.push(Mount::new(path, "/etc/hosts"));
-        }
-        out.push(Mount::new(&self.end, &self.message));
-        Ok(out)
+            },
+        })
     }
+}
+
+fn sub_path_of(mount: &VolumeMount, env: &[(String, String)]) -> Result<Option<PathBuf>, String> {
+    let missing = RefCell::new(Vec::new());
+    let value_of = |name: &str| {
+        let found = env.iter().find(|(n, v)| n == name && !v.is_empty());
+        if found.is_none() {
+            missing.borrow_mut().push(name.to_owned());
+        }
+        found.map(|(_, value)| value.clone())
+    };
+    let path = PathBuf::from(match (&mount.sub_path, &mount.sub_path_expr) {
+        (Some(path), _) if !path.is_empty() => path.clone(),
+        (_, Some(text)) if !text.is_empty() => expand(text, value_of),
+        _ => return Ok(None),
+    });
+    let missing = missing.into_inner().join(", ");
+    if !missing.is_empty() {
+        return Err(format!("subPathExpr: missing value for {missing}"));
+    }
+    if !is_inside(&path) {
+        return Err(format!(
+            "subPath {path:?} must be relative and not contain '..'"
+        ));
+    }
+    Ok(Some(path))
+}
+
+fn is_inside(path: &Path) -> bool {
+    let mut parts = path.components();
+    parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
+pub(super) struct Place {
+    pub(super) folder: PathBuf,
+    pub(super) container: String,
+    pub(super) wanted: Vec<Wanted>,
+    pub(super) end: PathBuf,
+    pub(super) message: String,
+    pub(super) hosts: Option<String>,
+}
+
+impl Place {
+    pub(super) fn carry_out(&self) -> io::Result<Vec<Mount>> {
+        let mut mounts = Vec::new();
+        for (index, wanted) in self.wanted.iter().enumerate() {
+            let source = self.source(wanted, index).map_err(|e| {
+                io::Error::new(e.kind(), format!("volume {:?}: {e}", wanted.volume))
+            })?;
+            let mount = Mount::new(source, &wanted.path)
+                .with_read_only(wanted.read_only)
+                .with_propagation(wanted.propagation);
+            mounts.push(mount);
+        }
+        let has_own_hosts = self.wanted.iter().any(|w| w.path == Path::new(HOSTS_PATH));
+        if let Some(text) = self.hosts.as_ref().filter(|_| !has_own_hosts) {
+            let path = self.folder.join("hosts");
+            // Running containers have this file mounted, and would see it empty for a moment.
+            if fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
+                write(&path, text, 0o644)?;
+            }
+            mounts.push(Mount::new(path, HOSTS_PATH));
+        }
+        write(&self.end, "", 0o666)?;
+        mounts.push(Mount::new(&self.end, &self.message));
+        for mount in &mounts {
+            self.make_nested_mount_point(mount).map_err(|e| {
+                let path = mount.container_path.display();
+                io::Error::new(
+                    e.kind(),
+                    format!("cannot create the mount point {path}: {e}"),
+                )
+            })?;
+        }
+        mounts.sort_by_key(|mount| mount.container_path.components().count());
+        Ok(mounts)
+    }
+
+    fn volume(&self, wanted: &Wanted) -> PathBuf {
+        self.folder.join("volumes").join(&wanted.volume)
+    }
+
+    fn source(&self, wanted: &Wanted, index: usize) -> io::Result<PathBuf> {
+        let volume = self.volume(wanted);
+        if let Ok(target) = fs::read_link(&volume)
+            && !target.exists()
+        {
+            // A hostPath without a type. Like containerd, take what is missing for a directory.
+            let mut builder = fs::DirBuilder::new();
+            builder
+                .recursive(true)
+                .mode(0o755)
+                .create(&target)
+                .map_err(|e| {
+                    io::Error::new(e.kind(), format!("cannot create {}: {e}", target.display()))
+                })?;
+        }
+        let volume = fs::canonicalize(volume)?;
+        let Some(path) = &wanted.sub_path else {
+            return Ok(volume);
+        };
+        let (base, path) = match wanted.projected {
+            true => atomic::resolve(&volume, path)?,
+            false => (volume, path.as_path()),
+        };
+        sub_path::bind(&self.folder, &base, path, &self.container, index)
+            .map_err(|e| io::Error::new(e.kind(), format!("subPath {path:?}: {e}")))
+    }
+
+    /// A projected volume is mounted read-only, so the runtime cannot create mount points in it.
+    fn make_nested_mount_point(&self, inner: &Mount) -> io::Result<()> {
+        let around = self.wanted.iter().filter_map(|outer| {
+            let path = inner.container_path.strip_prefix(&outer.path).ok()?;
+            (!path.as_os_str().is_empty()).then_some((outer, path))
+        });
+        let closest = around.min_by_key(|(_, path)| path.components().count());
+        let Some((outer, path)) = closest.filter(|(outer, _)| outer.projected) else {
+            return Ok(());
+        };
+        if !is_inside(path) {
+            return Err(io::Error::other("its path contains '..'"));
+        }
+        let is_dir = inner.host_path.is_dir();
+        let volume = self.volume(outer);
+        match &outer.sub_path {
+            None => atomic::add_mount_point(&volume, path, is_dir),
+            Some(sub_path) => {
+                let (base, sub_path) = atomic::resolve(&volume, sub_path)?;
+                atomic::create_mount_point(&base, &sub_path.join(path), is_dir)
+            }
+        }
+    }
+}
+
+fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    fs::write(path, text)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }

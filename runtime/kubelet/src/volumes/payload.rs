@@ -1,7 +1,7 @@
 use crate::{
     environment::{References, field, resource},
     fetch::Fetched,
-    members::member,
+    members::{Role, member, members},
 };
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use std::collections::BTreeMap;
@@ -13,6 +13,8 @@ pub(super) struct File {
     pub(super) path: String,
     pub(super) data: Vec<u8>,
     pub(super) mode: u32,
+    /// `None` for the agent's user.
+    pub(super) owner: Option<u32>,
 }
 
 /// The files of a volume that the API fills; `None` for other kinds.
@@ -54,7 +56,7 @@ pub(super) fn files(
             } else if let Some(s) = &source.service_account_token {
                 let token = fetched.tokens.get(&(volume.name.clone(), s.path.clone()));
                 let token = token.ok_or("there is no token yet")?;
-                all.put(&s.path, token.text.clone().into_bytes(), None)?;
+                all.token(&s.path, &token.text)?;
             } else {
                 return Err("this node cannot project a source of this kind".to_owned());
             }
@@ -112,7 +114,7 @@ impl Collect<'_> {
     fn keys(
         &mut self,
         name: &str,
-        mut data: BTreeMap<String, Vec<u8>>,
+        data: BTreeMap<String, Vec<u8>>,
         items: Option<&[KeyToPath]>,
         optional: Option<bool>,
     ) -> Result<(), String> {
@@ -123,8 +125,8 @@ impl Collect<'_> {
             return Ok(());
         };
         for item in items {
-            match data.remove(&item.key) {
-                Some(value) => self.put(&item.path, value, item.mode)?,
+            match data.get(&item.key) {
+                Some(value) => self.put(&item.path, value.clone(), item.mode)?,
                 None if optional == Some(true) => {}
                 None => return Err(format!("{name:?} has no key {:?}", item.key)),
             }
@@ -156,19 +158,64 @@ impl Collect<'_> {
         Ok(())
     }
 
+    /// A token is private to the pod's user and `fsGroup`, if the spec names them.
+    fn token(&mut self, path: &str, text: &str) -> Result<(), String> {
+        let security = self
+            .pod
+            .spec
+            .as_ref()
+            .and_then(|s| s.security_context.as_ref());
+        let owner = common_user(self.pod);
+        let private = owner.is_some() || security.is_some_and(|s| s.fs_group.is_some());
+        self.insert(File {
+            path: path.to_owned(),
+            data: text.into(),
+            mode: if private { 0o600 } else { self.mode },
+            owner,
+        })
+    }
+
     fn put(&mut self, path: &str, data: Vec<u8>, own_mode: Option<i32>) -> Result<(), String> {
-        let bad = |part: &str| matches!(part, "" | "." | "..");
-        if path.split('/').any(bad) || path.starts_with("..") || path.contains('\0') {
-            return Err(format!("{path:?} cannot be a file of a volume"));
-        }
-        let file = File {
+        self.insert(File {
             path: path.to_owned(),
             data,
             mode: mode(own_mode, self.mode),
-        };
-        self.files.insert(path.to_owned(), file);
+            owner: None,
+        })
+    }
+
+    fn insert(&mut self, mut file: File) -> Result<(), String> {
+        let parts = file
+            .path
+            .split('/')
+            .filter(|part| !matches!(*part, "" | "."));
+        let parts: Vec<_> = parts.collect();
+        let path = parts.join("/");
+        let escapes = file.path.starts_with('/') || parts.contains(&"..");
+        if escapes || path.is_empty() || path.starts_with("..") || path.contains('\0') {
+            return Err(format!("{:?} cannot be a file of a volume", file.path));
+        }
+        file.path.clone_from(&path);
+        self.files.insert(path, file);
         Ok(())
     }
+}
+
+/// Returns the `runAsUser` that all of the pod's containers have, if there is one.
+fn common_user(pod: &Pod) -> Option<u32> {
+    let of_pod = pod.spec.as_ref()?.security_context.as_ref();
+    let members = members(pod);
+    let mut users = members
+        .iter()
+        .filter(|m| m.role != Role::Ephemeral)
+        .map(|m| {
+            let own = m.container.security_context.as_ref();
+            own.and_then(|s| s.run_as_user)
+                .or_else(|| of_pod?.run_as_user)
+        });
+    let first = users.next()??;
+    let same = users.all(|user| user == Some(first));
+    u32::try_from(first).ok().filter(|_| same)
 }
 
 fn missing(kind: &str, name: &str, optional: Option<bool>) -> Result<(), String> {
@@ -229,6 +276,11 @@ mod tests {
                 json!({"configMap": {"name": "m", "defaultMode": 0o400, "items": [
                     {"key": "a", "path": "x/y"}, {"key": "b", "path": "z", "mode": 0o755}]}}),
                 "x/y=1:400 z=2:755",
+            ),
+            (
+                json!({"configMap": {"name": "m", "items": [
+                    {"key": "a", "path": "x"}, {"key": "a", "path": "./y"}]}}),
+                "x=1:644 y=1:644",
             ),
             (json!({"secret": {"secretName": "s"}}), "pw=hi:644"),
             (

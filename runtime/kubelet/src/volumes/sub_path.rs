@@ -3,11 +3,12 @@
 //! The kernel itself resolves the path and refuses to leave the volume (`openat2` with `RESOLVE_BENEATH`); what was opened
 //! is then bound to a place that no container can write to. So there is no moment at which a link could be swapped in.
 
+use super::unmount;
 use nix::{
     errno::Errno,
-    fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
-    mount::{MntFlags, MsFlags, mount, umount2},
-    sys::stat::{Mode, SFlag, fstat, mkdirat},
+    fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2},
+    mount::{MsFlags, mount},
+    sys::stat::{Mode, SFlag, fchmod, fstat, mkdirat},
 };
 use std::{
     fs, io,
@@ -18,12 +19,13 @@ use std::{
 /// Where bound parts lie in a pod's folder.
 const FOLDER: &str = "parts";
 
-/// Opens `part` of the folder `volume`; what is missing is made, as folders.
+/// Opens `part` of the folder `volume`; what is missing is made, as folders with the volume's mode.
 ///
 /// # Errors
 /// When the path leads out of the volume.
 fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
     let root = fs::File::open(volume)?;
+    let mode = Mode::from_bits_truncate(fstat(&root)?.st_mode);
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -34,8 +36,13 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
         walked.push(name);
         at = match openat2(base.as_fd(), &walked, how) {
             Err(Errno::ENOENT) => {
-                match mkdirat(at.as_fd(), name, Mode::from_bits_truncate(0o750)) {
-                    Ok(()) | Err(Errno::EEXIST) => {}
+                match mkdirat(at.as_fd(), name, mode) {
+                    Ok(()) => {
+                        // mkdir applies the umask and drops the setgid bit.
+                        let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                        fchmod(openat(at.as_fd(), name, flags, Mode::empty())?, mode)?;
+                    }
+                    Err(Errno::EEXIST) => {}
                     Err(e) => return Err(e.into()),
                 }
                 openat2(base.as_fd(), &walked, how)
@@ -80,26 +87,10 @@ pub(super) fn bind(
     }
 }
 
-/// Unbinds all parts below a pod's folder. False if something is still bound: then nothing below may be deleted.
-pub(super) fn release(pod_folder: &Path) -> bool {
-    let list = |folder: &Path| -> Vec<PathBuf> {
-        let entries = fs::read_dir(folder).into_iter().flatten();
-        entries.flatten().map(|e| e.path()).collect()
-    };
-    let mut free = true;
-    for place in list(&pod_folder.join(FOLDER)).iter().flat_map(|c| list(c)) {
-        if let Err(e) = take_away(&place) {
-            tracing::warn!(place = %place.display(), "still bound: {e}");
-            free = false;
-        }
-    }
-    free
-}
-
 fn take_away(place: &Path) -> io::Result<()> {
-    match umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-        Ok(()) | Err(Errno::EINVAL | Errno::ENOENT | Errno::EPERM) => {}
-        Err(e) => return Err(e.into()),
+    match unmount::detach(place) {
+        Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Err(e),
+        _ => {}
     }
     // Neither of these removes anything that is still bound, nor a folder with content.
     match fs::symlink_metadata(place) {

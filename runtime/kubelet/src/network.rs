@@ -1,0 +1,350 @@
+//! The pod network: attaches sandboxes through the [`NetworkPlugin`] and collects leftovers.
+//!
+//! Attachments are kept in memory only. `attach` is idempotent, so a restarted agent calls it again
+//! for each ready sandbox and gets the same addresses. `gc` frees what belongs to no ready sandbox.
+
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    agent::Agent,
+    environment::namespace,
+    locks::{KeyedLocks, lock},
+    members::{Role, members},
+};
+use futures::{Stream, stream};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_env::{Cancel, Env};
+use luthier_net::{
+    AttachKey, AttachRequest, Attachment, ErrorKind, HostPort, NetworkPlugin, Place, Protocol,
+};
+use luthier_runtime::{SandboxId, SandboxNetwork, SandboxView};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+use tokio::sync::{Notify, RwLock};
+
+const NETWORK_NAME: &str = "pods";
+const INTERFACE_NAME: &str = "eth0";
+/// The time limit of one call to the plugin.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two rounds of `gc` and `check`.
+const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
+/// The bounds of the delay before `gc` is tried again.
+const MIN_GC_RETRY: Duration = Duration::from_millis(100);
+const MAX_GC_RETRY: Duration = Duration::from_secs(10);
+/// The bounds of the time between two calls of `status`.
+const MIN_STATUS_PERIOD: Duration = Duration::from_millis(2);
+const MAX_STATUS_PERIOD: Duration = Duration::from_secs(1);
+
+/// The node's network plugin, and the attachments that this agent made with it.
+#[derive(Debug, Default)]
+pub(crate) struct PodNetwork {
+    plugin: Option<Arc<dyn NetworkPlugin>>,
+    /// An entry exists from the first `attach` until `detach` succeeds.
+    entries: Mutex<BTreeMap<SandboxId, Entry>>,
+    /// Shared by `attach` and `detach`, and exclusive for `gc`, whose list of live sandboxes would
+    /// otherwise miss one that is attached meanwhile.
+    gc_lock: RwLock<()>,
+    sandbox_locks: KeyedLocks,
+    ready: AtomicBool,
+    became_ready: Notify,
+    status_changed: Notify,
+    /// The UIDs of pods whose attachment failed `check`.
+    broken: Mutex<BTreeSet<String>>,
+    found_broken: Notify,
+}
+
+#[derive(Debug)]
+struct Entry {
+    pod_uid: String,
+    attachment: Option<Attachment>,
+    /// False until `attach` succeeds, and after `check` fails.
+    intact: bool,
+}
+
+impl PodNetwork {
+    pub(crate) fn new(plugin: Option<Arc<dyn NetworkPlugin>>) -> Self {
+        Self {
+            plugin,
+            ..Self::default()
+        }
+    }
+
+    /// Returns why pods cannot be attached now.
+    pub(crate) async fn status(&self, env: &Env) -> Result<(), String> {
+        call(env, "status", self.plugin()?.status()).await
+    }
+
+    /// Waits until the result of [`status`](Self::status) may have changed. For one caller only.
+    pub(crate) async fn status_changed(&self) {
+        self.status_changed.notified().await;
+    }
+
+    /// Returns whether `attach` can be called without waiting. Without a plugin it fails at once.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.plugin.is_none() || self.ready.load(SeqCst)
+    }
+
+    pub(crate) async fn until_ready(&self) {
+        loop {
+            let notified = self.became_ready.notified();
+            if self.is_ready() {
+                return;
+            }
+            notified.await;
+        }
+    }
+
+    /// Returns the UIDs of pods that must be attached again.
+    pub(crate) fn broken_pods(self: Arc<Self>) -> impl Stream<Item = Vec<String>> {
+        stream::unfold(self, |network| async move {
+            network.found_broken.notified().await;
+            let uids = std::mem::take(&mut *lock(&network.broken));
+            Some((uids.into_iter().collect(), network))
+        })
+    }
+
+    /// Returns whether the plugin may still have something of the sandbox.
+    pub(crate) fn needs_detach(&self, sandbox: &SandboxId) -> bool {
+        lock(&self.entries).contains_key(sandbox)
+    }
+
+    fn plugin(&self) -> Result<&dyn NetworkPlugin, String> {
+        let plugin = self.plugin.as_deref();
+        plugin.ok_or_else(|| "this node has no network plugin".to_owned())
+    }
+}
+
+/// Returns the addresses of a sandbox, or `None` if it has to be attached first.
+pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxView) -> Option<Vec<IpAddr>> {
+    if let SandboxNetwork::Done(addresses) = &sandbox.network {
+        return Some(addresses.clone());
+    }
+    if place(sandbox).is_none() {
+        return Some(agent.addresses.clone());
+    }
+    let entries = lock(&agent.network.entries);
+    let entry = entries.get(&sandbox.id).filter(|entry| entry.intact)?;
+    entry.attachment.as_ref().map(ips)
+}
+
+/// Attaches a sandbox unless it has its addresses already, and returns them.
+pub(crate) async fn attach(
+    agent: &Agent,
+    pod: &Pod,
+    sandbox: &SandboxView,
+) -> Result<Vec<IpAddr>, String> {
+    let known = addresses(agent, sandbox);
+    let Some(place) = place(sandbox).filter(|_| known.is_none()) else {
+        return Ok(known.unwrap_or_default());
+    };
+    let network = &agent.network;
+    let plugin = network.plugin()?;
+    let pod_uid = pod.metadata.uid.clone().unwrap_or_default();
+    let request = AttachRequest::new(key(&sandbox.id), place)
+        .with_label("namespace", namespace(pod))
+        .with_label("pod", pod.metadata.name.clone().unwrap_or_default())
+        .with_label("uid", &pod_uid);
+    let ports = host_ports(pod).into_iter();
+    let request = ports.fold(request, AttachRequest::with_host_port);
+
+    let _sandbox = network.sandbox_locks.acquire(&sandbox.id.0).await;
+    let _no_gc = network.gc_lock.read().await;
+    lock(&network.entries)
+        .entry(sandbox.id.clone())
+        .or_insert(Entry {
+            pod_uid,
+            attachment: None,
+            intact: false,
+        });
+    let attachment = call(&agent.env, "attach", plugin.attach(&request)).await?;
+    let addresses = ips(&attachment);
+    if let Some(entry) = lock(&network.entries).get_mut(&sandbox.id) {
+        (entry.attachment, entry.intact) = (Some(attachment), true);
+    }
+    Ok(addresses)
+}
+
+/// Removes a sandbox's interface and frees its addresses, if the plugin made them. Idempotent.
+pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxView) -> Result<(), String> {
+    let network = &agent.network;
+    let (Some(place), Some(plugin)) = (place(sandbox), &network.plugin) else {
+        return Ok(());
+    };
+    let _sandbox = network.sandbox_locks.acquire(&sandbox.id.0).await;
+    let _no_gc = network.gc_lock.read().await;
+    let attachment = lock(&network.entries)
+        .get(&sandbox.id)
+        .and_then(|entry| entry.attachment.clone());
+    let key = key(&sandbox.id);
+    let detach = plugin.detach(&key, Some(&place), attachment.as_ref());
+    call(&agent.env, "detach", detach).await?;
+    lock(&network.entries).remove(&sandbox.id);
+    Ok(())
+}
+
+/// Follows the plugin's status and runs `gc` and `check`, until cancelled.
+pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
+    let Some(plugin) = agent.network.plugin.as_deref() else {
+        return cancel.cancelled().await;
+    };
+    let rounds = async {
+        loop {
+            collect_until_done(&agent, plugin).await;
+            agent.env.sleep(MAINTENANCE_PERIOD).await;
+            check_all(&agent, plugin).await;
+        }
+    };
+    luthier_env::select! {
+        () = cancel.cancelled() => {}
+        () = poll_status(&agent) => {}
+        () = rounds => {}
+    }
+}
+
+/// Polls often at first, because a plugin that waits for the node's podCIDR is ready within
+/// milliseconds. A change to ready is seen after a tenth of the time that it took.
+async fn poll_status(agent: &Agent) {
+    let Agent { env, network, .. } = agent;
+    let (mut last, mut last_ready) = (None, env.now());
+    loop {
+        let status = network.status(env).await;
+        network.ready.store(status.is_ok(), SeqCst);
+        let period = if status.is_ok() {
+            network.became_ready.notify_waiters();
+            last_ready = env.now();
+            MAX_STATUS_PERIOD
+        } else {
+            ((env.now() - last_ready) / 10).clamp(MIN_STATUS_PERIOD, MAX_STATUS_PERIOD)
+        };
+        if last.as_ref() != Some(&status) {
+            if let (Some(Ok(())), Err(e)) = (&last, &status) {
+                tracing::warn!("the pod network is no longer ready: {e}");
+            }
+            network.status_changed.notify_one();
+            last = Some(status);
+        }
+        env.sleep(period).await;
+    }
+}
+
+async fn collect_until_done(agent: &Agent, plugin: &dyn NetworkPlugin) {
+    let mut delay = MIN_GC_RETRY;
+    loop {
+        agent.network.until_ready().await;
+        // A queued writer would make every attach wait behind the slowest one.
+        let Ok(exclusive) = agent.network.gc_lock.try_write() else {
+            agent.env.sleep(MIN_GC_RETRY).await;
+            continue;
+        };
+        let collected = collect(agent, plugin).await;
+        drop(exclusive);
+        match collected {
+            Ok(()) => return,
+            Err(e) => tracing::warn!("cannot collect unused pod interfaces: {e}"),
+        }
+        agent.env.sleep(delay).await;
+        delay = (delay * 2).min(MAX_GC_RETRY);
+    }
+}
+
+async fn collect(agent: &Agent, plugin: &dyn NetworkPlugin) -> Result<(), String> {
+    let views = agent.runtime.views().await.map_err(|e| e.to_string())?;
+    let sandboxes = views.iter().flat_map(|view| &view.sandboxes);
+    let live: BTreeSet<_> = sandboxes.filter(|s| s.ready).map(|s| key(&s.id)).collect();
+    for key in call(&agent.env, "gc", plugin.gc(&live)).await? {
+        tracing::info!(%key, "removed the interface of a sandbox that is gone");
+    }
+    lock(&agent.network.entries).retain(|id, _| live.contains(&key(id)));
+    Ok(())
+}
+
+async fn check_all(agent: &Agent, plugin: &dyn NetworkPlugin) {
+    let network = &agent.network;
+    let ids: Vec<_> = lock(&network.entries).keys().cloned().collect();
+    for id in ids {
+        let _sandbox = network.sandbox_locks.acquire(&id.0).await;
+        let attachment = lock(&network.entries)
+            .get(&id)
+            .filter(|entry| entry.intact)
+            .and_then(|entry| entry.attachment.clone());
+        let Some(attachment) = attachment else {
+            continue;
+        };
+        let check = plugin.check(&attachment);
+        match agent.env.timeout(CALL_TIMEOUT, check).await {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) if matches!(e.kind, ErrorKind::NotAttached(_)) => {
+                tracing::warn!(sandbox = %id, "attaching the pod again: {e}");
+                if let Some(entry) = lock(&network.entries).get_mut(&id) {
+                    entry.intact = false;
+                    lock(&network.broken).insert(entry.pod_uid.clone());
+                    network.found_broken.notify_one();
+                }
+            }
+            Ok(Err(e)) => tracing::warn!(sandbox = %id, "cannot check the pod's network: {e}"),
+            Err(_) => tracing::warn!(sandbox = %id, "the check of the pod's network timed out"),
+        }
+    }
+}
+
+async fn call<T>(
+    env: &Env,
+    verb: &str,
+    work: impl Future<Output = luthier_net::Result<T>>,
+) -> Result<T, String> {
+    match env.timeout(CALL_TIMEOUT, work).await {
+        Ok(result) => result.map_err(|e| e.to_string()),
+        Err(_) => Err(format!(
+            "the network plugin's {verb} timed out after {CALL_TIMEOUT:?}"
+        )),
+    }
+}
+
+fn place(sandbox: &SandboxView) -> Option<Place> {
+    match &sandbox.network {
+        SandboxNetwork::AttachTo(path) => Some(Place::Netns(path.clone())),
+        SandboxNetwork::Simulated(name) => Some(Place::Simulated(name.clone())),
+        _ => None,
+    }
+}
+
+fn key(id: &SandboxId) -> AttachKey {
+    AttachKey::new(NETWORK_NAME, &id.0, INTERFACE_NAME)
+}
+
+fn ips(attachment: &Attachment) -> Vec<IpAddr> {
+    attachment.addresses.iter().map(|net| net.addr()).collect()
+}
+
+fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
+    let members = members(pod);
+    let ports = members
+        .iter()
+        .filter(|m| matches!(m.role, Role::Main | Role::Sidecar))
+        .flat_map(|m| m.container.ports.iter().flatten());
+    ports
+        .filter_map(|p| {
+            let host = u16::try_from(p.host_port?).ok().filter(|n| *n > 0)?;
+            let inside = u16::try_from(p.container_port).ok()?;
+            let protocol = match p.protocol.as_deref() {
+                Some("UDP") => Protocol::Udp,
+                Some("SCTP") => Protocol::Sctp,
+                _ => Protocol::Tcp,
+            };
+            let port = HostPort::new(protocol, host, inside);
+            let address = p.host_ip.as_ref().and_then(|ip| ip.parse::<IpAddr>().ok());
+            Some(match address.filter(|ip| !ip.is_unspecified()) {
+                Some(address) => port.with_address(address),
+                None => port,
+            })
+        })
+        .collect()
+}

@@ -1,0 +1,276 @@
+//! Pods with networks of their own on a simulated node, in virtual time.
+
+use crate::world::World;
+use async_trait::async_trait;
+use luthier_env::Env;
+use luthier_net::{
+    AttachKey, AttachRequest, Attachment, Capabilities, Error, ErrorKind, HostPort, MemoryIpam,
+    NetworkPlugin, Place, Protocol, Result, Simulated,
+};
+use luthier_runtime::{ContainerRuntime, NetworkOwner, Program};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    time::Duration,
+};
+
+/// A plugin whose verbs take 10 ms before and after their effect, and that records its calls.
+#[derive(Debug)]
+struct Plugin {
+    env: OnceLock<Env>,
+    inner: Simulated,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    not_ready: bool,
+    gc_failures_left: u32,
+    attached: BTreeMap<AttachKey, AttachRequest>,
+    /// For each detach, whether it came with its attachment.
+    detaches: Vec<bool>,
+}
+
+impl Plugin {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    async fn pause(&self) {
+        let env = self.env.get().unwrap();
+        env.sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[async_trait]
+impl NetworkPlugin for Plugin {
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    async fn status(&self) -> Result<()> {
+        let waiting = ErrorKind::NotReady("no podCIDR".into());
+        match self.state().not_ready {
+            true => Err(Error::new(waiting, "status", "pods")),
+            false => Ok(()),
+        }
+    }
+
+    async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
+        self.status().await?;
+        self.pause().await;
+        let attachment = self.inner.attach(request).await?;
+        let key = request.key.clone();
+        self.state().attached.insert(key, request.clone());
+        self.pause().await;
+        Ok(attachment)
+    }
+
+    async fn check(&self, attachment: &Attachment) -> Result<()> {
+        let gone = ErrorKind::NotAttached("no interface".into());
+        match self.state().attached.contains_key(&attachment.key) {
+            true => Ok(()),
+            false => Err(Error::new(gone, "check", "pods")),
+        }
+    }
+
+    async fn detach(
+        &self,
+        key: &AttachKey,
+        place: Option<&Place>,
+        attachment: Option<&Attachment>,
+    ) -> Result<()> {
+        self.pause().await;
+        self.inner.detach(key, place, attachment).await?;
+        self.state().attached.remove(key);
+        self.state().detaches.push(attachment.is_some());
+        self.pause().await;
+        Ok(())
+    }
+
+    async fn gc(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {
+        for _ in 0..5 {
+            self.pause().await;
+        }
+        {
+            let mut state = self.state();
+            if state.gc_failures_left > 0 {
+                state.gc_failures_left -= 1;
+                return Err(Error::new(ErrorKind::Failed("busy".into()), "gc", "pods"));
+            }
+            state.attached.retain(|key, _| live.contains(key));
+        }
+        self.inner.gc(live).await
+    }
+}
+
+fn world() -> (World, Arc<Plugin>) {
+    let ipam = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
+    let plugin = Arc::new(Plugin {
+        env: OnceLock::new(),
+        inner: Simulated::new(Arc::new(ipam)),
+        state: Mutex::default(),
+    });
+    let runtime = |runtime: luthier_runtime::Simulated| {
+        let runtime = runtime.with_network(NetworkOwner::Agent);
+        runtime.with_programs(|c| match c.image.as_str() {
+            "job" => Program::new().with_exit(Duration::from_secs(3), 0),
+            _ => Program::new(),
+        })
+    };
+    let world = World::with_network(1, runtime, |env| {
+        plugin.env.set(env.clone()).unwrap();
+        Some(plugin.clone())
+    });
+    (world, plugin)
+}
+
+fn pod(name: &str, image: &str, mut spec: Value) -> Value {
+    spec["containers"] = json!([{"name": "c", "image": image}]);
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+fn pod_ip(w: &World, name: &str) -> Option<String> {
+    w.get(name)?.status.as_ref()?.pod_ip.clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_pods_without_host_network_or_host_programs_are_attached() {
+    let (w, plugin) = world();
+    let mut own = pod("own", "web", json!({}));
+    own["spec"]["containers"][0]["ports"] =
+        json!([{"containerPort": 53, "hostPort": 5353, "protocol": "UDP"}, {"containerPort": 80}]);
+    w.add(own);
+    w.add(pod("shared", "web", json!({"hostNetwork": true})));
+    w.add(pod("program", "host:/bin/sleep", json!({})));
+    w.after(0.5).await;
+    assert!(pod_ip(&w, "own").unwrap().starts_with("10.42.0."));
+    for name in ["shared", "program"] {
+        assert_eq!(pod_ip(&w, name).as_deref(), Some("192.0.2.1"), "{name}");
+    }
+    let requests: Vec<_> = plugin.state().attached.values().cloned().collect();
+    assert_eq!(requests.len(), 1);
+    assert_eq!(
+        requests[0].host_ports,
+        [HostPort::new(Protocol::Udp, 5353, 53)]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn terminal_pod_is_detached_with_its_attachment_and_keeps_its_address_in_the_status() {
+    let (w, plugin) = world();
+    w.add(pod("a", "job", json!({"restartPolicy": "Never"})));
+    w.after(1.0).await;
+    let address = pod_ip(&w, "a").unwrap();
+    w.after(3.0).await;
+    assert_eq!(w.told("a"), "Succeeded c#0:Completed(0)");
+    assert_eq!(plugin.state().detaches, [true]);
+    assert_eq!(pod_ip(&w, "a"), Some(address));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_whose_sandbox_died_is_detached_at_once() {
+    let (w, plugin) = world();
+    w.add(pod("a", "web", json!({"restartPolicy": "Never"})));
+    w.after(1.0).await;
+    let sandbox = w.container("a", "c").await.sandbox;
+    w.runtime.stop_sandbox(&sandbox).await.unwrap();
+    w.after(1.0).await;
+    assert!(plugin.state().attached.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_starts_within_a_second_of_the_network_becoming_ready() {
+    let (w, plugin) = world();
+    plugin.state().not_ready = true;
+    w.add(pod("a", "web", json!({})));
+    w.add(pod("shared", "web", json!({"hostNetwork": true})));
+    w.after(100.0).await;
+    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
+    assert_eq!(w.told("shared"), "Running ready c#0:runs");
+    assert!(
+        w.events()
+            .iter()
+            .any(|e| e.starts_with("NetworkNotReady: "))
+    );
+    plugin.state().not_ready = false;
+    w.after(1.2).await;
+    assert_eq!(w.told("a"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn gc_at_start_is_retried_until_it_frees_what_no_sandbox_has() {
+    let (mut w, plugin) = world();
+    w.add(pod("a", "web", json!({})));
+    w.after(1.0).await;
+    let key = AttachKey::new("pods", "gone", "eth0");
+    let leftover = AttachRequest::new(key.clone(), Place::Simulated("gone".into()));
+    plugin.attach(&leftover).await.unwrap();
+    plugin.state().gc_failures_left = 3;
+    w.restart_agent();
+    w.after(2.0).await;
+    let state = plugin.state();
+    assert!(state.attached.len() == 1 && !state.attached.contains_key(&key));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_interface_is_attached_again_with_the_same_address() {
+    let (w, plugin) = world();
+    w.add(pod("a", "web", json!({})));
+    w.after(1.0).await;
+    let address = pod_ip(&w, "a");
+    plugin.state().attached.clear();
+    w.after(61.0).await;
+    assert_eq!(plugin.state().attached.len(), 1);
+    assert_eq!(
+        (pod_ip(&w, "a"), w.told("a").as_str()),
+        (address, "Running ready c#0:runs")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn kills_during_attach_detach_and_gc_neither_leak_nor_change_an_address() {
+    let (mut w, plugin) = world();
+    let mut seen = BTreeMap::new();
+    for round in 0..60u32 {
+        w.add(pod(&format!("p{round}"), "web", json!({})));
+        if round % 2 == 1 {
+            w.delete(&format!("p{}", round / 2), 1);
+        }
+        w.after(f64::from(round * 7 % 130) / 1000.0).await;
+        for name in (0..=round).map(|i| format!("p{i}")) {
+            if let Some(address) = pod_ip(&w, &name) {
+                assert_eq!(*seen.entry(name).or_insert(address.clone()), address);
+            }
+        }
+        w.restart_agent();
+    }
+    w.after(5.0).await;
+    let names: Vec<_> = (30..60).map(|i| format!("p{i}")).collect();
+    let addresses: BTreeSet<_> = names.iter().map(|name| pod_ip(&w, name).unwrap()).collect();
+    assert_eq!((addresses.len(), plugin.state().attached.len()), (30, 30));
+    for name in names.iter().filter(|name| seen.contains_key(*name)) {
+        assert_eq!(pod_ip(&w, name).as_ref(), seen.get(name));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_program_is_refused_in_a_pod_with_its_own_network_or_users() {
+    let (w, _) = world();
+    let debug = json!({"ephemeralContainers": [{"name": "debug", "image": "host:/bin/sh"}]});
+    w.add(pod("a", "web", debug));
+    w.add(pod("b", "host:/bin/sh", json!({"hostUsers": false})));
+    w.after(1.0).await;
+    assert_eq!(w.told("a"), "Running ready c#0:runs");
+    assert_eq!(w.told("b"), "Pending c#0:CreateContainerConfigError");
+    let events = w.events().join("\n");
+    assert!(
+        events.contains("cannot join a pod that has a network of its own"),
+        "{events}"
+    );
+    assert!(
+        events.contains("hostUsers: false cannot be applied"),
+        "{events}"
+    );
+}

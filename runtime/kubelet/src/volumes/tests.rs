@@ -1,0 +1,241 @@
+//! The setup of volumes and mounts in temporary directories.
+
+use super::{
+    mounts::{Place, Wanted},
+    *,
+};
+use luthier_runtime::Mount;
+use serde_json::{Value, from_value, json};
+use std::{os::unix::fs::MetadataExt, sync::Arc};
+
+/// A kubelet's root directory with one pod. Dropping it unmounts everything.
+struct Node {
+    root: tempfile::TempDir,
+    pod: Pod,
+    fetched: Fetched,
+}
+
+impl Node {
+    fn new(volumes: Value, mounts: Value) -> Self {
+        let spec =
+            json!({"volumes": volumes, "containers": [{"name": "c", "volumeMounts": mounts}]});
+        let mut fetched = Fetched::default();
+        let map = from_value(json!({"data": {"key": "value"}})).unwrap();
+        fetched.config_maps.insert("m".into(), Some(Arc::new(map)));
+        let secret = from_value(json!({"data": {"key": "aGk="}})).unwrap();
+        fetched.secrets.insert("s".into(), Some(Arc::new(secret)));
+        Self {
+            root: tempfile::tempdir().unwrap(),
+            pod: from_value(json!({"spec": spec})).unwrap(),
+            fetched,
+        }
+    }
+
+    fn volume(&self, path: &str) -> PathBuf {
+        self.root.path().join("pods/uid/volumes").join(path)
+    }
+
+    fn set_up(&self, may_mount: bool) -> Report {
+        let setup = Setup {
+            base: self.volume(""),
+            fs_group: fs_group(&self.pod),
+            may_mount,
+        };
+        let refs = References::default();
+        let plan = |v: &Volume| (v.name.clone(), plan(&self.pod, v, &self.fetched, &refs));
+        setup.all(volumes(&self.pod).map(plan).collect())
+    }
+
+    fn mounts(&self) -> Result<Vec<Mount>, String> {
+        let container = &self.pod.spec.as_ref().unwrap().containers[0];
+        let env = [("UP".to_owned(), "../x".to_owned())];
+        let mounts = container.volume_mounts.iter().flatten();
+        let wanted = mounts.map(|mount| Wanted::of(&self.pod, mount, &env));
+        let folder = self.root.path().join("pods/uid");
+        let place = Place {
+            wanted: wanted.collect::<Result<_, _>>()?,
+            end: termination_file(&folder, "c", 0),
+            container: "c".into(),
+            message: "/dev/termination-log".into(),
+            hosts: Some("managed".into()),
+            folder,
+        };
+        place.carry_out().map_err(|e| e.to_string())
+    }
+
+    fn mount_count(&self) -> usize {
+        let root = self.root.path().to_str().unwrap();
+        let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        table.lines().filter(|line| line.contains(root)).count()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        unmount_volumes(self.root.path()).unwrap();
+    }
+}
+
+#[test]
+fn projected_volumes_and_read_only_claims_are_mounted_read_only() {
+    let names = ["map", "secret", "downward", "projected", "claim", "empty"];
+    let mut node = Node::new(
+        json!([
+            {"name": "map", "configMap": {"name": "m"}},
+            {"name": "secret", "secret": {"secretName": "s"}},
+            {"name": "downward", "downwardAPI": {}},
+            {"name": "projected", "projected": {}},
+            {"name": "claim", "persistentVolumeClaim": {"claimName": "c", "readOnly": true}},
+            {"name": "empty", "emptyDir": {}}
+        ]),
+        json!(names.map(|name| json!({"name": name, "mountPath": name}))),
+    );
+    let volume = from_value(json!({"spec": {"local": {"path": node.root.path()}}}));
+    node.fetched.claims.insert("c".into(), volume.unwrap());
+    assert_eq!(node.set_up(false).errors, [""; 0]);
+    let writable = node.mounts().unwrap().into_iter().filter(|m| !m.read_only);
+    let writable: Vec<_> = writable.map(|m| m.container_path).collect();
+    assert_eq!(
+        writable,
+        ["/empty", "/etc/hosts", "/dev/termination-log"].map(Path::new)
+    );
+}
+
+#[test]
+fn nested_mounts_get_mount_points_of_their_kind_and_follow_their_parents() {
+    let node = Node::new(
+        json!([{"name": "a", "configMap": {"name": "m"}}, {"name": "b", "emptyDir": {}}]),
+        json!([
+            {"name": "b", "mountPath": "/a/x/dir"},
+            {"name": "b", "mountPath": "/a/x/dir/deeper"},
+            {"name": "a", "mountPath": "/a/key", "subPath": "key"},
+            {"name": "a", "mountPath": "/etc/hosts", "subPath": "key"},
+            {"name": "a", "mountPath": "/a/"}
+        ]),
+    );
+    // The second round is a refresh and a restart of the container.
+    for _ in 0..2 {
+        assert_eq!(node.set_up(false).errors, [""; 0]);
+        let mounts = node.mounts().unwrap();
+        assert_eq!(mounts[0].container_path, Path::new("/a"));
+        let content = |path: &str| -> Vec<_> {
+            let at = mounts
+                .iter()
+                .filter(|m| m.container_path == Path::new(path));
+            at.map(|m| fs::read_to_string(&m.host_path).unwrap())
+                .collect()
+        };
+        assert_eq!(
+            [content("/a/key"), content("/etc/hosts")],
+            [["value"], ["value"]]
+        );
+        assert!(node.volume("a/x/dir").is_dir() && !node.volume("a/x/dir/deeper").exists());
+        assert!(
+            fs::symlink_metadata(node.volume("a/key"))
+                .unwrap()
+                .is_file()
+        );
+    }
+}
+
+#[test]
+fn new_sub_path_has_the_mode_of_its_volume() {
+    let mount = json!([{"name": "v", "mountPath": "/v", "subPath": "a/b"}]);
+    let node = Node::new(json!([{"name": "v", "emptyDir": {}}]), mount);
+    node.set_up(false);
+    fs::set_permissions(node.volume("v"), fs::Permissions::from_mode(0o2777)).unwrap();
+    node.mounts().unwrap();
+    for path in ["v/a", "v/a/b"] {
+        assert_eq!(
+            fs::metadata(node.volume(path)).unwrap().mode() & 0o7777,
+            0o2777
+        );
+    }
+}
+
+#[test]
+fn invalid_sub_path_expression_is_rejected_with_its_cause() {
+    for (expression, cause) in [("$(UP)", "must be relative"), ("$(NONE)", "value for NONE")] {
+        let mount = json!([{"name": "v", "mountPath": "/v", "subPathExpr": expression}]);
+        let node = Node::new(json!([{"name": "v", "emptyDir": {}}]), mount);
+        let error = node.mounts().unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn missing_config_map_fails_a_new_volume_and_only_warns_for_one_with_files() {
+    let mut node = Node::new(
+        json!([{"name": "v", "configMap": {"name": "m"}}]),
+        json!([]),
+    );
+    let map = node.fetched.config_maps.remove("m").unwrap();
+    assert_eq!(node.set_up(false).errors.len(), 1);
+    node.fetched.config_maps.insert("m".into(), map);
+    node.set_up(false);
+    node.fetched.config_maps.clear();
+    let report = node.set_up(false);
+    assert_eq!((report.errors.len(), report.warnings.len()), (0, 1));
+    assert_eq!(fs::read_to_string(node.volume("v/key")).unwrap(), "value");
+}
+
+#[test]
+fn memory_volumes_are_mounted_once_keep_their_files_and_return_after_a_reboot() {
+    let node = Node::new(
+        json!([
+            {"name": "memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
+            {"name": "secret", "secret": {"secretName": "s"}}
+        ]),
+        json!([{"name": "memory", "mountPath": "/v", "subPath": "part"}]),
+    );
+    let report = node.set_up(true);
+    assert_eq!(report.errors, [""; 0]);
+    if !report.warnings.is_empty() {
+        eprintln!("SKIPPED memory volumes: mounting needs root");
+        return;
+    }
+    fs::write(node.volume("memory/small"), "kept").unwrap();
+    assert!(fs::write(node.volume("memory/large"), vec![0; 2 << 20]).is_err());
+    for _ in 0..2 {
+        node.set_up(true);
+        node.mounts().unwrap();
+    }
+    assert_eq!(node.mount_count(), 3);
+    assert_eq!(
+        fs::read_to_string(node.volume("memory/small")).unwrap(),
+        "kept"
+    );
+    unmount_volumes(node.root.path()).unwrap();
+    assert_eq!(node.mount_count(), 0);
+    assert!(!node.volume("secret/key").exists());
+    node.set_up(true);
+    assert_eq!(node.mount_count(), 2);
+    assert_eq!(fs::read_to_string(node.volume("secret/key")).unwrap(), "hi");
+}
+
+#[test]
+fn volume_that_is_already_on_disk_is_not_covered_by_a_tmpfs() {
+    let volumes = json!([
+        {"name": "memory", "emptyDir": {"medium": "Memory"}},
+        {"name": "secret", "secret": {"secretName": "s"}}
+    ]);
+    let node = Node::new(volumes, json!([]));
+    assert_eq!(node.set_up(false).warnings.len(), 1);
+    assert_eq!(node.set_up(true).errors, [""; 0]);
+    assert_eq!(node.mount_count(), 0);
+}
+
+#[test]
+fn memory_volume_is_no_larger_than_the_pods_limit() {
+    let limited = |size: &str| json!({"name": "c", "resources": {"limits": {"memory": size}}});
+    let size = |init: Value, main: Value, size_limit: &str| {
+        let pod = from_value(json!({"spec": {"initContainers": [init], "containers": main}}));
+        let volume = from_value(json!({"sizeLimit": size_limit})).unwrap();
+        memory_size(&pod.unwrap(), &volume, &References::default())
+    };
+    let two = json!([limited("100"), limited("200")]);
+    assert_eq!(size(limited("50"), two.clone(), "0"), Some(300));
+    assert_eq!(size(limited("500"), two.clone(), "1k"), Some(500));
+    assert_eq!(size(limited("500"), two.clone(), "10"), Some(10));
+    assert_eq!(size(json!({"name": "i"}), two, "0"), None);
+}

@@ -1,0 +1,58 @@
+//! Volumes in memory.
+
+use nix::{
+    errno::Errno,
+    mount::{MsFlags, mount},
+};
+use std::{
+    fs, io,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
+    path::Path,
+};
+
+/// The mode of the directory below a tmpfs. It tells a mount point whose tmpfs is gone, after a
+/// reboot, from a volume on disk that containers may be using.
+const MOUNT_POINT_MODE: u32 = 0o500;
+
+/// The attributes of a new tmpfs.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Tmpfs {
+    pub(super) mode: u32,
+    pub(super) group: Option<u32>,
+    /// `None` is the kernel's default, half of the memory.
+    pub(super) size_bytes: Option<u64>,
+}
+
+impl Tmpfs {
+    /// Mounts it at `at` unless a volume is there already. Returns false if the volume is on disk,
+    /// or has to be because this process may not mount.
+    pub(super) fn ensure(self, at: &Path) -> io::Result<bool> {
+        match fs::symlink_metadata(at) {
+            Ok(found) => {
+                if found.dev() != fs::metadata(at.parent().unwrap_or(at))?.dev() {
+                    return Ok(true);
+                }
+                let is_unused =
+                    found.mode() & 0o777 == MOUNT_POINT_MODE && fs::read_dir(at)?.next().is_none();
+                if !is_unused {
+                    return Ok(false);
+                }
+            }
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                fs::DirBuilder::new().mode(MOUNT_POINT_MODE).create(at)?;
+            }
+            Err(e) => return Err(e),
+        }
+        let mut options = format!("mode={:o}", self.mode);
+        options.extend(self.group.map(|group| format!(",gid={group}")));
+        options.extend(self.size_bytes.map(|size| format!(",size={size}")));
+        let (name, flags) = (Some("tmpfs"), MsFlags::empty());
+        match mount(name, at, name, flags, Some(options.as_str())) {
+            Ok(()) => Ok(true),
+            Err(Errno::EPERM | Errno::EACCES) => fs::remove_dir(at).map(|()| false),
+            Err(e) => Err(io::Error::other(format!(
+                "cannot mount a tmpfs with {options}: {e}"
+            ))),
+        }
+    }
+}

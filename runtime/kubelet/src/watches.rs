@@ -1,0 +1,144 @@
+//! Watches of the ConfigMaps and Secrets that pods have mounted.
+//!
+//! A node may only watch these by name, so there is one watch for each object, shared by its pods.
+//! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
+//! periodically, so a missed event costs time and nothing else.
+
+use crate::{agent::Agent, locks::lock};
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::{
+    Api,
+    api::{WatchEvent, WatchParams},
+    core::PartialObjectMeta,
+    discovery::ApiResource,
+};
+use luthier_env::{Env, Task};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+const MIN_RETRY: Duration = Duration::from_millis(500);
+const MAX_RETRY: Duration = Duration::from_secs(30);
+
+/// An object in a pod's namespace whose content is mounted.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Source {
+    ConfigMap(String),
+    Secret(String),
+}
+
+/// The running watches, by namespace and object.
+#[derive(Debug, Default)]
+pub(crate) struct Watches(Mutex<BTreeMap<(String, Source), Weak<Watch>>>);
+
+/// The watch of one object. It ends with its last subscriber.
+#[derive(Debug)]
+pub(crate) struct Watch {
+    state: Arc<Mutex<State>>,
+    task: Task<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The resourceVersion of the last event, empty after a deletion.
+    version: Option<String>,
+    subscribers: Vec<Weak<Notify>>,
+}
+
+impl Watch {
+    /// Returns whether the last event has another resourceVersion than `version`, which is empty
+    /// for an object that does not exist.
+    pub(crate) fn differs_from(&self, version: &str) -> bool {
+        let state = lock(&self.state);
+        state.version.as_deref().is_some_and(|seen| seen != version)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Notifies `changed` of each event of the object while the returned value lives.
+pub(crate) fn subscribe(
+    agent: &Agent,
+    namespace: &str,
+    source: &Source,
+    changed: &Arc<Notify>,
+) -> Arc<Watch> {
+    let mut all = lock(&agent.watches.0);
+    all.retain(|_, watch| watch.strong_count() > 0);
+    let key = (namespace.to_owned(), source.clone());
+    let watch = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let (resource, name) = match source {
+            Source::ConfigMap(name) => (ApiResource::erase::<ConfigMap>(&()), name),
+            Source::Secret(name) => (ApiResource::erase::<Secret>(&()), name),
+        };
+        let api = Api::namespaced_with(agent.client.clone(), namespace, &resource);
+        let state = Arc::<Mutex<State>>::default();
+        let work = run(agent.env.clone(), api, name.clone(), state.clone());
+        let task = agent.env.spawn(format!("watch {namespace}/{name}"), work);
+        let watch = Arc::new(Watch { state, task });
+        all.insert(key, Arc::downgrade(&watch));
+        watch
+    });
+    let mut state = lock(&watch.state);
+    state.subscribers.retain(|old| old.strong_count() > 0);
+    state.subscribers.push(Arc::downgrade(changed));
+    drop(state);
+    watch
+}
+
+async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mutex<State>>) {
+    let mut delay = MIN_RETRY;
+    loop {
+        let begun = env.now();
+        let result = follow(&api, &name, &state).await;
+        if env.now() - begun > MAX_RETRY {
+            delay = MIN_RETRY;
+        }
+        if let Err(e) = result
+            && delay == MAX_RETRY
+        {
+            tracing::warn!(
+                url = api.resource_url(),
+                name,
+                "the watch keeps failing: {e}"
+            );
+        }
+        env.sleep(delay).await;
+        delay = (delay * 2).min(MAX_RETRY);
+    }
+}
+
+/// Follows one watch request to its end. Its first event is the object's current state.
+async fn follow(
+    api: &Api<PartialObjectMeta>,
+    name: &str,
+    state: &Mutex<State>,
+) -> Result<(), String> {
+    let params = WatchParams::default().fields(&format!("metadata.name={name}"));
+    let events = api.watch(&params, "").await.map_err(|e| e.to_string())?;
+    let mut events = std::pin::pin!(events);
+    while let Some(event) = events.next().await {
+        let version = match event.map_err(|e| e.to_string())? {
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                object.metadata.resource_version.unwrap_or_default()
+            }
+            WatchEvent::Deleted(_) => String::new(),
+            WatchEvent::Bookmark(_) => continue,
+            WatchEvent::Error(status) => return Err(status.message.clone()),
+        };
+        let mut state = lock(state);
+        state.version = Some(version);
+        for subscriber in state.subscribers.iter().filter_map(Weak::upgrade) {
+            subscriber.notify_one();
+        }
+    }
+    Ok(())
+}
