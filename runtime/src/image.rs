@@ -1,3 +1,7 @@
+mod reference;
+
+pub use reference::ImageReference;
+
 use crate::{Result, options::options};
 use async_trait::async_trait;
 use std::{fmt::Debug, path::PathBuf, sync::Arc};
@@ -35,6 +39,10 @@ options! {
         auth / with_auth: Option<Auth>,
         /// Called with what is done and what there is to do.
         progress / with_progress: Option<OnProgress>,
+        /// Contacts no registry, and succeeds only if the image is present and `auth` has pulled
+        /// it before. For images with [`needs_credentials`](Image::needs_credentials) only; a
+        /// runtime that never sets that may ignore this.
+        local_only / with_local_only: bool,
     }
 }
 
@@ -46,6 +54,8 @@ pub enum Auth {
     Basic(String, String),
     /// A token that the registry gave.
     Bearer(String),
+    /// An OAuth 2 refresh token, which the registry's token service exchanges for access tokens.
+    Identity(String),
 }
 
 impl Debug for Auth {
@@ -53,6 +63,7 @@ impl Debug for Auth {
         match self {
             Self::Basic(user, _) => write!(f, "Basic({user:?}, ..)"),
             Self::Bearer(_) => f.write_str("Bearer(..)"),
+            Self::Identity(_) => f.write_str("Identity(..)"),
         }
     }
 }
@@ -107,6 +118,10 @@ options! {
         size / with_size: u64,
         /// The user that it runs as: a number or a name, perhaps with `:group`; root when empty.
         user / with_user: String,
+        /// Whether the name it was looked up by was only ever pulled with a pod's credentials.
+        /// Another pod may then use it only after a pull with its own, which may be
+        /// [`local_only`](PullRequest::local_only).
+        needs_credentials / with_needs_credentials: bool,
     }
 }
 
