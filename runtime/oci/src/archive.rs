@@ -1,17 +1,24 @@
-//! Images in a tar, as `docker save` writes them or as an OCI layout. Both may be gzipped.
+//! Image archives: the output of `docker save`, or an OCI layout in a tar.
 
-use crate::layer::{hex, unzipped};
-use ring::digest;
+use crate::{
+    fault::{Fault, Faulty},
+    manifest::{self, Descriptor, Document, MAX_DOCUMENT_BYTES, MAX_INDEX_DEPTH},
+    platform::Platform,
+    section::Section,
+};
+use luthier_runtime::ImageFailure;
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
     fs::File,
-    io::{self, ErrorKind, Read, Seek, SeekFrom},
+    io::{self, Read, Seek},
     path::{Component, Path, PathBuf},
 };
 use tar::EntryType;
 
-/// An archive whose files can be read in any order.
+const MAX_LINK_HOPS: usize = 40;
+
+/// An uncompressed archive whose files can be read in any order.
 #[derive(Debug)]
 pub(crate) struct Archive {
     file: File,
@@ -25,158 +32,194 @@ enum Place {
 }
 
 /// An image in an archive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Names with tags, as the archive says them.
+    /// References, as the archive spells them.
     pub(crate) names: Vec<String>,
-    /// Where its configuration is.
-    pub(crate) config: PathBuf,
-    /// Where its layers are, lowest first.
-    pub(crate) layers: Vec<PathBuf>,
+    /// The digests of the indexes that lead to it and of its manifest, outermost first.
+    pub(crate) digests: Vec<String>,
+    pub(crate) config: Vec<u8>,
+    /// Each layer's file and, in an OCI layout, that file's digest; lowest first.
+    pub(crate) layers: Vec<(PathBuf, Option<String>)>,
 }
 
-/// No manifest or configuration is longer.
-const LONGEST: u64 = 8 << 20;
-
-fn bad(why: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, why.into())
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerManifest {
+    config: PathBuf,
+    repo_tags: Option<Vec<String>>,
+    layers: Option<Vec<PathBuf>>,
 }
 
 impl Archive {
-    /// Reads what is in it. `spool` is a folder for the plain form of a gzipped archive.
-    pub(crate) fn open(path: &Path, spool: &Path) -> io::Result<Self> {
-        let mut file = File::open(path)?;
-        let mut magic = [0; 2];
-        let _ = file.read(&mut magic)?;
-        file.rewind()?;
-        if magic == [0x1f, 0x8b] {
-            let plain = spool.join("plain.tar");
-            let mut to = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(&plain)?;
-            std::fs::remove_file(plain)?;
-            io::copy(&mut unzipped(file)?, &mut to)?;
-            to.rewind()?;
-            file = to;
-        }
-        let mut files = BTreeMap::new();
-        let mut archive = tar::Archive::new(&mut file);
-        for entry in archive.entries_with_seek()? {
-            let entry = entry?;
-            let at = normal(Path::new(""), &entry.path()?);
-            let above = at.parent().unwrap_or(Path::new(""));
-            let place = match (entry.header().entry_type(), entry.link_name()?) {
-                (EntryType::Symlink, Some(to)) => Place::SameAs(normal(above, &to)),
-                (EntryType::Link, Some(to)) => Place::SameAs(normal(Path::new(""), &to)),
-                (EntryType::Directory, _) => continue,
-                _ => Place::At {
-                    offset: entry.raw_file_position(),
-                    len: entry.size(),
-                },
-            };
-            files.insert(at, place);
-        }
+    pub(crate) fn open(mut file: File) -> Faulty<Self> {
+        // The tar crate's messages quote the malformed header, which is binary
+        let files = list(&mut file).map_err(|e| match e.raw_os_error() {
+            Some(_) => e.into(),
+            None => Fault::invalid("not a tar archive, or a damaged one"),
+        })?;
         Ok(Self { file, files })
     }
 
-    /// One file of it.
-    pub(crate) fn read(&self, path: &Path) -> io::Result<impl Read> {
+    pub(crate) fn read(&self, path: &Path) -> Faulty<Section<'_>> {
         let mut at = path;
-        // A chain of links is not longer than the list, or it is a ring
-        for _ in 0..=self.files.len() {
+        for _ in 0..MAX_LINK_HOPS {
             match self.files.get(at) {
                 None => break,
                 Some(Place::SameAs(to)) => at = to,
-                Some(Place::At { offset, len }) => {
-                    let mut file = self.file.try_clone()?;
-                    file.seek(SeekFrom::Start(*offset))?;
-                    return Ok(file.take(*len));
+                Some(&Place::At { offset, len }) => {
+                    let file = &self.file;
+                    if offset.saturating_add(len) > file.metadata()?.len() {
+                        let why = format!("the archive is truncated in {}", path.display());
+                        return Err(Fault::invalid(why));
+                    }
+                    return Ok(Section { file, offset, len });
                 }
             }
         }
-        Err(bad(format!("{} is missing in it", path.display())))
+        let why = format!("{} is missing from the archive", path.display());
+        Err(Fault::invalid(why))
     }
 
-    pub(crate) fn text(&self, path: &Path) -> io::Result<Vec<u8>> {
+    /// Returns the images for this machine.
+    pub(crate) fn images(&self) -> Faulty<Vec<Found>> {
+        let has = |name: &str| self.files.contains_key(Path::new(name));
+        match (has("manifest.json"), has("index.json")) {
+            (false, false) => Err(Fault::invalid(
+                "the archive has neither manifest.json nor index.json: \
+                 expected the output of `docker save` or an OCI layout",
+            )),
+            (false, true) => self.layout(),
+            (true, false) => self.docker(),
+            (true, true) => {
+                // Docker's list has the names, and only the layout has the digests
+                let layout = self.layout().inspect_err(|error| {
+                    tracing::warn!(%error, "index.json is unusable: importing without digests");
+                });
+                let layout = layout.unwrap_or_default();
+                let mut found = self.docker()?;
+                for image in &mut found {
+                    if let Some(same) = layout.iter().find(|l| l.config == image.config) {
+                        image.digests.clone_from(&same.digests);
+                    }
+                }
+                Ok(found)
+            }
+        }
+    }
+
+    fn docker(&self) -> Faulty<Vec<Found>> {
+        let text = self.document(Path::new("manifest.json"))?;
+        let all: Vec<DockerManifest> = serde_json::from_slice(&text)
+            .map_err(|e| Fault::invalid(format!("manifest.json: {e}")))?;
+        let top = Path::new("");
+        let found = all.into_iter().map(|m| {
+            let layers = m.layers.iter().flatten();
+            Ok(Found {
+                names: m.repo_tags.unwrap_or_default(),
+                digests: Vec::new(),
+                config: self.document(&normal(top, &m.config))?,
+                layers: layers.map(|l| (normal(top, l), None)).collect(),
+            })
+        });
+        found.collect()
+    }
+
+    fn layout(&self) -> Faulty<Vec<Found>> {
+        let text = self.document(Path::new("index.json"))?;
+        let Document::Index(entries) = Document::parse(&text)? else {
+            return Err(Fault::invalid("index.json is not an index"));
+        };
+        // The entries of one name are the platforms of one image; those without are each an image
+        let mut groups: BTreeMap<Result<String, usize>, Vec<Descriptor>> = BTreeMap::new();
+        for (i, entry) in entries.into_iter().enumerate() {
+            let key = name(&entry).ok_or(i);
+            groups.entry(key).or_default().push(entry);
+        }
+        let (mut found, mut foreign) = (Vec::new(), None);
+        for entries in groups.into_values() {
+            match self.follow(entries) {
+                Ok(image) => found.push(image),
+                Err(e) if e.failure == ImageFailure::WrongPlatform => foreign = Some(e),
+                Err(e) => return Err(e),
+            }
+        }
+        match foreign {
+            Some(fault) if found.is_empty() => Err(fault),
+            _ => Ok(found),
+        }
+    }
+
+    /// Follows indexes to the manifest for this machine.
+    fn follow(&self, mut entries: Vec<Descriptor>) -> Faulty<Found> {
+        let (mut found, host) = (Found::default(), Platform::host());
+        for _ in 0..=MAX_INDEX_DEPTH {
+            let entry = manifest::choose(&entries, &host)?;
+            if found.names.is_empty() {
+                found.names.extend(name(entry));
+            }
+            found.digests.push(entry.digest.clone());
+            match Document::parse(&self.blob(entry)?)? {
+                Document::Index(inner) => entries = inner,
+                Document::Manifest(manifest) => {
+                    manifest.check_runnable()?;
+                    found.config = self.blob(&manifest.config)?;
+                    let layers = manifest.layers.into_iter();
+                    found.layers = layers.map(|l| (blob_path(&l), Some(l.digest))).collect();
+                    return Ok(found);
+                }
+            }
+        }
+        Err(Fault::invalid("indexes are nested too deeply"))
+    }
+
+    fn blob(&self, descriptor: &Descriptor) -> Faulty<Vec<u8>> {
+        let content = self.document(&blob_path(descriptor))?;
+        descriptor.verify(&content)?;
+        Ok(content)
+    }
+
+    fn document(&self, path: &Path) -> Faulty<Vec<u8>> {
+        let mut section = self.read(path)?;
+        if section.len > MAX_DOCUMENT_BYTES {
+            let why = format!("{} is over {MAX_DOCUMENT_BYTES} bytes", path.display());
+            return Err(Fault::invalid(why));
+        }
         let mut text = Vec::new();
-        self.read(path)?.take(LONGEST).read_to_end(&mut text)?;
+        section.read_to_end(&mut text)?;
         Ok(text)
     }
+}
 
-    /// The images in it that are for this machine.
-    pub(crate) fn images(&self) -> io::Result<Vec<Found>> {
-        if self.files.contains_key(Path::new("manifest.json")) {
-            return self.docker();
-        }
-        if !self.files.contains_key(Path::new("index.json")) {
-            return Err(bad("neither manifest.json nor index.json is in it"));
-        }
-        let mut found = Vec::new();
-        self.index(Path::new("index.json"), &[], &mut found)?;
-        match found.is_empty() {
-            true => Err(bad(format!("no image for {}", architecture()))),
-            false => Ok(found),
-        }
+fn list(file: &mut File) -> io::Result<BTreeMap<PathBuf, Place>> {
+    file.rewind()?;
+    let mut files = BTreeMap::new();
+    for entry in tar::Archive::new(file).entries_with_seek()? {
+        let entry = entry?;
+        let at = normal(Path::new(""), &entry.path()?);
+        let above = at.parent().unwrap_or(Path::new(""));
+        let place = match (entry.header().entry_type(), entry.link_name()?) {
+            (EntryType::Symlink, Some(to)) => Place::SameAs(normal(above, &to)),
+            (EntryType::Link, Some(to)) => Place::SameAs(normal(Path::new(""), &to)),
+            (EntryType::Directory, _) => continue,
+            _ => Place::At {
+                offset: entry.raw_file_position(),
+                len: entry.size(),
+            },
+        };
+        files.insert(at, place);
     }
+    Ok(files)
+}
 
-    fn docker(&self) -> io::Result<Vec<Found>> {
-        let text = self.text(Path::new("manifest.json"))?;
-        let all: Vec<DockerManifest> = serde_json::from_slice(&text)?;
-        let found = all.into_iter().map(|m| Found {
-            names: m.repo_tags.unwrap_or_default(),
-            config: normal(Path::new(""), &m.config),
-            layers: m.layers.iter().map(|l| normal(Path::new(""), l)).collect(),
-        });
-        Ok(found.collect())
-    }
+fn name(entry: &Descriptor) -> Option<String> {
+    let annotations = entry.annotations.as_ref()?;
+    let full = annotations.get("io.containerd.image.name");
+    (full.or_else(|| annotations.get("org.opencontainers.image.ref.name"))).cloned()
+}
 
-    /// Follows an index, and indexes in it, to manifests for this machine.
-    fn index(&self, path: &Path, names: &[String], found: &mut Vec<Found>) -> io::Result<()> {
-        let index: Index = serde_json::from_slice(&self.text(path)?)?;
-        for entry in index.manifests {
-            let said = entry.annotations.get("io.containerd.image.name");
-            let said = said.or_else(|| entry.annotations.get("org.opencontainers.image.ref.name"));
-            let names: Vec<_> = names.iter().chain(said).cloned().collect();
-            let blob = self.blob(&entry.digest)?;
-            if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
-                self.index(&blob, &names, found)?;
-                continue;
-            }
-            let fits = entry
-                .platform
-                .is_none_or(|p| p.os == "linux" && p.architecture == architecture());
-            if !fits {
-                continue;
-            }
-            let manifest: Manifest = serde_json::from_slice(&self.text(&blob)?)?;
-            let layers = manifest.layers.iter().map(|l| self.blob(&l.digest));
-            found.push(Found {
-                names,
-                config: self.blob(&manifest.config.digest)?,
-                layers: layers.collect::<io::Result<_>>()?,
-            });
-        }
-        Ok(())
-    }
-
-    /// Where a blob is. What is small enough to be read whole is checked against its digest; layers are later.
-    fn blob(&self, digest: &str) -> io::Result<PathBuf> {
-        let (kind, sum) = digest
-            .split_once(':')
-            .ok_or_else(|| bad(format!("bad digest {digest}")))?;
-        let path = normal(Path::new("blobs"), &Path::new(kind).join(sum));
-        let small = matches!(self.files.get(&path), Some(Place::At { len, .. }) if *len < LONGEST);
-        if small && kind == "sha256" {
-            let is = digest::digest(&digest::SHA256, &self.text(&path)?);
-            if hex(is.as_ref()) != sum {
-                return Err(bad(format!("{digest} is not what it should be")));
-            }
-        }
-        Ok(path)
-    }
+fn blob_path(descriptor: &Descriptor) -> PathBuf {
+    Path::new("blobs").join(descriptor.digest.replace(':', "/"))
 }
 
 /// The path without `.`, `..` and a leading slash: only ever a name in the archive.
@@ -193,153 +236,74 @@ fn normal(from: &Path, path: &Path) -> PathBuf {
     at
 }
 
-/// This machine's architecture in Go's words, which images use.
-pub(crate) fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        "powerpc64" => "ppc64le",
-        other => other,
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct DockerManifest {
-    config: PathBuf,
-    repo_tags: Option<Vec<String>>,
-    layers: Vec<PathBuf>,
-}
-
-#[derive(Deserialize)]
-struct Index {
-    manifests: Vec<IndexEntry>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct IndexEntry {
-    #[serde(default)]
-    media_type: String,
-    digest: String,
-    #[serde(default)]
-    annotations: BTreeMap<String, String>,
-    platform: Option<Platform>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    architecture: String,
-    os: String,
-}
-
-#[derive(Deserialize)]
-struct Manifest {
-    config: Blob,
-    layers: Vec<Blob>,
-}
-
-#[derive(Deserialize)]
-struct Blob {
-    digest: String,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::digest::sha256;
+    use serde_json::json;
     use std::io::Write;
 
-    fn sum(bytes: &[u8]) -> String {
-        format!(
-            "sha256:{}",
-            hex(digest::digest(&digest::SHA256, bytes).as_ref())
-        )
-    }
-
-    /// An archive with blobs under their digests and other files under their names.
-    fn pack(blobs: &[&str], files: &[(&str, &str)]) -> Vec<u8> {
+    /// A layout with a nested index, and the digests of that index and of the manifest.
+    fn layout(architecture: &str, docker_too: bool) -> (Vec<u8>, [String; 2]) {
+        let sum = |text: &str| sha256(text.as_bytes());
+        let path = |text: &str| format!("blobs/{}", sum(text).replace(':', "/"));
+        let manifest = json!({"config": {"digest": sum("{}")}, "layers": [{"digest": sum("x")}]});
+        let manifest = manifest.to_string();
+        let inner = json!({"manifests": [
+            {"digest": sum("absent"), "platform": {"os": "linux", "architecture": "other"}},
+            {"digest": sum(&manifest), "platform": {"os": "linux", "architecture": architecture}},
+        ]});
+        let inner = inner.to_string();
+        let names =
+            json!({"io.containerd.image.name": "x:1", "org.opencontainers.image.ref.name": "1"});
+        let index = json!({"manifests": [{"digest": sum(&inner), "annotations": names}]});
+        let blobs = ["{}", "x", &manifest, &inner].map(|blob| (path(blob), blob.to_owned()));
+        let mut files = Vec::from(blobs);
+        files.push(("index.json".into(), index.to_string()));
+        if docker_too {
+            let list = json!([{"Config": path("{}"), "RepoTags": ["x:1"], "Layers": [path("x")]}]);
+            files.push(("manifest.json".into(), list.to_string()));
+        }
         let mut tar = tar::Builder::new(Vec::new());
-        let blobs = blobs.iter().map(|blob| {
-            let name = sum(blob.as_bytes()).replace(':', "/");
-            (format!("blobs/{name}"), *blob)
-        });
-        let files = files.iter().map(|(name, text)| ((*name).to_owned(), *text));
-        for (name, text) in blobs.chain(files) {
+        for (name, text) in files {
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
-            header.set_mode(0o644);
             tar.append_data(&mut header, name, text.as_bytes()).unwrap();
         }
-        tar.into_inner().unwrap()
+        (tar.into_inner().unwrap(), [sum(&inner), sum(&manifest)])
     }
 
-    fn layout(architecture: &str) -> Vec<u8> {
-        let manifest = format!(
-            r#"{{"config":{{"digest":"{}"}},"layers":[{{"digest":"{}"}}]}}"#,
-            sum(b"{}"),
-            sum(b"layer")
-        );
-        let inner = format!(
-            r#"{{"manifests":[{{"mediaType":"application/vnd.oci.image.manifest.v1+json","digest":"{}","platform":{{"os":"linux","architecture":"{architecture}"}}}}]}}"#,
-            sum(manifest.as_bytes())
-        );
-        let index = format!(
-            r#"{{"manifests":[{{"mediaType":"application/vnd.oci.image.index.v1+json","digest":"{}","annotations":{{"io.containerd.image.name":"docker.io/library/x:1","org.opencontainers.image.ref.name":"1"}}}}]}}"#,
-            sum(inner.as_bytes())
-        );
-        pack(
-            &["{}", "layer", &manifest, &inner],
-            &[("index.json", &index)],
-        )
-    }
-
-    fn read(bytes: &[u8]) -> io::Result<Vec<Found>> {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.tar");
-        std::fs::write(&path, bytes).unwrap();
-        Archive::open(&path, dir.path())?.images()
+    fn read(bytes: &[u8]) -> Faulty<Vec<Found>> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        Archive::open(file)?.images()
     }
 
     #[test]
-    fn an_oci_layout_is_followed_to_this_machines_image() {
-        let found = read(&layout(architecture())).unwrap();
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].names, ["docker.io/library/x:1"]);
-        assert!(found[0].layers[0].starts_with("blobs/sha256"));
-        assert!(read(&layout("s390x")).is_err());
+    fn layout_yields_this_machines_image_with_its_digests() {
+        for docker_too in [false, true] {
+            let (bytes, digests) = layout(&Platform::host().architecture, docker_too);
+            let found = read(&bytes).unwrap();
+            assert_eq!(found.len(), 1);
+            assert_eq!(found[0].names, ["x:1"]);
+            assert_eq!(found[0].digests, digests);
+            assert!(found[0].layers[0].0.starts_with("blobs/sha256"));
+        }
+        let foreign = read(&layout("mips", false).0).unwrap_err();
+        assert_eq!(foreign.failure, ImageFailure::WrongPlatform);
     }
 
     #[test]
-    fn gzip_makes_no_difference() {
-        let plain = layout(architecture());
-        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        gzip.write_all(&plain).unwrap();
-        assert_eq!(
-            read(&gzip.finish().unwrap()).unwrap(),
-            read(&plain).unwrap()
-        );
-    }
-
-    #[test]
-    fn a_blob_that_is_not_its_digest_is_refused() {
-        let mut bytes = layout(architecture());
+    fn manifest_that_does_not_match_its_digest_is_refused() {
+        let (mut bytes, _) = layout(&Platform::host().architecture, false);
         let at = bytes.windows(9).position(|w| w == b"\"config\":").unwrap();
         bytes[at + 1] = b'k';
-        assert!(
-            read(&bytes)
-                .unwrap_err()
-                .to_string()
-                .contains("is not what it should be")
-        );
+        assert!(read(&bytes).unwrap_err().why.contains("digest mismatch"));
     }
 
     #[test]
-    fn what_is_no_image_says_so() {
-        assert!(read(b"").is_err());
-        assert!(read(&pack(&[], &[("x", "y")])).is_err());
-        let broken = r#"[{"Config":"c","Layers":["a"]}]"#;
-        let archive = pack(&[], &[("manifest.json", broken)]);
-        assert_eq!(read(&archive).unwrap()[0].config, Path::new("c"));
+    fn files_that_are_not_image_archives_are_refused() {
+        assert!(read(b"").unwrap_err().why.contains("neither manifest.json"));
+        assert!(read(&[b'x'; 2048]).unwrap_err().why.contains("not a tar"));
     }
 }

@@ -1,12 +1,21 @@
-use crate::{archive::architecture, layer::hex};
-use luthier_runtime::ImageFailure;
+use crate::{
+    digest::sha256,
+    fault::{Fault, Faulty},
+    platform::Platform,
+};
+use luthier_runtime::{ImageFailure, ImageReference};
 use serde::Deserialize;
 
-/// What an image says of itself (OCI image specification, "Image Configuration"), as far as it is used.
+/// More than the options of one overlayfs mount can name.
+const MAX_LAYERS: usize = 256;
+
+/// The used part of an image's configuration (OCI image specification, "Image Configuration").
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct ImageConfig {
     #[serde(default)]
     architecture: String,
+    #[serde(default)]
+    os: String,
     #[serde(default)]
     config: Option<Execution>,
     rootfs: RootFs,
@@ -14,7 +23,7 @@ pub(crate) struct ImageConfig {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 struct RootFs {
-    diff_ids: Vec<String>,
+    diff_ids: Option<Vec<String>>,
 }
 
 /// How containers of an image run unless told otherwise.
@@ -32,29 +41,39 @@ pub(crate) struct Execution {
 }
 
 impl ImageConfig {
-    /// Reads it, and answers the image's id, which is its digest.
-    pub(crate) fn read(text: &[u8]) -> Result<(Self, String), (ImageFailure, String)> {
-        let config: Self = serde_json::from_slice(text)
-            .map_err(|e| (ImageFailure::Invalid, format!("its configuration: {e}")))?;
-        if !config.architecture.is_empty() && config.architecture != architecture() {
-            let why = format!("it is for {}", config.architecture);
-            return Err((ImageFailure::WrongPlatform, why));
+    /// Parses a configuration for this machine, and returns it with its digest, the image's id.
+    pub(crate) fn read(text: &[u8]) -> Faulty<(Self, String)> {
+        let malformed = |why: String| Fault::invalid(format!("malformed configuration: {why}"));
+        let utf8 = str::from_utf8(text).map_err(|e| malformed(e.to_string()))?;
+        let config: Self = serde_json::from_str(utf8).map_err(|e| malformed(e.to_string()))?;
+        let (host, os, architecture) = (Platform::host(), &config.os, &config.architecture);
+        let fits = (os.is_empty() || *os == host.os)
+            && (architecture.is_empty() || host.has_architecture(architecture));
+        if !fits {
+            let why = format!("wanted {host}, the image is for {os:.30}/{architecture:.30}");
+            return Err(Fault::new(ImageFailure::WrongPlatform, why));
         }
-        // They become names of folders
-        let is_digest = |d: &String| {
-            let sum = d.strip_prefix("sha256:").unwrap_or_default();
-            sum.len() == 64 && sum.bytes().all(|b| b.is_ascii_hexdigit())
-        };
-        if let Some(bad) = config.layers().iter().find(|d| !is_digest(d)) {
-            return Err((ImageFailure::Invalid, format!("bad digest {bad}")));
+        if config.layers().len() > MAX_LAYERS {
+            return Err(Fault::invalid(format!("over {MAX_LAYERS} layers")));
         }
-        let digest = ring::digest::digest(&ring::digest::SHA256, text);
-        Ok((config, format!("sha256:{}", hex(digest.as_ref()))))
+        if let Some(bad) = (config.layers().iter()).find(|d| !ImageReference::is_digest(d)) {
+            return Err(malformed(format!("bad diff id {bad:.150}")));
+        }
+        Ok((config, sha256(text)))
+    }
+
+    pub(crate) fn check_layer_count(&self, in_manifest: usize) -> Faulty<()> {
+        match self.layers().len() {
+            own if own == in_manifest => Ok(()),
+            own => Err(Fault::invalid(format!(
+                "the manifest has {in_manifest} layers and the configuration {own}"
+            ))),
+        }
     }
 
     /// The digests of its layers as plain archives, lowest first.
     pub(crate) fn layers(&self) -> &[String] {
-        &self.rootfs.diff_ids
+        self.rootfs.diff_ids.as_deref().unwrap_or_default()
     }
 
     pub(crate) fn execution(&self) -> Execution {

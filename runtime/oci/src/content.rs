@@ -1,70 +1,71 @@
-//! Images on disk.
+//! The content store: images on disk, shared by any number of processes.
 //!
 //! ```text
-//! images/<id>.json     names and configuration of an image
-//! layers/<digest>/     an unpacked layer; there whole or not at all
-//! containers/<id>/     what a container wrote
-//! ingest/              what is being unpacked; emptied at start
+//! images/<id>.json     an image's record; the directory's flock guards all records and leases
+//! layers/<name>/       an unpacked layer
+//! containers/<id>/     a container's writable layer; its file `layers` pins the layers it uses
+//! ingest/              leases: work in progress, and layers being removed
 //! ```
+//!
+//! A layer is synced before it is renamed into `layers`, and a record is written after its layers.
+//! Removal goes the other way round. So after a crash each record has all its layers, whole.
+//! Every function here may block.
 
-use crate::{archive::Archive, config::ImageConfig, layer};
-use luthier_runtime::{Error, ErrorKind, ImageFailure, Result};
-use serde::{Deserialize, Serialize};
+mod lease;
+mod record;
+
+pub(crate) use lease::Lease;
+pub(crate) use record::{Label, Record};
+
+use crate::{fault::Faulty, layer};
+use luthier_runtime::{Error, ImageReference, Result};
+use record::Unreadable;
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs::{self, File},
+    io::{self, ErrorKind, Read},
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
-/// Images and their layers in a folder.
+/// A layer with more files and directories than this is synced with its whole file system.
+const MAX_SINGLE_SYNCS: usize = 64;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Content {
     root: PathBuf,
 }
 
-/// An image that is there whole.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    pub(crate) id: String,
-    /// Full names with tags.
-    pub(crate) names: Vec<String>,
-    /// Bytes of its layers' files.
-    pub(crate) size: u64,
-    /// As the image has it.
-    pub(crate) config: String,
-}
-
-impl Stored {
-    pub(crate) fn config(&self) -> Result<ImageConfig> {
-        let read = ImageConfig::read(self.config.as_bytes());
-        read.map(|(config, _)| config)
-            .map_err(|(failure, why)| failed(&self.id, failure, why))
-    }
-}
-
-pub(crate) fn failed(image: &str, failure: ImageFailure, why: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Image(failure, why.into()), "use", image)
-}
-
-/// The full form of an image's name: `busybox` is `docker.io/library/busybox:latest`.
-pub(crate) fn full_name(image: &str) -> Result<String> {
-    match oci_spec::distribution::Reference::try_from(image) {
-        Ok(reference) => Ok(reference.whole()),
-        Err(e) => Err(failed(image, ImageFailure::InvalidName, e.to_string())),
-    }
+/// All records, read under the store's lock.
+struct Catalog {
+    /// Newest first. No two have a name in common.
+    records: Vec<Record>,
+    /// The positions of those that still have a name on disk that a newer one has taken.
+    stale: Vec<usize>,
+    damaged: Vec<(PathBuf, String)>,
+    /// Records that may be intact but cannot be read. Their layers are unknown.
+    unknown: Vec<(PathBuf, String)>,
+    _lock: File,
 }
 
 impl Content {
-    /// Makes the folders, and empties what was cut short.
+    /// Creates the directories, and removes damaged records and what a crash left.
     pub(crate) fn open(root: PathBuf) -> io::Result<Self> {
-        let _ = fs::remove_dir_all(root.join("ingest"));
-        for folder in ["images", "layers", "containers", "ingest"] {
-            fs::create_dir_all(root.join(folder))?;
-        }
+        let mut builder = fs::DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(&root)?;
         // Images may hold what not every user of the node may read
-        let only_owner = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        fs::set_permissions(&root, only_owner)?;
-        Ok(Self { root })
+        fs::set_permissions(&root, fs::Permissions::from_mode(0o700))?;
+        let root = std::path::absolute(root)?;
+        if !root.join("ingest").is_dir() {
+            for directory in ["images", "layers", "containers", "ingest"] {
+                fs::create_dir_all(root.join(directory))?;
+            }
+            root.ancestors().take(2).try_for_each(sync)?;
+        }
+        let content = Self { root };
+        fs::create_dir_all(content.containers())?;
+        content.collect();
+        Ok(content)
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -75,170 +76,280 @@ impl Content {
         self.root.join("containers")
     }
 
-    /// Where the layer of that digest is unpacked, in a folder with a short name: overlayfs takes only so many letters.
-    pub(crate) fn layer(&self, digest: &str) -> PathBuf {
-        self.root.join("layers").join(short(digest))
+    /// Returns a layer's directory. Names are short: overlayfs takes one page of options.
+    pub(crate) fn layer(&self, name: &str) -> PathBuf {
+        self.root.join("layers").join(name)
     }
 
-    /// Takes in all images of an archive, and answers their ids.
-    pub(crate) fn import(&self, path: &Path) -> Result<Vec<String>> {
-        let name = path.display().to_string();
-        let text = |e: io::Error| failed(&name, failure(&e), e.to_string());
-        let ingest = self.root.join("ingest");
-        let archive = Archive::open(path, &ingest).map_err(text)?;
-        let mut ids = Vec::new();
-        for found in archive.images().map_err(text)? {
-            let config = archive.text(&found.config).map_err(text)?;
-            let (read, id) =
-                ImageConfig::read(&config).map_err(|(failure, why)| failed(&name, failure, why))?;
-            if read.layers().len() != found.layers.len() {
-                let why = "its manifest and configuration do not have the same layers";
-                return Err(failed(&name, ImageFailure::Invalid, why));
-            }
-            for (digest, layer) in read.layers().iter().zip(&found.layers) {
-                let add = || self.add_layer(digest, archive.read(layer)?);
-                add().map_err(text)?;
-            }
-            let sizes = read.layers().iter().map(|l| size(&self.layer(l)));
-            let mut names = Vec::new();
-            for name in &found.names {
-                names.push(full_name(name)?);
-            }
-            self.add(Stored {
-                id: id.clone(),
-                names,
-                size: sizes.sum(),
-                config: String::from_utf8_lossy(&config).into_owned(),
-            })
-            .map_err(text)?;
-            ids.push(id);
-        }
-        Ok(ids)
+    pub(crate) fn images(&self) -> io::Result<Vec<Record>> {
+        let mut records = self.catalog(self.lock(File::lock_shared)?)?.records;
+        records.retain(|record| self.is_whole(record));
+        records.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(records)
     }
 
-    fn add_layer(&self, digest: &str, from: impl io::Read) -> io::Result<()> {
-        let place = self.layer(digest);
-        if place.is_dir() {
+    /// Finds an image by reference or id.
+    pub(crate) fn find(&self, image: &str) -> Result<Option<Record>> {
+        let key = key(image)?;
+        let all = self.images().map_err(|e| Error::failed("find", image, e))?;
+        Ok(all.into_iter().find(|record| matches(record, &key)))
+    }
+
+    /// Finds an image and keeps its layers, even if it is removed, until the lease is dropped.
+    pub(crate) fn find_leased(&self, image: &str) -> Result<Option<(Record, Lease)>> {
+        let key = key(image)?;
+        let leased = || {
+            let catalog = self.catalog(self.lock(File::lock)?)?;
+            let mut records = catalog.records.iter();
+            let Some(found) = records.find(|r| matches(r, &key) && self.is_whole(r)) else {
+                return Ok(None);
+            };
+            let lease = Lease::new(&self.ingest(), &found.layers)?;
+            Ok(Some((found.clone(), lease)))
+        };
+        leased().map_err(|e: io::Error| Error::failed("find", image, e))
+    }
+
+    /// Returns a work directory that keeps these layers, present or to come, from collection.
+    pub(crate) fn lease(&self, layers: &[String]) -> io::Result<Lease> {
+        let _lock = self.lock(File::lock)?;
+        Lease::new(&self.ingest(), layers)
+    }
+
+    /// Unpacks the last of `layers` over the others, which are present. `lease` pins them all.
+    pub(crate) fn add_layer(
+        &self,
+        lease: &Lease,
+        layers: &[String],
+        diff_id: &str,
+        from: impl Read,
+    ) -> io::Result<()> {
+        let Some((name, lower)) = layers.split_last() else {
             return Ok(());
-        }
-        let new = self.root.join("ingest").join(short(digest));
-        let _ = fs::remove_dir_all(&new);
+        };
+        let lower: Vec<_> = lower.iter().map(|name| self.layer(name)).collect();
+        let new = lease.path().join(name);
         fs::create_dir(&new)?;
-        let is = layer::unpack(from, &new)?;
-        if digest != format!("sha256:{is}") {
-            let why = format!("a layer is sha256:{is} and should be {digest}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
+        let added = layer::unpack(from, diff_id, &new, &lower)
+            .and_then(|()| sync_tree(&new))
+            .and_then(|()| fs::rename(&new, self.layer(name)));
+        if added.is_err() {
+            // The lease retries this, and logs a failure
+            let _ = fs::remove_dir_all(&new);
         }
-        fs::rename(new, place)
+        match added {
+            // Another process was faster
+            Err(e) if e.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+            other => other,
+        }
     }
 
-    /// Adds an image; its names are no other image's any more.
-    fn add(&self, mut image: Stored) -> io::Result<()> {
-        for mut other in self.images()? {
-            if other.id == image.id {
-                image.names.append(&mut other.names);
-                continue;
-            }
-            let before = other.names.len();
-            other.names.retain(|name| !image.names.contains(name));
-            if other.names.len() < before {
-                self.write(&other)?;
+    /// Records an image whose layers are present and leased. Its tags leave other images.
+    pub(crate) fn add(&self, image: &Record, labels: &[Label]) -> Faulty<Record> {
+        let catalog = self.settled()?;
+        let path = self.record_path(&image.id);
+        if let Some((_, why)) = catalog.unknown.iter().find(|(p, _)| *p == path) {
+            return Err(io::Error::other(format!("{}: {why}", path.display())).into());
+        }
+        let old = catalog.records.iter().find(|r| r.id == image.id);
+        let mut new = old.unwrap_or(image).clone();
+        if old.is_none_or(|old| old.layers != image.layers) {
+            new.layers.clone_from(&image.layers);
+            new.size = 0;
+            for layer in &image.layers {
+                walk(&self.layer(layer), |_, file| {
+                    new.size += file.blocks() * 512
+                })?;
             }
         }
-        image.names.sort();
-        image.names.dedup();
-        self.write(&image)
+        labels.iter().for_each(|label| new.label(label));
+        if old == Some(&new) {
+            return Ok(new);
+        }
+        new.sequence = catalog.records.first().map_or(0, |r| r.sequence) + 1;
+        sync(&self.root.join("layers"))?;
+        self.write(&new)?;
+        drop(catalog);
+        self.collect();
+        Ok(new)
     }
 
-    fn write(&self, image: &Stored) -> io::Result<()> {
-        let new = self.root.join("ingest").join("image.json");
-        fs::write(&new, serde_json::to_vec(image)?)?;
-        fs::rename(new, self.record(&image.id))
+    /// Removes a name or digest, and the image with its last name or when given its id. Returns
+    /// whether there was such an image.
+    pub(crate) fn remove(&self, image: &str) -> Result<bool> {
+        let key = key(image)?;
+        let removed = || {
+            let catalog = self.settled()?;
+            let Some(found) = catalog.records.iter().find(|r| matches(r, &key)) else {
+                return Ok(false);
+            };
+            let mut rest = found.clone();
+            rest.forget(&key);
+            if found.id == key || rest.names.is_empty() {
+                fs::remove_file(self.record_path(&found.id))?;
+                sync(&self.root.join("images"))?;
+            } else {
+                self.write(&rest)?;
+            }
+            drop(catalog);
+            self.try_collect().map(|()| true)
+        };
+        removed().map_err(|e| Error::failed("remove", image, e))
     }
 
-    fn record(&self, id: &str) -> PathBuf {
+    /// Removes damaged records, leftovers, and layers that no image, container or lease uses.
+    pub(crate) fn collect(&self) {
+        if let Err(error) = self.try_collect() {
+            tracing::warn!(root = %self.root.display(), %error, "cannot remove unused layers");
+        }
+    }
+
+    fn try_collect(&self) -> io::Result<()> {
+        // Declared first so that it is dropped last: files are removed without the store's lock
+        let mut garbage = Vec::new();
+        let catalog = self.settled()?;
+        for (path, why) in &catalog.damaged {
+            tracing::warn!(path = %path.display(), why, "removing a damaged image record");
+            fs::remove_file(path)?;
+        }
+        // Leases before containers: a new container's lease ends after it has listed its layers
+        let (leftovers, pins) = Lease::survey(&self.ingest())?;
+        garbage.extend(leftovers);
+        if let Some((path, why)) = catalog.unknown.first() {
+            return Err(io::Error::other(format!("{}: {why}", path.display())));
+        }
+        let mut used = BTreeSet::from_iter(pins);
+        used.extend(catalog.records.iter().flat_map(|r| r.layers.clone()));
+        for container in fs::read_dir(self.containers())? {
+            match fs::read_to_string(container?.path().join("layers")) {
+                Ok(listed) => used.extend(listed.lines().map(str::to_owned)),
+                Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        let layers = self.root.join("layers");
+        let mut trash = Vec::new();
+        for layer in fs::read_dir(&layers)? {
+            let layer = layer?;
+            if !used.contains(&*layer.file_name().to_string_lossy()) {
+                trash.push(Lease::trash(&self.ingest(), &layer.path())?);
+            }
+        }
+        // Or a power cut could bring back the name of a half-removed layer
+        if !trash.is_empty() {
+            sync(&layers)?;
+        }
+        garbage.extend(trash);
+        Ok(())
+    }
+
+    fn lock(&self, how: fn(&File) -> io::Result<()>) -> io::Result<File> {
+        let directory = File::open(self.root.join("images"))?;
+        how(&directory)?;
+        Ok(directory)
+    }
+
+    /// Takes the exclusive lock, and completes the moves of names between records.
+    fn settled(&self) -> io::Result<Catalog> {
+        let catalog = self.catalog(self.lock(File::lock)?)?;
+        for stale in &catalog.stale {
+            self.write(&catalog.records[*stale])?;
+        }
+        Ok(catalog)
+    }
+
+    fn catalog(&self, lock: File) -> io::Result<Catalog> {
+        let (mut records, mut damaged, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+        for entry in fs::read_dir(self.root.join("images"))? {
+            let path = entry?.path();
+            match fs::read(&path).map(|bytes| Record::decode(&bytes)) {
+                Ok(Ok(record)) if self.record_path(&record.id) == path => records.push(record),
+                Ok(Ok(_)) => damaged.push((path, "an interrupted write".into())),
+                Ok(Err(Unreadable::Damaged(why))) => damaged.push((path, why)),
+                Ok(Err(Unreadable::Newer(version))) => {
+                    unknown.push((path, format!("format {version} needs a newer release")));
+                }
+                Err(e) => unknown.push((path, e.to_string())),
+            }
+        }
+        records.sort_by(|a, b| (b.sequence, &b.id).cmp(&(a.sequence, &a.id)));
+        let (mut taken, mut stale) = (BTreeSet::new(), Vec::new());
+        for (i, record) in records.iter_mut().enumerate() {
+            let keys = record.keys().filter(|key| !taken.insert((*key).clone()));
+            let lost: Vec<_> = keys.cloned().collect();
+            lost.iter().for_each(|key| record.forget(key));
+            stale.extend((!lost.is_empty()).then_some(i));
+        }
+        Ok(Catalog {
+            records,
+            stale,
+            damaged,
+            unknown,
+            _lock: lock,
+        })
+    }
+
+    fn is_whole(&self, record: &Record) -> bool {
+        record.layers.iter().all(|name| self.layer(name).is_dir())
+    }
+
+    fn write(&self, record: &Record) -> io::Result<()> {
+        luthier_env::replace_file(&self.record_path(&record.id), &serde_json::to_vec(record)?)
+    }
+
+    fn record_path(&self, id: &str) -> PathBuf {
         let name = id.strip_prefix("sha256:").unwrap_or(id);
         self.root.join("images").join(format!("{name}.json"))
     }
 
-    pub(crate) fn images(&self) -> io::Result<Vec<Stored>> {
-        let mut images = Vec::new();
-        for entry in fs::read_dir(self.root.join("images"))? {
-            images.push(serde_json::from_slice(&fs::read(entry?.path())?)?);
+    fn ingest(&self) -> PathBuf {
+        self.root.join("ingest")
+    }
+}
+
+/// Returns the id, name or repo digest that records are searched for.
+fn key(image: &str) -> Result<String> {
+    match ImageReference::is_digest(image) {
+        true => Ok(image.into()),
+        false => Ok(Record::key(&image.parse()?)),
+    }
+}
+
+fn matches(record: &Record, key: &str) -> bool {
+    record.id == key || record.keys().any(|own| own == key)
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// One syncfs(2) is faster than thousands of fsync(2), but waits for other programs' data too.
+fn sync_tree(root: &Path) -> io::Result<()> {
+    let mut paths = vec![root.to_owned()];
+    walk(root, |path, file| {
+        if (file.is_file() || file.is_dir()) && paths.len() <= MAX_SINGLE_SYNCS {
+            paths.push(path.to_owned());
         }
-        images.sort_by(|a: &Stored, b| a.id.cmp(&b.id));
-        Ok(images)
+    })?;
+    match paths.len() > MAX_SINGLE_SYNCS {
+        true => Ok(nix::unistd::syncfs(File::open(root)?)?),
+        false => paths.iter().try_for_each(|path| sync(path)),
     }
+}
 
-    /// The image of that name or id.
-    pub(crate) fn find(&self, image: &str) -> Result<Option<Stored>> {
-        let all = self.images();
-        let mut all = all.map_err(|e| Error::failed("find", image, e))?;
-        if let Some(i) = all.iter().position(|i| i.id == image) {
-            return Ok(Some(all.swap_remove(i)));
-        }
-        let name = full_name(image)?;
-        Ok(all.into_iter().find(|i| i.names.contains(&name)))
-    }
-
-    /// Removes a name, or an image with all its names, and layers that nobody uses.
-    pub(crate) fn remove(&self, image: &str) -> Result<()> {
-        let Some(mut found) = self.find(image)? else {
-            return Ok(());
-        };
-        let name = full_name(image).unwrap_or_default();
-        found.names.retain(|n| *n != name);
-        let done = match found.id == image || found.names.is_empty() {
-            true => fs::remove_file(self.record(&found.id)).and_then(|()| self.collect()),
-            false => self.write(&found),
-        };
-        done.map_err(|e| Error::failed("remove", image, e))
-    }
-
-    /// Removes layers that are no image's and no container's.
-    fn collect(&self) -> io::Result<()> {
-        let mut used = BTreeSet::new();
-        for image in self.images()? {
-            if let Ok(config) = image.config() {
-                used.extend(config.layers().iter().map(|l| short(l).to_owned()));
+/// Visits everything below a directory, without following symbolic links.
+fn walk(root: &Path, mut visit: impl FnMut(&Path, &fs::Metadata)) -> io::Result<()> {
+    let mut directories = vec![root.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let (path, file) = (entry.path(), entry.metadata()?);
+            visit(&path, &file);
+            if file.is_dir() {
+                directories.push(path);
             }
         }
-        for container in fs::read_dir(self.containers())? {
-            let layers = fs::read_to_string(container?.path().join("layers"));
-            used.extend(layers.unwrap_or_default().lines().map(str::to_owned));
-        }
-        for layer in fs::read_dir(self.root.join("layers"))? {
-            let layer = layer?;
-            if !used.contains(&*layer.file_name().to_string_lossy()) {
-                fs::remove_dir_all(layer.path())?;
-            }
-        }
-        Ok(())
     }
-}
-
-/// The first 96 bits of a digest.
-pub(crate) fn short(digest: &str) -> &str {
-    let sum = digest.split_once(':').map_or(digest, |(_, sum)| sum);
-    sum.get(..24).unwrap_or(sum)
-}
-
-fn failure(e: &io::Error) -> ImageFailure {
-    match e.kind() {
-        io::ErrorKind::NotFound => ImageFailure::NotFound,
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ImageFailure::NoSpace,
-        _ => ImageFailure::Invalid,
-    }
-}
-
-/// Bytes of all files below.
-fn size(folder: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    let all = fs::read_dir(folder).into_iter().flatten().flatten();
-    all.map(|entry| match entry.metadata() {
-        Ok(m) if m.is_dir() => size(&entry.path()),
-        Ok(m) => m.blocks() * 512,
-        Err(_) => 0,
-    })
-    .sum()
+    Ok(())
 }

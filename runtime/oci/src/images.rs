@@ -1,152 +1,90 @@
+//! The image service: archives and registries in front of the content store.
+
 use crate::{
-    content::{Content, Stored, failed, full_name, short},
-    prepare,
+    Registries,
+    content::{Content, Record},
+    fault::{Fault, Faulty},
+    folder::Folder,
+    import, prepare,
+    pull::Puller,
+    store::open_content,
 };
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_runtime::{
-    Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, Kind, Prepared, Preparing,
+    Error, FsUsage, Image, ImageFailure, ImageReference, ImageService, Kind, Prepared, Preparing,
     PullRequest, Result,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::{
-    collections::BTreeMap,
     fs, io,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-/// Images on this machine, and how containers of them are prepared.
+/// The images of this machine, and the [`Kind`] that makes containers of them. Clones share them.
 ///
-/// They come from archives: given to [`import`](Self::import), or found in a folder. Clones share them.
+/// They come from [`import`](Self::import), from a directory of archives and, after
+/// [`with_registries`](Self::with_registries), from registries.
 #[derive(Clone, Debug)]
 pub struct Images {
     env: Env,
     content: Content,
-    archives: PathBuf,
     overlay: bool,
-    /// One import at a time.
-    imported: Arc<tokio::sync::Mutex<BTreeMap<PathBuf, Seen>>>,
-}
-
-/// An archive that was read already.
-#[derive(Debug)]
-struct Seen {
-    len: u64,
-    time: i64,
-    /// Why nothing of it was imported.
-    bad: Option<String>,
+    folder: Arc<tokio::sync::Mutex<Folder>>,
+    puller: Option<Arc<Puller>>,
 }
 
 impl Images {
-    /// Images in the folder `root`, which nobody else uses. Archives that are put into the folder `archives` are taken in
-    /// when an image is looked for.
+    /// Opens the images in the directory `root`. Archives in the directory `archives` are imported
+    /// when an image is missing or pulled.
     ///
     /// # Errors
-    /// Without root: containers of images need it.
+    /// The process is not root, or `root` cannot be used.
     pub fn open(env: Env, root: impl Into<PathBuf>, archives: impl Into<PathBuf>) -> Result<Self> {
-        let root = root.into();
-        let subject = root.display().to_string();
-        if !nix::unistd::geteuid().is_root() {
-            let kind = ErrorKind::Unsupported("containers of images without root".into());
-            return Err(Error::new(kind, "open", subject));
-        }
-        // What an earlier probe left, if it was cut short
-        let _ = umount2(&root.join("ingest/probe/root"), MntFlags::MNT_DETACH);
-        let content = Content::open(root).map_err(|e| Error::failed("open", &subject, e))?;
-        let overlay = probe_overlay(&content.root().join("ingest/probe"));
+        let content = open_content(root.into())?;
+        let overlay = (content.lease(&[])).and_then(|lease| probe_overlay(lease.path()));
         if let Err(e) = &overlay {
             tracing::info!(error = %e, "no overlayfs: each container gets a copy of its image");
         }
         Ok(Self {
+            folder: Arc::new(Folder::new(archives.into(), content.clone()).into()),
             env,
             content,
-            archives: archives.into(),
             overlay: overlay.is_ok(),
-            imported: Arc::default(),
+            puller: None,
         })
     }
 
-    /// Takes in all images of an archive (`docker save`, or an OCI layout), and answers their ids.
+    /// Pulls from registries what no archive has. Without this, nothing is ever dialled.
+    #[must_use]
+    pub fn with_registries(mut self, registries: Registries) -> Self {
+        let puller = Puller::new(self.env.clone(), self.content.clone(), registries);
+        self.puller = Some(Arc::new(puller));
+        self
+    }
+
+    /// Imports all images of an archive (`docker save`, or an OCI layout), and returns their ids.
     ///
     /// # Errors
-    /// [`ErrorKind::Image`].
+    /// [`ErrorKind::Image`](luthier_runtime::ErrorKind::Image).
     pub async fn import(&self, archive: impl Into<PathBuf>) -> Result<Vec<String>> {
-        let _one = self.imported.lock().await;
-        self.take_in(archive.into()).await
+        let path = archive.into();
+        let subject = path.display().to_string();
+        let imported = self.in_store(move |content| {
+            import::file(content, &path).map_err(|e| e.into_error("import", &subject))
+        });
+        Ok(imported.await?.into_iter().map(|i| i.record.id).collect())
     }
 
-    async fn take_in(&self, archive: PathBuf) -> Result<Vec<String>> {
-        let content = self.content.clone();
-        let done = self.env.blocking(move || content.import(&archive)).await;
-        done.map_err(|e| Error::failed("import", "archive", e))?
-    }
-
-    /// Takes in what is new in the folder of archives. One that is bad is told and left alone.
+    /// Imports the archives that are new or changed.
     pub(crate) async fn scan(&self) {
-        let mut imported = self.imported.lock().await;
-        let all = fs::read_dir(&self.archives).into_iter().flatten().flatten();
-        let mut archives: Vec<_> = all.map(|entry| entry.path()).collect();
-        archives.sort();
-        for path in archives {
-            let name = path.to_string_lossy();
-            let is_archive = [".tar", ".tar.gz", ".tgz"]
-                .iter()
-                .any(|e| name.ends_with(e));
-            let Some(is) = fs::metadata(&path)
-                .ok()
-                .filter(|m| m.is_file() && is_archive)
-            else {
-                continue;
-            };
-            let (len, time) = (is.len(), is.mtime());
-            if imported
-                .get(&path)
-                .is_some_and(|s| (s.len, s.time) == (len, time))
-            {
-                continue;
-            }
-            let bad = match self.take_in(path.clone()).await {
-                Ok(ids) => {
-                    tracing::info!(archive = %path.display(), ?ids, "imported");
-                    None
-                }
-                Err(e) => {
-                    tracing::warn!(archive = %path.display(), error = %e, "not imported");
-                    Some(e.to_string())
-                }
-            };
-            imported.insert(path, Seen { len, time, bad });
+        if let Err(error) = self.in_folder(Folder::scan).await {
+            tracing::warn!(%error, "cannot scan the directory of archives");
         }
     }
 
-    /// The image, after a look into the folder of archives if need be.
-    async fn find(&self, image: &str) -> Result<Stored> {
-        if let Some(found) = self.content.find(image)? {
-            return Ok(found);
-        }
-        self.scan().await;
-        if let Some(found) = self.content.find(image)? {
-            return Ok(found);
-        }
-        let mut why = format!(
-            "registries are not asked yet: put an archive of it (docker save) into {}",
-            self.archives.display()
-        );
-        for bad in self
-            .imported
-            .lock()
-            .await
-            .values()
-            .filter_map(|s| s.bad.as_ref())
-        {
-            why += &format!("; {bad}");
-        }
-        Err(failed(image, ImageFailure::NotFound, why))
-    }
-
-    /// Removes what containers wrote that are not among these any more.
+    /// Removes the writable layers of all other containers.
     pub(crate) fn keep_only(&self, containers: &[String]) {
         let all = fs::read_dir(self.content.containers());
         for entry in all.into_iter().flatten().flatten() {
@@ -157,20 +95,68 @@ impl Images {
         }
     }
 
-    fn make_ready(&self, p: &Preparing<'_>, image: &Stored) -> Result<Prepared> {
-        let config = image.config()?;
-        let layers = config.layers().iter().rev();
-        let source = prepare::Source {
-            id: image.id.clone(),
-            execution: config.execution(),
-            layers: layers
-                .map(|l| (short(l).to_owned(), self.content.layer(l)))
-                .collect(),
-            content: self.content.root().to_owned(),
-            own: self.content.containers().join(p.id),
-            overlay: self.overlay,
-        };
-        prepare::container(p, source)
+    async fn in_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Content) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let content = self.content.clone();
+        let done = self.env.blocking(move || work(&content)).await;
+        done.map_err(|e| Error::failed("use", "the image store", e))?
+    }
+
+    async fn in_folder<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Folder) -> T + Send + 'static,
+    ) -> Faulty<T> {
+        let mut folder = self.folder.clone().lock_owned().await;
+        Ok(self.env.blocking(move || work(&mut folder)).await?)
+    }
+
+    /// Looks an image up in the store, and again after a scan of the archives if it is missing.
+    async fn find<T: Send + 'static>(
+        &self,
+        image: &str,
+        lookup: fn(&Content, &str) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        let attempt = |image: String| self.in_store(move |content| lookup(content, &image));
+        if let Some(found) = attempt(image.into()).await? {
+            return Ok(Some(found));
+        }
+        self.scan().await;
+        attempt(image.into()).await
+    }
+
+    /// Returns the id of a stored image, if the request's credentials give access to it.
+    async fn stored(&self, request: &PullRequest) -> Result<String> {
+        let image = &request.image;
+        match self.find(image, Content::find).await? {
+            Some(found) if found.permits(image, request.auth.as_ref()) => Ok(found.id),
+            Some(_) => {
+                let why = "it was pulled with other credentials";
+                Err(Fault::new(ImageFailure::Unauthorized, why).into_error("pull", image))
+            }
+            None => Err(self.missing(image).await),
+        }
+    }
+
+    async fn missing(&self, image: &str) -> Error {
+        let archives = self.folder.lock().await.path().display().to_string();
+        let why = format!("it is not on this node: put an archive (docker save) into {archives}");
+        let fault = Fault::new(ImageFailure::NotFound, why);
+        self.with_hints(fault, image).await
+    }
+
+    /// Adds what may explain why an image that the user has supplied is not used.
+    async fn with_hints(&self, mut fault: Fault, image: &str) -> Error {
+        let name = image.to_owned();
+        let stored = self.in_store(move |content| content.find(&name)).await;
+        if stored.is_ok_and(|found| found.is_some_and(|found| found.permits(image, None))) {
+            fault.why += "; the node has this image, which imagePullPolicy IfNotPresent would use";
+        }
+        for bad in self.folder.lock().await.faults().take(3) {
+            fault.why += &format!("; not imported: {bad}");
+        }
+        fault.into_error("pull", image)
     }
 }
 
@@ -181,8 +167,22 @@ impl Kind for Images {
     }
 
     async fn prepare(&self, p: &Preparing<'_>) -> Result<Prepared> {
-        let image = self.find(&p.container.image).await?;
-        self.make_ready(p, &image)
+        let name = &p.container.image;
+        // The lease keeps the layers until the container has listed them as its own
+        let Some((image, _lease)) = self.find(name, Content::find_leased).await? else {
+            return Err(self.missing(name).await);
+        };
+        let config = (image.parsed_config()).map_err(|e| e.into_error("create", name))?;
+        let layers = image.layers.iter().rev();
+        let source = prepare::Source {
+            id: image.status_id(name).into(),
+            execution: config.execution(),
+            layers: layers.map(|l| (l.clone(), self.content.layer(l))).collect(),
+            content: self.content.root().to_owned(),
+            own: self.content.containers().join(p.id),
+            overlay: self.overlay,
+        };
+        prepare::container(p, source)
     }
 
     async fn release(&self, dir: &Path) -> Result<()> {
@@ -190,12 +190,16 @@ impl Kind for Images {
             return Ok(());
         };
         let own = self.content.containers().join(id);
-        match fs::remove_dir_all(&own) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(Error::failed("remove", own.display().to_string(), e))
+        self.in_store(move |content| {
+            match fs::remove_dir_all(&own) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(Error::failed("remove", own.display().to_string(), e)),
+                // It may have been the last user of a removed image's layers
+                Ok(()) => content.collect(),
             }
-            _ => Ok(()),
-        }
+            Ok(())
+        })
+        .await
     }
 
     fn images(&self) -> Option<&dyn ImageService> {
@@ -206,35 +210,52 @@ impl Kind for Images {
 #[async_trait]
 impl ImageService for Images {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
-        self.find(&request.image).await.map(|found| found.id)
-    }
-
-    async fn status(&self, image: &str) -> Result<Option<Image>> {
-        match self.find(image).await {
-            Ok(found) => Ok(Some(describe(found))),
-            Err(e) if matches!(e.kind, ErrorKind::Image(ImageFailure::NotFound, _)) => Ok(None),
-            Err(e) => Err(e),
+        let image = &request.image;
+        if request.local_only || ImageReference::is_digest(image) {
+            return self.stored(request).await;
+        }
+        let reference = image.parse()?;
+        let key = Record::key(&reference);
+        let archived = self.in_folder(move |folder| folder.pull(&key)).await;
+        if let Some(id) = (archived.flatten()).map_err(|e| e.into_error("pull", image))? {
+            return Ok(id);
+        }
+        let Some(puller) = &self.puller else {
+            return self.stored(request).await;
+        };
+        match puller.pull(&reference, request).await {
+            Ok(record) => Ok(record.id),
+            Err(fault) => Err(self.with_hints(fault, image).await),
         }
     }
 
+    async fn status(&self, image: &str) -> Result<Option<Image>> {
+        let found = self.find(image, Content::find).await?;
+        Ok(found.map(|record| record.describe(image)))
+    }
+
     async fn list(&self) -> Result<Vec<Image>> {
-        let images = self.content.images();
-        let images = images.map_err(|e| Error::failed("list", "images", e))?;
-        Ok(images.into_iter().map(describe).collect())
+        self.in_store(|content| {
+            let records = (content.images()).map_err(|e| Error::failed("list", "images", e))?;
+            Ok(records.iter().map(|r| r.describe(&r.id)).collect())
+        })
+        .await
     }
 
     async fn remove(&self, image: &str) -> Result<()> {
-        let _one = self.imported.lock().await;
-        self.content.remove(image)
+        // Waits for a scan in progress, which would import it again
+        drop(self.folder.lock().await);
+        let image = image.to_owned();
+        self.in_store(move |content| content.remove(&image).map(drop))
+            .await
     }
 
     async fn usage(&self) -> Result<Vec<FsUsage>> {
         let root = self.content.root();
-        let fail = |e: io::Error| Error::failed("measure", root.display().to_string(), e);
-        let disk = nix::sys::statvfs::statvfs(root).map_err(|e| fail(e.into()))?;
-        let images = self.content.images().map_err(fail)?;
+        let disk = nix::sys::statvfs::statvfs(root)
+            .map_err(|e| Error::failed("measure", root.display().to_string(), e))?;
         let mut usage = FsUsage::new(root);
-        usage.used = images.iter().map(|i| i.size).sum();
+        usage.used = self.list().await?.iter().map(|i| i.size).sum();
         usage.capacity = disk.blocks() * disk.fragment_size();
         usage.available = disk.blocks_available() * disk.fragment_size();
         usage.inodes = disk.files();
@@ -243,16 +264,7 @@ impl ImageService for Images {
     }
 }
 
-fn describe(stored: Stored) -> Image {
-    let config = stored.config().unwrap_or_default();
-    let user = config.execution().user.unwrap_or_default();
-    Image::new(stored.id)
-        .with_tags(stored.names)
-        .with_size(stored.size)
-        .with_user(user)
-}
-
-/// Whether layers can be put over each other in this folder.
+/// Checks that overlayfs can be mounted in this directory.
 fn probe_overlay(at: &Path) -> io::Result<()> {
     for folder in ["lower", "upper", "work", "root"] {
         fs::create_dir_all(at.join(folder))?;
@@ -261,14 +273,13 @@ fn probe_overlay(at: &Path) -> io::Result<()> {
     let options = format!("lowerdir={dir}/lower,upperdir={dir}/upper,workdir={dir}/work");
     let (overlay, root) = (Some("overlay"), at.join("root"));
     mount(overlay, &root, overlay, MsFlags::empty(), Some(&*options))?;
-    umount2(&root, MntFlags::MNT_DETACH)?;
-    fs::remove_dir_all(at)
+    Ok(umount2(&root, MntFlags::MNT_DETACH)?)
 }
 
-/// An image's name in full, as it is shown.
+/// Returns the full form of a reference: `busybox` is `docker.io/library/busybox:latest`.
 ///
 /// # Errors
-/// It is no name.
+/// It is not a reference.
 pub fn reference(image: &str) -> Result<String> {
-    full_name(image)
+    Ok(image.parse::<ImageReference>()?.to_string())
 }

@@ -1,285 +1,405 @@
-//! A layer of an image, unpacked into a folder that overlayfs can take as a lower one.
+//! Unpacks a layer into a directory that overlayfs can use as a lower one (OCI image
+//! specification, "Image Layer Filesystem Changeset").
 //!
-//! Invariant: nothing is read, written or removed outside that folder, whatever the archive says. Parents are opened by
-//! the kernel as if the folder was the root of the file system, and the last part of a path is never followed.
+//! Invariant: nothing outside that directory is written or removed, whatever the archive holds.
+//! The kernel resolves parents as if the directory were the root of the file system, and the last
+//! component of a path is never followed.
 
-use crate::attributes;
+mod entries;
+mod lower;
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    attributes,
+    compression::decompressed,
+    digest::Verified,
+    space::{Watch, Watched},
+};
+use entries::Records;
 use nix::{
-    dir::Dir,
     errno::Errno,
-    fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2},
+    fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2},
     sys::stat::{
         FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, makedev, mkdirat, mknodat, utimensat,
     },
     sys::time::TimeSpec,
-    unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat},
+    unistd::{UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat},
 };
-use ring::digest;
 use std::{
-    ffi::{CStr, OsStr, OsString},
-    fs::File,
+    collections::{BTreeMap, BTreeSet},
+    ffi::{CString, OsStr},
+    fs::{self, File},
     io::{self, ErrorKind, Read},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::ffi::OsStrExt,
+        unix::{ffi::OsStrExt, fs::MetadataExt},
     },
     path::{Component, Path, PathBuf},
 };
-use tar::{Archive, Entry, EntryType};
+use tar::{Entry, EntryType};
 
-/// What marks a deleted entry (OCI image specification, "Whiteouts").
-const DELETED: &[u8] = b".wh.";
-/// What marks a folder that hides all below it.
-const OPAQUE: &[u8] = b".wh..wh..opq";
+/// The prefix of a whiteout, which hides an entry of the lower layers.
+const WHITEOUT: &[u8] = b".wh.";
+/// The whiteout that hides all entries of its directory in the lower layers.
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+/// The memory for the directories and whiteouts of one layer, which are finished last.
+const MAX_DEFERRED_BYTES: usize = 128 << 20;
 
-/// Unpacks a layer, plain or gzipped, into an empty folder. Answers the digest of the plain archive.
-pub(crate) fn unpack(layer: impl Read, root: &Path) -> io::Result<String> {
-    let mut plain = Hashed {
-        inner: unzipped(layer)?,
-        digest: digest::Context::new(&digest::SHA256),
+/// Unpacks a plain or compressed layer into the empty directory `root`, and verifies `diff_id`.
+/// `lower` has the unpacked layers below it, lowest first.
+pub(crate) fn unpack(
+    layer: impl Read,
+    diff_id: &str,
+    root: &Path,
+    lower: &[PathBuf],
+) -> io::Result<()> {
+    let plain = Watched(decompressed(layer)?, Watch::new(File::open(root)?));
+    let mut plain = Verified::new(plain, diff_id);
+    let mut layer = Unpacking {
+        root: File::open(root)?.into(),
+        root_path: root,
+        lower,
+        directories: BTreeMap::new(),
+        whiteouts: BTreeSet::new(),
+        deferred_bytes: 0,
     };
-    let root = File::open(root)?.into();
-    let mut folder_times = Vec::new();
-    let mut archive = Archive::new(&mut plain);
-    for entry in archive.entries()? {
-        let mut entry = entry?;
+    entries::for_each(&mut plain, |entry, records| {
         let path = entry.path()?.into_owned();
-        put(&root, &path, &mut entry, &mut folder_times)
-            .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+        (layer.put(&path, entry, records))
+            .map_err(|e| io::Error::new(e.kind(), format!("{:.200}: {e}", path.to_string_lossy())))
+    })?;
+    plain.finish()?;
+    layer.finish()
+}
+
+/// Makes a directory inside another one as if that were the root of the file system.
+pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
+    let parts = (path.components()).filter(|part| matches!(part, Component::Normal(_)));
+    let path: PathBuf = parts.collect();
+    make_directories(&File::open(root)?.into(), &path, |_| Ok(())).map(drop)
+}
+
+struct Unpacking<'a> {
+    root: OwnedFd,
+    root_path: &'a Path,
+    lower: &'a [PathBuf],
+    /// Each directory's mtime; `None` for a parent that has no entry in the archive.
+    directories: BTreeMap<PathBuf, Option<i64>>,
+    /// The paths to hide. Whiteouts apply to lower layers only, wherever they are in the archive.
+    whiteouts: BTreeSet<PathBuf>,
+    deferred_bytes: usize,
+}
+
+struct Ownership {
+    uid: u32,
+    gid: u32,
+    /// `None` for a symbolic link.
+    mode: Option<u32>,
+}
+
+impl Unpacking<'_> {
+    fn put<R: Read>(
+        &mut self,
+        path: &Path,
+        entry: &mut Entry<'_, R>,
+        records: &Records<'_>,
+    ) -> io::Result<()> {
+        let header = entry.header();
+        let raw = header.as_old();
+        // The oldest tar format marks a directory only by a trailing slash
+        let kind = match raw.linkflag == [0] && path.as_os_str().as_bytes().ends_with(b"/") {
+            true => EntryType::Directory,
+            false => header.entry_type(),
+        };
+        let path = &relative(path)?;
+        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(());
+        };
+        if kind == EntryType::XGlobalHeader {
+            return Ok(());
+        }
+        if records.iter().any(|r| r.0.starts_with(b"GNU.sparse.")) {
+            return Err(invalid("sparse files in PAX format are not supported"));
+        }
+        let parent = self.parent(above)?;
+        if name.as_bytes() == OPAQUE_WHITEOUT {
+            return self.hide_all(&parent, above);
+        }
+        if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
+            if matches!(hidden, b"" | b"." | b"..") {
+                return Err(invalid("the whiteout names no entry"));
+            }
+            defer(&mut self.deferred_bytes, path)?;
+            self.whiteouts.insert(above.join(OsStr::from_bytes(hidden)));
+            return Ok(());
+        }
+        let ownership = Ownership {
+            uid: id(or_blank(header.uid(), &raw.uid)?)?,
+            gid: id(or_blank(header.gid(), &raw.gid)?)?,
+            mode: (kind != EntryType::Symlink).then_some(or_blank(header.mode(), &raw.mode)?),
+        };
+        let time = or_blank(header.mtime(), &raw.mtime)? as i64;
+        let merges = kind == EntryType::Directory && is_directory(&parent, name);
+        if !merges {
+            clear(&parent, name)?;
+        }
+        let private = Mode::S_IRWXU;
+        let target = || (entry.link_name()?).ok_or_else(|| invalid("the link has no target"));
+        match kind {
+            EntryType::Directory if merges => {}
+            EntryType::Directory => mkdirat(&parent, name, private)?,
+            EntryType::Symlink => symlinkat(&*target()?, &parent, name)?,
+            // Its owner, mode and attributes are the target's
+            EntryType::Link => return self.link(&relative(&target()?)?, &parent, name),
+            EntryType::Fifo => mknodat(&parent, name, SFlag::S_IFIFO, private, 0)?,
+            EntryType::Char | EntryType::Block => {
+                let flag = match kind {
+                    EntryType::Char => SFlag::S_IFCHR,
+                    _ => SFlag::S_IFBLK,
+                };
+                let major = header.device_major()?.unwrap_or(0).into();
+                let minor = header.device_minor()?.unwrap_or(0).into();
+                mknodat(&parent, name, flag, private, makedev(major, minor))?;
+            }
+            _ => {
+                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+                let mut file = File::from(openat(&parent, name, flags, private)?);
+                // Through the buffer, which is larger than the one of `io::copy`
+                let capacity = entry.size().min(256 << 10) as usize;
+                let mut buffered = io::BufWriter::with_capacity(capacity, &mut file);
+                io::copy(entry, &mut buffered)?;
+                io::Write::flush(&mut buffered)?;
+            }
+        }
+        set_ownership(&parent, name, &ownership)?;
+        set_attributes(&parent, name, records)?;
+        if kind != EntryType::Directory {
+            return set_time(&parent, name, time);
+        }
+        self.directories.insert(path.clone(), Some(time));
+        defer(&mut self.deferred_bytes, path)
     }
-    // Last, as each entry in a folder changes its time
-    for (path, time) in folder_times.into_iter().rev() {
-        if let Ok((parent, name)) = place(&root, &path) {
-            // It may have been replaced since
-            let _ = set_time(&parent, &name, time);
+
+    /// Opens an entry's directory, and creates it if the archive had no entry for it.
+    fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
+        make_directories(&self.root, path, |made| {
+            self.directories.insert(made.to_owned(), None);
+            defer(&mut self.deferred_bytes, made)
+        })
+    }
+
+    /// Creates a hard link to a file of this layer or, failing that, of a lower one.
+    fn link(&self, target: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+        let own = self
+            .locate(target)
+            .and_then(|(from, target)| Ok(linkat(&from, target, parent, name, AtFlags::empty())?));
+        if !matches!(&own, Err(e) if e.kind() == ErrorKind::NotFound) {
+            return own;
+        }
+        let Some((file, _)) = lower::visible(self.lower, target) else {
+            return Err(invalid("the target of the hard link does not exist"));
+        };
+        Ok(linkat(AT_FDCWD, &file, parent, name, AtFlags::empty())?)
+    }
+
+    fn hide_all(&mut self, directory: &OwnedFd, path: &Path) -> io::Result<()> {
+        if !path.as_os_str().is_empty() {
+            return attributes::set(&inside(directory, ".".as_ref()), lower::OPAQUE, b"y");
+        }
+        // overlayfs ignores the attribute on a layer's root
+        for layer in self.lower {
+            for entry in fs::read_dir(layer)? {
+                self.whiteouts.insert(entry?.file_name().into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the whiteouts, then sets what their creation would have changed again.
+    fn finish(self) -> io::Result<()> {
+        // Parents sort first, so each whiteout sees the opaque directories above it
+        for path in &self.whiteouts {
+            // overlayfs would list a whiteout that has nothing to hide
+            let (Some(_), Some((parent, name))) = (self.below(path), self.existing(path)?) else {
+                continue;
+            };
+            if is_directory(&parent, name) {
+                attributes::set(&inside(&parent, name), lower::OPAQUE, b"y")?;
+                continue;
+            }
+            match mknodat(&parent, name, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0)) {
+                // A file of this layer hides it too
+                Ok(()) | Err(Errno::EEXIST) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        for (path, time) in &self.directories {
+            let found = self.existing(path)?;
+            let Some((parent, name)) = found.filter(|(parent, name)| is_directory(parent, name))
+            else {
+                continue;
+            };
+            if let Some(time) = time {
+                set_time(&parent, name, *time)?;
+                continue;
+            }
+            // As in containerd, a parent without an entry keeps the attributes it has below
+            let replaced = self.whiteouts.contains(path);
+            let below = self.below(path).filter(|m| m.is_dir() && !replaced);
+            let (uid, gid, mode) =
+                (below.as_ref()).map_or((0, 0, 0o755), |m| (m.uid(), m.gid(), m.mode()));
+            let mode = Some(mode);
+            set_ownership(&parent, name, &Ownership { uid, gid, mode })?;
+            if let Some(below) = below {
+                set_time(&parent, name, below.mtime())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The lower layers' entry at a path, unless an opaque directory of this layer hides it.
+    fn below(&self, path: &Path) -> Option<fs::Metadata> {
+        let (_, found) = lower::visible(self.lower, path)?;
+        let mut parents = path.ancestors().skip(1);
+        let hidden = parents.any(|parent| lower::is_opaque(&self.root_path.join(parent)));
+        (!hidden).then_some(found)
+    }
+
+    /// Opens the parent of a path, and returns it with the last component.
+    fn locate<'p>(&self, path: &'p Path) -> io::Result<(OwnedFd, &'p OsStr)> {
+        let both = path.parent().zip(path.file_name());
+        let (parent, name) = both.ok_or_else(|| invalid("the path has no name"))?;
+        Ok((open_directory(&self.root, parent)?, name))
+    }
+
+    /// Like `locate`, with `None` where a later entry has replaced the parent.
+    fn existing<'p>(&self, path: &'p Path) -> io::Result<Option<(OwnedFd, &'p OsStr)>> {
+        match self.locate(path) {
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                Ok(None)
+            }
+            other => other.map(Some),
         }
     }
-    io::copy(&mut plain, &mut io::sink())?;
-    Ok(hex(plain.digest.finish().as_ref()))
 }
 
-/// The content of what may be gzipped.
-pub(crate) fn unzipped<'a>(from: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut from = io::BufReader::with_capacity(64 << 10, from);
-    let magic = io::BufRead::fill_buf(&mut from)?;
-    if magic.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) {
-        return Err(io::Error::new(
-            ErrorKind::Unsupported,
-            "compressed with zstd, which is not read yet",
-        ));
-    }
-    Ok(match magic.starts_with(&[0x1f, 0x8b]) {
-        true => Box::new(flate2::read::MultiGzDecoder::new(from)),
-        false => Box::new(from),
-    })
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
-struct Hashed<R> {
-    inner: R,
-    digest: digest::Context,
-}
-
-impl<R: Read> Read for Hashed<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let n = self.inner.read(buffer)?;
-        self.digest.update(&buffer[..n]);
-        Ok(n)
-    }
-}
-
-fn hostile(why: &str) -> io::Error {
+fn invalid(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why.to_owned())
 }
 
-/// The folder in which an entry lies, made if it is missing, and the entry's name there.
-fn place(root: &OwnedFd, path: &Path) -> io::Result<(OwnedFd, OsString)> {
-    let mut parts = Vec::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => parts.push(name),
-            Component::RootDir | Component::CurDir => {}
-            _ => return Err(hostile("it leads out of the layer")),
-        }
+fn defer(used: &mut usize, path: &Path) -> io::Result<()> {
+    *used += path.as_os_str().len() + size_of::<(PathBuf, Option<i64>)>();
+    match *used > MAX_DEFERRED_BYTES {
+        true => Err(invalid("the layer has too many directories and whiteouts")),
+        false => Ok(()),
     }
-    let name = parts.pop().ok_or_else(|| hostile("it has no name"))?;
-    Ok((folder(root, &parts)?, name.to_owned()))
 }
 
-/// Opens a folder, and makes it and those above it if they are missing.
-fn folder(root: &OwnedFd, parts: &[&OsStr]) -> io::Result<OwnedFd> {
-    match open_folder(root, &parts.iter().collect::<PathBuf>()) {
+/// Reads a blank numeric field as 0, as Go's archive/tar does.
+fn or_blank<T: Default>(parsed: io::Result<T>, field: &[u8]) -> io::Result<T> {
+    match field.iter().all(|b| matches!(b, 0 | b' ')) {
+        true => Ok(T::default()),
+        false => parsed,
+    }
+}
+
+fn id(number: u64) -> io::Result<u32> {
+    u32::try_from(number).map_err(|_| invalid("the owner's id is over 32 bits"))
+}
+
+/// Returns the path without `.` and a leading slash.
+fn relative(path: &Path) -> io::Result<PathBuf> {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::RootDir | Component::CurDir => {}
+            Component::ParentDir if clean.pop() => {}
+            _ => return Err(invalid("the path leads out of the layer")),
+        }
+    }
+    Ok(clean)
+}
+
+/// Opens a directory. Creates it and its parents where they are missing, and reports each.
+fn make_directories(
+    root: &OwnedFd,
+    path: &Path,
+    mut made: impl FnMut(&Path) -> io::Result<()>,
+) -> io::Result<OwnedFd> {
+    match open_directory(root, path) {
         Err(e) if e.kind() == ErrorKind::NotFound => {}
         other => return other,
     }
     let mut at = PathBuf::new();
-    for part in parts {
-        let above = open_folder(root, &at)?;
-        match mkdirat(&above, *part, Mode::from_bits_truncate(0o755)) {
-            Ok(()) | Err(Errno::EEXIST) => {}
+    for part in path {
+        let above = open_directory(root, &at)?;
+        at.push(part);
+        match mkdirat(&above, part, Mode::from_bits_truncate(0o755)) {
+            Ok(()) => made(&at)?,
+            Err(Errno::EEXIST) => {}
             Err(e) => return Err(e.into()),
         }
-        at.push(part);
     }
-    open_folder(root, &at)
+    open_directory(root, &at)
 }
 
-/// Makes a folder inside another one as if that was the root of the file system.
-pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
-    let parts = path.components().filter_map(|part| match part {
-        Component::Normal(name) => Some(name),
-        _ => None,
-    });
-    folder(&File::open(root)?.into(), &parts.collect::<Vec<_>>()).map(drop)
-}
-
-fn open_folder(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
-    let path = match path.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => path,
-    };
+fn open_directory(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+    /// openat2(2) asks for a retry when any mount or rename on the machine races with a `..`.
+    const MAX_ATTEMPTS: usize = 64;
+    let path = Path::new(".").join(path);
     let how = OpenHow::new()
         .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    Ok(openat2(root, path, how)?)
+    let mut attempts = (0..MAX_ATTEMPTS).map(|_| openat2(root, &path, how));
+    let opened = attempts.find(|result| !matches!(result, Err(Errno::EAGAIN)));
+    Ok(opened.unwrap_or(Err(Errno::EAGAIN))?)
 }
 
-fn put<R: Read>(
-    root: &OwnedFd,
-    path: &Path,
-    entry: &mut Entry<'_, R>,
-    folder_times: &mut Vec<(PathBuf, i64)>,
-) -> io::Result<()> {
-    let kind = entry.header().entry_type();
-    let is_root = !path.components().any(|c| matches!(c, Component::Normal(_)));
-    if is_root || matches!(kind, EntryType::XGlobalHeader) {
-        return Ok(());
-    }
-    let (parent, name) = place(root, path)?;
-    if name.as_bytes() == OPAQUE {
-        return set_attribute(&parent, OsStr::new("."), c"trusted.overlay.opaque", b"y");
-    }
-    if let Some(hidden) = name.as_bytes().strip_prefix(DELETED) {
-        // What else begins so is aufs's own and means nothing here
-        return match hidden.starts_with(DELETED) || hidden.is_empty() {
-            true => Ok(()),
-            false => hide(&parent, OsStr::from_bytes(hidden)),
-        };
-    }
-    let header = entry.header();
-    let mode = Mode::from_bits_truncate(header.mode()? & 0o7777);
-    let owner = (header.uid()? as u32, header.gid()? as u32);
-    let time = header.mtime()? as i64;
-    let new = Mode::from_bits_truncate(0o700);
-    if kind != EntryType::Directory {
-        clear(&parent, &name)?;
-    }
-    match kind {
-        EntryType::Directory => match mkdirat(&parent, &*name, new) {
-            Err(Errno::EEXIST) if !is_folder(&parent, &name) => {
-                clear(&parent, &name)?;
-                mkdirat(&parent, &*name, new)?;
-            }
-            Ok(()) | Err(Errno::EEXIST) => {}
-            Err(e) => return Err(e.into()),
-        },
-        EntryType::Symlink => {
-            let target = entry.link_name()?.ok_or_else(|| hostile("no target"))?;
-            symlinkat(&*target, &parent, &*name)?;
-        }
-        EntryType::Link => {
-            let target = entry.link_name()?.ok_or_else(|| hostile("no target"))?;
-            let (from, target) = place(root, &target)?;
-            // Its owner, mode and attributes are the target's
-            return Ok(linkat(&from, &*target, &parent, &*name, AtFlags::empty())?);
-        }
-        EntryType::Char | EntryType::Block | EntryType::Fifo => {
-            let flag = match kind {
-                EntryType::Char => SFlag::S_IFCHR,
-                EntryType::Block => SFlag::S_IFBLK,
-                _ => SFlag::S_IFIFO,
-            };
-            let number = |n: io::Result<Option<u32>>| n.map(|n| u64::from(n.unwrap_or(0)));
-            let device = makedev(
-                number(header.device_major())?,
-                number(header.device_minor())?,
-            );
-            mknodat(&parent, &*name, flag, new, device)?;
-        }
-        _ => {
-            let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-            let mut file = File::from(openat(&parent, &*name, flags | OFlag::O_NOFOLLOW, new)?);
-            io::copy(entry, &mut file)?;
-        }
-    }
-    let (uid, gid) = (Uid::from_raw(owner.0), Gid::from_raw(owner.1));
-    fchownat(
-        &parent,
-        &*name,
-        Some(uid),
-        Some(gid),
-        AtFlags::AT_SYMLINK_NOFOLLOW,
-    )?;
-    if kind != EntryType::Symlink {
-        // After the owner, whose change takes set-uid away. It was just made and is no link.
-        fchmodat(&parent, &*name, mode, FchmodatFlags::FollowSymlink)?;
-    }
-    for extension in entry.pax_extensions()?.into_iter().flatten() {
-        let extension = extension?;
-        let key = extension.key().unwrap_or_default();
-        let Some(attribute) = key.strip_prefix("SCHILY.xattr.") else {
-            continue;
-        };
-        // Never those by which overlayfs is led elsewhere
-        if attribute.starts_with("user.") || attribute == "security.capability" {
-            let attribute = std::ffi::CString::new(attribute)?;
-            let value = extension.value_bytes();
-            match set_attribute(&parent, &name, &attribute, value) {
-                Err(e) if e.kind() != ErrorKind::Unsupported => return Err(e),
-                _ => {}
-            }
-        }
-    }
-    match kind {
-        EntryType::Directory => folder_times.push((path.to_owned(), time)),
-        _ => set_time(&parent, &name, time)?,
-    }
-    Ok(())
+fn is_directory(parent: &OwnedFd, name: &OsStr) -> bool {
+    let found = nix::sys::stat::fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW);
+    found.is_ok_and(|found| found.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFDIR.bits())
 }
 
-/// Makes what the layers below have under this name invisible.
-fn hide(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
-    match mknodat(parent, name, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0)) {
-        // The layer has something else in its place, which hides it too
-        Ok(()) | Err(Errno::EEXIST) => Ok(()),
+/// Removes what an earlier entry of the archive put there.
+fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+    match unlinkat(parent, name, UnlinkatFlags::NoRemoveDir) {
+        Ok(()) | Err(Errno::ENOENT) => Ok(()),
+        Err(Errno::EISDIR) => fs::remove_dir_all(inside(parent, name)),
         Err(e) => Err(e.into()),
     }
 }
 
-fn is_folder(parent: &OwnedFd, name: &OsStr) -> bool {
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    openat(parent, name, flags, Mode::empty()).is_ok()
+fn set_ownership(parent: &OwnedFd, name: &OsStr, to: &Ownership) -> io::Result<()> {
+    let (uid, gid) = (Some(to.uid.into()), Some(to.gid.into()));
+    fchownat(parent, name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+    // After the owner, whose change clears the set-uid bit. With a mode it is no symbolic link.
+    if let Some(mode) = to.mode {
+        let mode = Mode::from_bits_truncate(mode & 0o7777);
+        fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink)?;
+    }
+    Ok(())
 }
 
-/// Removes what an archive has already put there.
-fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
-    match unlinkat(parent, name, UnlinkatFlags::NoRemoveDir) {
-        Ok(()) | Err(Errno::ENOENT) => return Ok(()),
-        Err(Errno::EISDIR | Errno::EPERM) => {}
-        Err(e) => return Err(e.into()),
-    }
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let folder = openat(parent, name, flags, Mode::empty())?;
-    for inside in Dir::from_fd(folder.try_clone()?)?.iter() {
-        let inside = inside?.file_name().to_owned();
-        if !matches!(inside.to_bytes(), b"." | b"..") {
-            clear(&folder, OsStr::from_bytes(inside.to_bytes()))?;
+fn set_attributes(parent: &OwnedFd, name: &OsStr, records: &Records<'_>) -> io::Result<()> {
+    for (key, value) in records {
+        let Some(attribute) = key.strip_prefix(b"SCHILY.xattr.") else {
+            continue;
+        };
+        // Never those that redirect overlayfs
+        let user = attribute.starts_with(b"user.") && !attribute.starts_with(b"user.overlay.");
+        if !user && attribute != b"security.capability" {
+            continue;
+        }
+        match attributes::set(&inside(parent, name), &CString::new(attribute)?, value) {
+            Err(e) if e.kind() == ErrorKind::Unsupported => {}
+            // Linux has user attributes on regular files and directories only
+            Err(e) if user && e.kind() == ErrorKind::PermissionDenied => {}
+            other => other?,
         }
     }
-    Ok(unlinkat(parent, name, UnlinkatFlags::RemoveDir)?)
+    Ok(())
 }
 
 fn set_time(parent: &OwnedFd, name: &OsStr, time: i64) -> io::Result<()> {
@@ -288,159 +408,8 @@ fn set_time(parent: &OwnedFd, name: &OsStr, time: i64) -> io::Result<()> {
     Ok(utimensat(parent, name, &time, &time, flag)?)
 }
 
-/// Sets an extended attribute of an entry, not of what it links to.
-fn set_attribute(parent: &OwnedFd, name: &OsStr, attribute: &CStr, value: &[u8]) -> io::Result<()> {
-    let folder = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string());
-    attributes::set(&folder.join(name), attribute, value)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::{fs, os::unix::fs::FileTypeExt};
-
-    /// An archive of entries of any kind, also such as no honest tool writes.
-    fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
-        let mut tar = tar::Builder::new(Vec::new());
-        for (path, kind, content) in entries {
-            let mut header = tar::Header::new_old();
-            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
-            header.set_entry_type(*kind);
-            header.set_mode(0o755);
-            header.set_uid(0);
-            header.set_gid(0);
-            header.set_mtime(1);
-            let data = match kind {
-                EntryType::Symlink | EntryType::Link => {
-                    let link = &mut header.as_old_mut().linkname;
-                    link[..content.len()].copy_from_slice(content.as_bytes());
-                    ""
-                }
-                _ => content,
-            };
-            header.set_size(data.len() as u64);
-            header.set_cksum();
-            tar.append(&header, data.as_bytes()).unwrap();
-        }
-        tar.into_inner().unwrap()
-    }
-
-    /// Unpacks below a folder with a file that nothing may touch. `None` where only root can.
-    fn unpacked(
-        entries: &[(&str, EntryType, &str)],
-    ) -> Option<(tempfile::TempDir, io::Result<()>)> {
-        if !nix::unistd::geteuid().is_root() {
-            return None;
-        }
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("secret"), "untouched").unwrap();
-        fs::create_dir(dir.path().join("layer")).unwrap();
-        let done = unpack(&*archive(entries), &dir.path().join("layer"));
-        let secret = fs::read_to_string(dir.path().join("secret")).unwrap();
-        assert_eq!(secret, "untouched");
-        Some((dir, done.map(drop)))
-    }
-
-    const FILE: EntryType = EntryType::Regular;
-    const LINK: EntryType = EntryType::Symlink;
-    const HARD: EntryType = EntryType::Link;
-    const FOLDER: EntryType = EntryType::Directory;
-
-    #[test]
-    fn nothing_climbs_out_of_a_layer() {
-        for hostile in [
-            vec![("../secret", FILE, "changed")],
-            vec![("a/../../secret", FILE, "changed")],
-            vec![("../.wh.secret", FILE, "")],
-        ] {
-            let Some((_dir, done)) = unpacked(&hostile) else {
-                return;
-            };
-            assert!(done.is_err(), "{hostile:?}");
-        }
-        // Paths that the layer's own links lead outside end inside
-        for tricky in [
-            vec![("up", LINK, "../"), ("up/secret", FILE, "inside")],
-            vec![("up", LINK, "/"), ("up/secret", FILE, "inside")],
-            vec![("/secret", FILE, "inside")],
-        ] {
-            let (dir, done) = unpacked(&tricky).unwrap();
-            done.unwrap();
-            let inside = fs::read_to_string(dir.path().join("layer/secret"));
-            assert_eq!(inside.unwrap(), "inside", "{tricky:?}");
-        }
-        // A hard link to the outside has no target
-        let (_dir, done) = unpacked(&[("x", HARD, "/secret")]).unwrap();
-        assert!(done.is_err());
-        // A link is replaced, never written through
-        let (dir, done) = unpacked(&[("x", LINK, "../secret"), ("x", FILE, "inside")]).unwrap();
-        done.unwrap();
-        let inside = fs::read_to_string(dir.path().join("layer/x"));
-        assert_eq!(inside.unwrap(), "inside");
-    }
-
-    #[test]
-    fn whiteouts_are_as_overlayfs_wants_them() {
-        let entries = [
-            ("gone/.wh.file", FILE, ""),
-            ("hidden/.wh..wh..opq", FILE, ""),
-            ("hidden/new", FILE, "new"),
-            (".wh..wh.plnk", FILE, ""),
-        ];
-        let Some((dir, done)) = unpacked(&entries) else {
-            return;
-        };
-        done.unwrap();
-        let layer = dir.path().join("layer");
-        let gone = fs::symlink_metadata(layer.join("gone/file")).unwrap();
-        assert!(gone.file_type().is_char_device());
-        let opaque = attributes::get(&layer.join("hidden"), c"trusted.overlay.opaque");
-        assert_eq!(opaque.as_deref(), Some(&b"y"[..]));
-        assert_eq!(fs::read_dir(&layer).unwrap().count(), 2);
-    }
-
-    #[test]
-    fn a_copy_shows_what_overlayfs_would() {
-        let below = [
-            ("keep", FILE, "old"),
-            ("gone", FILE, "old"),
-            ("hidden", FOLDER, ""),
-            ("hidden/old", FILE, "old"),
-            ("was-folder/x", FILE, "old"),
-            ("was-link", LINK, "/etc"),
-        ];
-        let above = [
-            (".wh.gone", FILE, ""),
-            ("hidden/.wh..wh..opq", FILE, ""),
-            ("hidden/new", FILE, "new"),
-            ("was-folder", FILE, "new"),
-            ("was-link/x", FILE, "new"),
-        ];
-        let (Some((below, _)), Some((above, _))) = (unpacked(&below), unpacked(&above)) else {
-            return;
-        };
-        let root = tempfile::tempdir().unwrap();
-        for layer in [&below, &above] {
-            crate::flatten::apply(&layer.path().join("layer"), root.path()).unwrap();
-        }
-        let read = |f: &str| fs::read_to_string(root.path().join(f)).unwrap_or_default();
-        assert_eq!(read("keep"), "old");
-        assert!(!root.path().join("gone").exists());
-        assert_eq!(
-            (read("hidden/old"), read("hidden/new")),
-            (String::new(), "new".into())
-        );
-        assert_eq!(
-            (read("was-folder"), read("was-link/x")),
-            ("new".into(), "new".into())
-        );
-        assert!(!Path::new("/etc/x").exists());
-    }
-
-    #[test]
-    fn a_cut_archive_is_an_error() {
-        let whole = archive(&[("file", FILE, "content")]);
-        let dir = tempfile::tempdir().unwrap();
-        assert!(unpack(&whole[..515], dir.path()).is_err());
-    }
+/// A path to an entry of an open directory, for calls that take no descriptor.
+fn inside(parent: &OwnedFd, name: &OsStr) -> PathBuf {
+    let directory = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string());
+    directory.join(name)
 }

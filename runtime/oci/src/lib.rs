@@ -28,25 +28,61 @@
 //! }
 //! ```
 //!
-//! # Where images come from
-//! Archives of `docker save` and OCI layouts, in the folder `archives` beside or given to [`Images::import`]. Registries
-//! are not asked yet.
+//! # Images
+//! They come from archives (`docker save`, or an OCI layout) in [`Options::archives`] or given to
+//! [`Images::import`], and from registries if [`Options::with_registries`] was called. A pull takes
+//! an archive's image first. [`ImageStore`] reaches a runtime's images from another process.
+//!
+//! ## Guarantees
+//! - Indexes, manifests, configurations, blobs and unpacked layers are verified by their digests.
+//! - After a crash or power cut an image is whole or absent. A damaged record affects no other.
+//! - Credentials go only to the endpoint that asks for them and to its token service, never to the
+//!   target of a redirect. A pull shares layers only after its own credentials were accepted.
+//! - No process-wide crypto provider and no system CA certificates are needed.
+//!
+//! ## Bounds
+//! A pull or import fails at each of these, with the reason.
+//!
+//! | what | bound |
+//! |---|---|
+//! | connection, response headers, each 32 KiB of a body | 30 s: [`Registries::with_idle_timeout`] |
+//! | manifest, index, configuration | 8 MiB |
+//! | token response; tar header | 1 MiB |
+//! | blob | the size in the manifest |
+//! | redirects; nested indexes; layers | 10; 4; 256 |
+//! | zstd window | 128 MiB |
+//! | free disk space, checked every 32 MiB written | at least 128 MiB |
 
 mod archive;
 mod attributes;
 mod capabilities;
+mod compression;
 mod config;
 mod content;
 mod devices;
+mod digest;
+mod download;
+mod fault;
 mod flatten;
+mod folder;
 mod identity;
 mod images;
+mod import;
 mod launcher;
 mod layer;
+mod manifest;
+mod platform;
 mod prepare;
+mod pull;
+mod registry;
+mod section;
+mod space;
 mod spec;
+mod store;
 
 pub use images::{Images, reference};
+pub use registry::Registries;
+pub use store::ImageStore;
 
 use luthier_env::Env;
 use luthier_runtime::{ContainerRuntime, Error, ProcessOptions, ProcessRuntime, Result, shim};
@@ -62,6 +98,8 @@ pub struct Options {
     pub archives: PathBuf,
     /// For sockets and state, and which program is the shim. It must call [`run_if_asked`].
     pub process: ProcessOptions,
+    /// The settings for pulls. Without them no registry is ever contacted.
+    pub registries: Option<Registries>,
 }
 
 impl Options {
@@ -72,7 +110,15 @@ impl Options {
             archives: data_dir.join("archives"),
             data_dir,
             process,
+            registries: None,
         }
+    }
+
+    /// Pulls from registries the images that no archive has.
+    #[must_use]
+    pub fn with_registries(mut self, registries: Registries) -> Self {
+        self.registries = Some(registries);
+        self
     }
 
     /// Looks for archives of images in that folder.
@@ -102,7 +148,10 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
         process.limitations.push(text);
         return ProcessRuntime::open(env, process).await;
     }
-    let images = Images::open(env.clone(), options.data_dir, options.archives)?;
+    let mut images = Images::open(env.clone(), options.data_dir, options.archives)?;
+    if let Some(registries) = options.registries {
+        images = images.with_registries(registries);
+    }
     let kinds: Vec<Arc<dyn luthier_runtime::Kind>> = vec![Arc::new(images.clone())];
     let runtime = ProcessRuntime::open_with(env.clone(), process, kinds).await?;
     let pods = runtime.views().await?;

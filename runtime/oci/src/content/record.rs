@@ -1,0 +1,221 @@
+//! The record of a stored image.
+//!
+//! Version 1 has no `version` field and ends after `config`; its layers are named by diff id.
+
+use crate::{
+    config::ImageConfig,
+    digest::{sha256, short},
+    fault::Faulty,
+};
+use luthier_runtime::{Auth, Image, ImageReference};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const VERSION: u32 = 2;
+/// The credentials remembered for one image and repository. The oldest must be verified again.
+const MAX_CREDENTIALS: usize = 100;
+
+/// An image whose layers are all unpacked.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    #[serde(default)]
+    version: u32,
+    /// The digest of `config`.
+    pub(crate) id: String,
+    /// Full names with tags.
+    pub(crate) names: Vec<String>,
+    /// Bytes of its layers' files.
+    pub(crate) size: u64,
+    /// The image configuration, byte for byte.
+    pub(crate) config: String,
+    /// The directories in `layers`, lowest first.
+    #[serde(default)]
+    pub(crate) layers: Vec<String>,
+    /// Full names with digests.
+    #[serde(default)]
+    pub(crate) digests: Vec<String>,
+    /// The entry of `digests` that each name last resolved to.
+    #[serde(default)]
+    resolved: BTreeMap<String, String>,
+    /// By repository, the hashes of the pod credentials that pulled it. A repository that is not
+    /// listed is open to all pods.
+    #[serde(default)]
+    credentials: BTreeMap<String, Vec<String>>,
+    /// Decides between two records with the same name: a crash can interrupt the move of a tag.
+    #[serde(default)]
+    pub(super) sequence: u64,
+}
+
+/// Why a record cannot be used.
+pub(super) enum Unreadable {
+    Damaged(String),
+    Newer(u32),
+}
+
+/// One way to refer to an image, with the proof of access.
+#[derive(Clone, Debug)]
+pub(crate) struct Label {
+    pub(crate) reference: ImageReference,
+    /// Verified digests of its indexes and manifest, outermost first.
+    pub(crate) digests: Vec<String>,
+    /// The pod's credentials, if the registry asked for them.
+    pub(crate) auth: Option<Auth>,
+}
+
+impl Record {
+    pub(crate) fn new(config: &[u8]) -> Faulty<Self> {
+        let (parsed, id) = ImageConfig::read(config)?;
+        // An unpacked layer depends on those below it, so its name covers them too
+        let layers = parsed
+            .layers()
+            .iter()
+            .scan(String::new(), |chain, diff_id| {
+                *chain = sha256(format!("{chain} {diff_id}").as_bytes());
+                Some(short(chain).to_owned())
+            });
+        Ok(Self {
+            version: VERSION,
+            id,
+            layers: layers.collect(),
+            config: String::from_utf8_lossy(config).into_owned(),
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            version: u32,
+        }
+        let damaged = |e: &dyn std::error::Error| Unreadable::Damaged(e.to_string());
+        let decoded = serde_json::from_slice::<Self>(bytes);
+        let version = match &decoded {
+            Ok(record) => record.version,
+            Err(_) => serde_json::from_slice(bytes).map_or(0, |v: Versioned| v.version),
+        };
+        if version > VERSION {
+            return Err(Unreadable::Newer(version));
+        }
+        let mut record = decoded.map_err(|e| damaged(&e))?;
+        if version < VERSION {
+            let config = record.parsed_config().map_err(|e| damaged(&e))?;
+            record.layers = config.layers().iter().map(|l| short(l).into()).collect();
+            record.version = VERSION;
+        }
+        Ok(record)
+    }
+
+    pub(crate) fn parsed_config(&self) -> Faulty<ImageConfig> {
+        Ok(ImageConfig::read(self.config.as_bytes())?.0)
+    }
+
+    /// Returns the entry of `names` or `digests` that a reference selects.
+    pub(crate) fn key(reference: &ImageReference) -> String {
+        match &reference.digest {
+            Some(digest) => format!("{}@{digest}", reference.name()),
+            None => reference.to_string(),
+        }
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &String> {
+        self.names.iter().chain(&self.digests)
+    }
+
+    pub(super) fn label(&mut self, label: &Label) {
+        let repository = label.reference.name();
+        let was_open = self.has_repository(&repository) && self.is_open(&repository);
+        match label.auth.as_ref().map(|auth| self.hash(auth)) {
+            Some(hash) if !was_open => {
+                let known = self.credentials.entry(repository.clone()).or_default();
+                add_once(known, hash);
+                known.drain(..known.len().saturating_sub(MAX_CREDENTIALS));
+            }
+            _ => drop(self.credentials.remove(&repository)),
+        }
+        for digest in &label.digests {
+            add_once(&mut self.digests, format!("{repository}@{digest}"));
+        }
+        if let Some(tag) = &label.reference.tag {
+            let name = format!("{repository}:{tag}");
+            if let Some(digest) = label.digests.first() {
+                (self.resolved).insert(name.clone(), format!("{repository}@{digest}"));
+            }
+            add_once(&mut self.names, name);
+            self.names.sort();
+        }
+    }
+
+    /// Removes a name or digest.
+    pub(super) fn forget(&mut self, key: &str) {
+        self.names.retain(|name| name != key);
+        self.digests.retain(|digest| digest != key);
+        (self.resolved).retain(|name, digest| name != key && digest != key);
+    }
+
+    /// Whether a pod with these credentials may use it, given its reference or id.
+    pub(crate) fn permits(&self, image: &str, auth: Option<&Auth>) -> bool {
+        let hash = auth.map(|auth| self.hash(auth));
+        let permits = |repository: &str| match self.credentials.get(repository) {
+            Some(known) => hash.as_ref().is_some_and(|hash| known.contains(hash)),
+            None => true,
+        };
+        if image != self.id {
+            return (image.parse()).is_ok_and(|r: ImageReference| permits(&r.name()));
+        }
+        self.credentials.is_empty() || self.repositories().any(|r| permits(&r))
+    }
+
+    /// Returns the id for a container's status: the repo digest of `image`, if there is one.
+    pub(crate) fn status_id(&self, image: &str) -> &str {
+        let digest = match image.parse() {
+            Ok(reference) if image != self.id => {
+                let key = Self::key(&reference);
+                (self.resolved.get(&key)).or_else(|| self.digests.iter().find(|d| **d == key))
+            }
+            _ => self.digests.first(),
+        };
+        digest.unwrap_or(&self.id)
+    }
+
+    /// Describes it as the result of a lookup of `image`.
+    pub(crate) fn describe(&self, image: &str) -> Image {
+        let config = self.parsed_config().unwrap_or_default();
+        Image::new(&self.id)
+            .with_tags(self.names.clone())
+            .with_digests(self.digests.clone())
+            .with_size(self.size)
+            .with_user(config.execution().user.unwrap_or_default())
+            .with_needs_credentials(!self.permits(image, None))
+    }
+
+    fn repositories(&self) -> impl Iterator<Item = String> {
+        let references = self.keys().filter_map(|key| key.parse().ok());
+        references.map(|reference: ImageReference| reference.name())
+    }
+
+    fn has_repository(&self, repository: &str) -> bool {
+        self.repositories().any(|r| r == repository)
+    }
+
+    fn is_open(&self, repository: &str) -> bool {
+        !self.credentials.contains_key(repository)
+    }
+
+    /// Hashes credentials, with the image id as the salt.
+    fn hash(&self, auth: &Auth) -> String {
+        let parts = match auth {
+            Auth::Basic(user, password) => ["basic", user, password],
+            Auth::Bearer(token) => ["bearer", token, ""],
+            Auth::Identity(token) => ["identity", token, ""],
+            // Never sent to a registry, so never recorded
+            _ => ["", "", ""],
+        };
+        sha256(serde_json::json!([self.id, parts]).to_string().as_bytes())
+    }
+}
+
+fn add_once(list: &mut Vec<String>, item: String) {
+    if !list.contains(&item) {
+        list.push(item);
+    }
+}

@@ -1,0 +1,54 @@
+//! The error of the image side, before it is attached to an operation and an image.
+
+use luthier_runtime::{Error, ErrorKind, ImageFailure};
+use std::{fmt::Display, io};
+
+/// A failure to obtain or store an image.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{why}")]
+pub(crate) struct Fault {
+    pub(crate) failure: ImageFailure,
+    pub(crate) why: String,
+}
+
+pub(crate) type Faulty<T> = Result<T, Fault>;
+
+impl Fault {
+    pub(crate) fn new(failure: ImageFailure, why: impl Into<String>) -> Self {
+        let why = why.into();
+        Self { failure, why }
+    }
+
+    pub(crate) fn invalid(why: impl Into<String>) -> Self {
+        Self::new(ImageFailure::Invalid, why)
+    }
+
+    pub(crate) fn registry(why: impl Into<String>) -> Self {
+        Self::new(ImageFailure::Registry, why)
+    }
+
+    /// Prefixes the message with the part that failed.
+    pub(crate) fn within(self, part: impl Display) -> Self {
+        Self::new(self.failure, format!("{part}: {}", self.why))
+    }
+
+    pub(crate) fn into_error(self, op: &'static str, image: &str) -> Error {
+        Error::new(ErrorKind::Image(self.failure, self.why), op, image)
+    }
+}
+
+impl From<io::Error> for Fault {
+    fn from(e: io::Error) -> Self {
+        let failure = match e.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ImageFailure::NoSpace,
+            _ => ImageFailure::Invalid,
+        };
+        Self::new(failure, e.to_string())
+    }
+}
+
+impl From<luthier_env::Gone> for Fault {
+    fn from(_: luthier_env::Gone) -> Self {
+        Self::invalid("the work was interrupted")
+    }
+}

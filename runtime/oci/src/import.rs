@@ -1,0 +1,103 @@
+//! Imports image archives into the content store.
+
+use crate::{
+    archive::{Archive, Found},
+    compression::{decompressed, is_compressed},
+    content::{Content, Label, Record},
+    digest::Verified,
+    fault::{Fault, Faulty},
+    section::Section,
+    space::{Watch, Watched},
+};
+use luthier_runtime::{ImageFailure, ImageReference};
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+/// An image of an archive, as it is now stored.
+#[derive(Debug)]
+pub(crate) struct Imported {
+    pub(crate) record: Record,
+    /// The names that this archive gave it.
+    pub(crate) names: Vec<String>,
+    /// The repo digests that this archive gave it.
+    pub(crate) digests: Vec<String>,
+}
+
+pub(crate) fn file(content: &Content, path: &Path) -> Faulty<Vec<Imported>> {
+    let file = File::open(path).map_err(|e| Fault::new(ImageFailure::NotFound, e.to_string()))?;
+    match file.metadata()?.is_file() && !is_compressed(Section::whole(&file))? {
+        true => images(content, file),
+        false => stream(content, file),
+    }
+}
+
+/// Spools the archive first, because its manifest may come after its layers.
+pub(crate) fn stream(content: &Content, from: impl Read) -> Faulty<Vec<Imported>> {
+    let mut spool = content.lease(&[])?.temporary_file()?;
+    let mut plain = Watched(decompressed(from)?, Watch::new(spool.try_clone()?));
+    io::copy(&mut plain, &mut spool)?;
+    images(content, spool)
+}
+
+fn images(content: &Content, plain: File) -> Faulty<Vec<Imported>> {
+    let archive = Archive::open(plain)?;
+    let (mut imported, mut foreign) = (Vec::new(), None);
+    for found in archive.images()? {
+        match image(content, &archive, &found) {
+            Ok(image) => imported.push(image),
+            Err(e) if e.failure == ImageFailure::WrongPlatform => foreign = Some(e),
+            Err(e) => {
+                content.collect();
+                return Err(e);
+            }
+        }
+    }
+    match imported.is_empty() {
+        true => Err(foreign.unwrap_or_else(|| Fault::invalid("the archive has no image"))),
+        false => Ok(imported),
+    }
+}
+
+fn image(content: &Content, archive: &Archive, found: &Found) -> Faulty<Imported> {
+    let record = Record::new(&found.config)?;
+    let config = record.parsed_config()?;
+    config.check_layer_count(found.layers.len())?;
+    let label = |name: &String| {
+        let reference = name.parse::<ImageReference>();
+        Ok(Label {
+            reference: reference.map_err(|e| Fault::invalid(e.to_string()))?,
+            digests: found.digests.clone(),
+            auth: None,
+        })
+    };
+    let labels: Vec<_> = found.names.iter().map(label).collect::<Faulty<_>>()?;
+    let lease = content.lease(&record.layers)?;
+    for (i, (path, digest)) in found.layers.iter().enumerate() {
+        if content.layer(&record.layers[i]).is_dir() {
+            continue;
+        }
+        let add = || -> Faulty<()> {
+            let diff_id = &config.layers()[i];
+            if let Some(digest) = digest.as_ref().filter(|digest| *digest != diff_id) {
+                Verified::new(archive.read(path)?, digest).finish()?;
+            }
+            let layers = &record.layers[..=i];
+            Ok(content.add_layer(&lease, layers, diff_id, archive.read(path)?)?)
+        };
+        add().map_err(|e| e.within(format_args!("layer {}", path.display())))?;
+    }
+    let tagged = labels.iter().map(|label| &label.reference);
+    let names = tagged.filter_map(|r| Some(format!("{}:{}", r.name(), r.tag.as_ref()?)));
+    let digests = labels.iter().flat_map(|label| {
+        let name = label.reference.name();
+        label.digests.iter().map(move |d| format!("{name}@{d}"))
+    });
+    Ok(Imported {
+        names: names.collect(),
+        digests: digests.collect(),
+        record: content.add(&record, &labels)?,
+    })
+}

@@ -1,0 +1,227 @@
+use super::*;
+use crate::digest::sha256;
+use std::{io::Write, os::unix::fs::FileTypeExt};
+use tempfile::TempDir;
+
+const FILE: EntryType = EntryType::Regular;
+const LINK: EntryType = EntryType::Symlink;
+const HARD: EntryType = EntryType::Link;
+const DIRECTORY: EntryType = EntryType::Directory;
+const PAX: EntryType = EntryType::XHeader;
+
+type Entries<'a> = &'a [(&'a str, EntryType, &'a str)];
+
+/// An archive of any entries, also malformed ones. They have mode 1777 and owner 7:8.
+fn archive(entries: Entries<'_>) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    for (path, kind, content) in entries {
+        let mut header = tar::Header::new_ustar();
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_entry_type(*kind);
+        header.set_mode(0o1777);
+        header.set_uid(7);
+        header.set_gid(8);
+        let data = match *kind {
+            LINK | HARD => {
+                let link = &mut header.as_old_mut().linkname;
+                link[..content.len()].copy_from_slice(content.as_bytes());
+                ""
+            }
+            _ => content,
+        };
+        header.set_size(data.len() as u64);
+        header.set_cksum();
+        tar.append(&header, data.as_bytes()).unwrap();
+    }
+    tar.into_inner().unwrap()
+}
+
+/// Unpacked layers, beside a file that nothing may touch.
+struct Stack {
+    dir: TempDir,
+    layers: Vec<PathBuf>,
+}
+
+impl Stack {
+    fn new() -> Option<Self> {
+        if !nix::unistd::geteuid().is_root() {
+            (io::stderr().write_all(b"SKIPPED unpacking layers: it needs root\n")).unwrap();
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("secret"), "untouched").unwrap();
+        let layers = Vec::new();
+        Some(Self { dir, layers })
+    }
+
+    fn push(&mut self, entries: Entries<'_>) -> io::Result<PathBuf> {
+        let root = self.dir.path().join(self.layers.len().to_string());
+        fs::create_dir(&root).unwrap();
+        let tar = archive(entries);
+        let done = unpack(&*tar, &sha256(&tar), &root, &self.layers);
+        let secret = fs::read_to_string(self.dir.path().join("secret")).unwrap();
+        assert_eq!(secret, "untouched");
+        assert!(!lower::is_opaque(self.dir.path()));
+        self.layers.push(root.clone());
+        done.map(|()| root)
+    }
+
+    /// The merged file system.
+    fn flattened(&self) -> PathBuf {
+        let root = self.dir.path().join("root");
+        fs::create_dir(&root).unwrap();
+        for layer in &self.layers {
+            crate::flatten::apply(layer, &root).unwrap();
+        }
+        root
+    }
+}
+
+fn list(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap();
+    let names = entries.map(|e| e.unwrap().file_name().into_string().unwrap());
+    names.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+#[test]
+fn nothing_climbs_out_of_a_layer() {
+    for refused in [
+        ("../secret", FILE, "changed"),
+        ("a/../../secret", FILE, "changed"),
+        ("../.wh.secret", FILE, ""),
+        (".wh...", FILE, ""),
+        ("x", HARD, "/secret"),
+        ("x", HARD, "up/secret"),
+    ] {
+        let Some(mut stack) = Stack::new() else {
+            return;
+        };
+        stack.push(&[("up", LINK, "..")]).unwrap();
+        assert!(stack.push(&[refused]).is_err(), "{refused:?}");
+    }
+    for contained in [
+        &[("up", LINK, "../"), ("up/secret", FILE, "inside")][..],
+        &[("up", LINK, "/"), ("up/secret", FILE, "inside")],
+        &[("/secret", FILE, "inside")],
+        &[("secret", LINK, "../secret"), ("secret", FILE, "inside")],
+    ] {
+        let mut stack = Stack::new().unwrap();
+        let inside = fs::read_to_string(stack.push(contained).unwrap().join("secret"));
+        assert_eq!(inside.unwrap(), "inside", "{contained:?}");
+    }
+}
+
+#[test]
+fn whiteouts_become_those_of_overlayfs_where_they_hide_something() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    stack.push(&[("a/file", FILE, "")]).unwrap();
+    let layer = stack.push(&[
+        ("a/.wh.file", FILE, ""),
+        ("a/.wh.never-there", FILE, ""),
+        ("b/.wh..wh..opq", FILE, ""),
+        (".wh..wh.plnk", FILE, ""),
+    ]);
+    let layer = layer.unwrap();
+    let gone = fs::symlink_metadata(layer.join("a/file")).unwrap();
+    assert!(gone.file_type().is_char_device());
+    assert!(lower::is_opaque(&layer.join("b")));
+    assert_eq!(list(&layer), ["a", "b"]);
+    assert_eq!(list(&layer.join("a")), ["file"]);
+}
+
+#[test]
+fn whiteout_hides_only_lower_entries_in_any_order() {
+    let new = ("d/new", FILE, "");
+    for upper in [
+        &[(".wh.d", FILE, ""), ("d", DIRECTORY, ""), new][..],
+        &[("d", DIRECTORY, ""), new, (".wh.d", FILE, "")],
+        &[(".wh.d", FILE, ""), new],
+        &[new, ("d/.wh..wh..opq", FILE, "")],
+        &[new, (".wh..wh..opq", FILE, "")],
+        &[new, ("d/.wh.new", FILE, ""), ("d/.wh.old", FILE, "")],
+    ] {
+        let Some(mut stack) = Stack::new() else {
+            return;
+        };
+        stack.push(&[("d/old", FILE, "")]).unwrap();
+        stack.push(upper).unwrap();
+        let old = lower::visible(&stack.layers, Path::new("d/old"));
+        assert!(old.is_none(), "{upper:?}");
+        assert_eq!(list(&stack.flattened().join("d")), ["new"], "{upper:?}");
+    }
+}
+
+#[test]
+fn parent_without_an_entry_keeps_the_attributes_it_has_below() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    let directories = ["tmp", "replaced", "deleted"].map(|d| (d, DIRECTORY, ""));
+    stack.push(&directories).unwrap();
+    stack.push(&[(".wh.deleted", FILE, "")]).unwrap();
+    let files = [".wh.replaced", "tmp/x/y", "replaced/x", "deleted/x"];
+    let layer = stack.push(&files.map(|f| (f, FILE, ""))).unwrap();
+    let attributes = |path: &str| {
+        let found = fs::metadata(layer.join(path)).unwrap();
+        (found.mode() & 0o7777, found.uid(), found.gid())
+    };
+    assert_eq!(attributes("tmp"), (0o1777, 7, 8));
+    for new in ["tmp/x", "replaced", "deleted"] {
+        assert_eq!(attributes(new), (0o755, 0, 0), "{new}");
+    }
+}
+
+#[test]
+fn entries_replace_lower_ones_of_another_type_and_link_to_lower_files() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    let below = [
+        ("keep", FILE, "old"),
+        ("was-directory/x", FILE, "old"),
+        ("was-link", LINK, ".."),
+    ];
+    let above = [
+        ("was-directory", FILE, "new"),
+        ("was-link/secret", FILE, "new"),
+        ("alias", HARD, "keep"),
+    ];
+    stack.push(&below).unwrap();
+    stack.push(&above).unwrap();
+    let root = stack.flattened();
+    let paths = ["alias", "was-directory", "was-link/secret", "../secret"];
+    let content = paths.map(|path| fs::read_to_string(root.join(path)).unwrap());
+    assert_eq!(content, ["old", "new", "new", "untouched"]);
+}
+
+#[test]
+fn attribute_with_a_newline_in_its_value_is_kept() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    // CAP_DAC_OVERRIDE and CAP_FOWNER are the bits 0x0a
+    let value = format!("\x01\0\0\x02\n{}", "\0".repeat(15));
+    let record = format!("57 SCHILY.xattr.security.capability={value}\n");
+    let entries = [("a", FILE, "odd"), ("p", PAX, &record), ("b", FILE, "")];
+    let layer = stack.push(&entries).unwrap();
+    let stored = attributes::get(&layer.join("b"), c"security.capability");
+    assert_eq!(stored.unwrap(), value.as_bytes());
+}
+
+#[test]
+fn oversized_header_is_refused() {
+    let huge = "x".repeat(2 << 20);
+    let tar = archive(&[("p", PAX, &huge), ("b", FILE, "")]);
+    let dir = tempfile::tempdir().unwrap();
+    let refused = unpack(&*tar, &sha256(&tar), dir.path(), &[]).unwrap_err();
+    assert!(refused.to_string().contains("header is over"), "{refused}");
+}
+
+#[test]
+fn truncated_archive_is_refused() {
+    let cut = &archive(&[("file", FILE, "content")])[..515];
+    let dir = tempfile::tempdir().unwrap();
+    assert!(unpack(cut, &sha256(cut), dir.path(), &[]).is_err());
+}

@@ -1,0 +1,317 @@
+//! The requests of one pull to one endpoint: redirects, authentication and error responses.
+//!
+//! Credentials are sent only after the endpoint's own origin has asked for them, and only to that
+//! origin or the token service it names. Tokens live no longer than the session, so no pull can
+//! use another's.
+
+use super::{
+    Registries,
+    auth::{self, Challenge},
+    config::Endpoint,
+    transport::{self, Failure, Response},
+    url::{self, Origin},
+};
+use crate::{
+    digest,
+    fault::{Fault, Faulty},
+    manifest::{MAX_DOCUMENT_BYTES, MEDIA_TYPES},
+};
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
+use http_body_util::Full;
+use luthier_env::Env;
+use luthier_runtime::{Auth, ImageFailure, ImageReference};
+use serde::Deserialize;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+const MAX_REDIRECTS: usize = 10;
+const MAX_TOKEN_BYTES: u64 = 1 << 20;
+const MAX_ERROR_BYTES: u64 = 64 << 10;
+const DIGEST_HEADER: &str = "docker-content-digest";
+
+pub(crate) struct Session {
+    env: Env,
+    registries: Arc<Registries>,
+    endpoint: Endpoint,
+    /// The pod's credentials, unless the endpoint has its own that take precedence.
+    pod_auth: Option<Auth>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Whether a loopback registry turned out to speak plain HTTP.
+    fell_back: bool,
+    /// Whether the endpoint has asked for credentials.
+    challenged: bool,
+    authorization: BTreeMap<Origin, HeaderValue>,
+}
+
+impl Session {
+    pub(crate) fn new(
+        env: Env,
+        registries: Arc<Registries>,
+        endpoint: Endpoint,
+        pod_auth: Option<&Auth>,
+    ) -> Self {
+        // The pod's are meant for the registry in the image's name
+        let has_own = endpoint.mirror_of.is_some() && endpoint.auth.is_some();
+        Self {
+            pod_auth: pod_auth.filter(|_| !has_own).cloned(),
+            env,
+            registries,
+            endpoint,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns the registry's host and port.
+    pub(crate) fn host(&self) -> &str {
+        &self.endpoint.address.authority
+    }
+
+    /// Whether the same request would get the same response in both sessions of one host.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        (&self.endpoint.repository, &self.pod_auth) == (&other.endpoint.repository, &other.pod_auth)
+    }
+
+    /// Returns the pod's credentials if the endpoint has asked for them.
+    pub(crate) fn used_pod_auth(&self) -> Option<Auth> {
+        self.pod_auth.clone().filter(|_| self.state().challenged)
+    }
+
+    /// Returns the digest that a HEAD request reports, which rate limits do not count. `None` if
+    /// the registry refuses it: the response to a GET then has the reason.
+    pub(crate) async fn manifest_digest(&self, tag_or_digest: &str) -> Faulty<Option<String>> {
+        let response = (self.request(Method::HEAD, "manifests", tag_or_digest)).await?;
+        let digest = response.header(DIGEST_HEADER);
+        let digest =
+            digest.filter(|d| response.status.is_success() && ImageReference::is_digest(d));
+        Ok(digest.map(Into::into))
+    }
+
+    /// Returns a manifest or index and its verified digest.
+    pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Faulty<(Vec<u8>, String)> {
+        let response = self
+            .request(Method::GET, "manifests", tag_or_digest)
+            .await?;
+        let mut response = successful(response).await?;
+        let body = response.bytes(MAX_DOCUMENT_BYTES).await?;
+        let claimed = [Some(tag_or_digest), response.header(DIGEST_HEADER)];
+        let claimed = (claimed.into_iter().flatten()).find(|d| ImageReference::is_digest(d));
+        let digest = claimed.map_or_else(|| digest::sha256(&body), Into::into);
+        let verified = digest::verify(&body, &digest).map_err(Fault::from);
+        verified.map_err(|e| e.within(url::shown(&response.url)))?;
+        Ok((body, digest))
+    }
+
+    /// Requests a blob. The caller verifies it.
+    pub(crate) async fn blob(&self, digest: &str) -> Faulty<Response> {
+        successful(self.request(Method::GET, "blobs", digest).await?).await
+    }
+
+    /// Returns the first response that is neither a redirect nor a challenge that can be answered.
+    async fn request(&self, method: Method, kind: &str, name: &str) -> Faulty<Response> {
+        let mut url = self.url(kind, name)?;
+        let (mut redirects, mut answered) = (0, false);
+        loop {
+            let origin = Origin::of(&url);
+            let authorization = self.state().authorization.get(&origin).cloned();
+            let accept = if kind == "blobs" { "*/*" } else { MEDIA_TYPES };
+            let request = build(method.clone(), &url, accept, authorization);
+            let response = match self.send(request).await {
+                Err(e) if e.no_tls && redirects == 0 && !answered && self.fall_back(&origin) => {
+                    url = self.url(kind, name)?;
+                    continue;
+                }
+                other => other?,
+            };
+            // A blob's digest is known, so it may come from storage without TLS
+            if let Some(next) = redirect(&response, &mut redirects, kind == "blobs")? {
+                answered &= Origin::of(&next) == origin;
+                url = next;
+                continue;
+            }
+            if response.status != StatusCode::UNAUTHORIZED || answered {
+                return Ok(response);
+            }
+            let Some(authorization) = self.answer(&response).await? else {
+                return Ok(response);
+            };
+            self.state().authorization.insert(origin, authorization);
+            answered = true;
+        }
+    }
+
+    /// Switches a loopback endpoint without a scheme to plain HTTP, as containerd does.
+    fn fall_back(&self, failed: &Origin) -> bool {
+        let may = failed.tls && failed.is_loopback() && self.endpoint.address.tls.is_none();
+        self.state().fell_back |= may;
+        may
+    }
+
+    /// Returns the `Authorization` for a 401 response, if there is one to try.
+    async fn answer(&self, refusal: &Response) -> Faulty<Option<HeaderValue>> {
+        let (origin, own) = (Origin::of(&refusal.url), Origin::of(&self.url("", "")?));
+        let upgraded =
+            (own.port, origin.port) == (80, 443) && origin.tls && own.host == origin.host;
+        let trusted = origin == own || upgraded;
+        self.state().challenged |= trusted;
+        let credentials = self.pod_auth.as_ref().or(self.endpoint.auth.as_ref());
+        let challenge = Challenge::preferred(&refusal.headers);
+        let bearer = challenge.as_ref().and_then(|c| Some((c, c.realm()?)));
+        match (credentials.filter(|_| trusted), bearer) {
+            (Some(Auth::Bearer(token)), _) => auth::bearer(token).map(Some),
+            (credentials, Some((challenge, realm))) => {
+                let token = self.token(&origin, challenge, realm, credentials).await;
+                token.map(Some).map_err(|e| e.within("token request"))
+            }
+            (Some(Auth::Basic(user, password)), None) => auth::basic(user, password).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    async fn token(
+        &self,
+        registry: &Origin,
+        challenge: &Challenge,
+        realm: &str,
+        credentials: Option<&Auth>,
+    ) -> Faulty<HeaderValue> {
+        let malformed = || Fault::registry(format!("the realm {realm:.200} is not an HTTP URL"));
+        let service = url::parse(realm).ok_or_else(malformed)?;
+        let origin = Origin::of(&service);
+        let local = registry.is_loopback() && origin.is_loopback();
+        if credentials.is_some() && registry.tls && !origin.tls && !local {
+            let why = "credentials for an HTTPS registry are not sent over plain HTTP";
+            return Err(Fault::new(ImageFailure::Unauthorized, why).within(url::shown(&service)));
+        }
+        let (repository, accept) = (&self.endpoint.repository, "application/json");
+        let mut response = if let Some(Auth::Identity(token)) = credentials {
+            let mut request = build(Method::POST, &service, accept, None);
+            let form = HeaderValue::from_static("application/x-www-form-urlencoded");
+            request.headers_mut().insert(header::CONTENT_TYPE, form);
+            *request.body_mut() = challenge.request(repository, Some(token)).into();
+            self.send(request).await?
+        } else {
+            let basic = match credentials {
+                Some(Auth::Basic(user, password)) => Some(auth::basic(user, password)?),
+                _ => None,
+            };
+            let separator = if service.query().is_some() { '&' } else { '?' };
+            let query = challenge.request(repository, None);
+            let mut url =
+                url::parse(&format!("{realm}{separator}{query}")).ok_or_else(malformed)?;
+            let mut redirects = 0;
+            loop {
+                let basic = basic.clone().filter(|_| Origin::of(&url) == origin);
+                let response = self.send(build(Method::GET, &url, accept, basic)).await?;
+                match redirect(&response, &mut redirects, false)? {
+                    Some(next) => url = next,
+                    None => break response,
+                }
+            }
+        };
+        if !response.status.is_success() {
+            let mut fault = refusal(&mut response).await;
+            // OAuth 2 rejects a bad grant with 400
+            if response.status == StatusCode::BAD_REQUEST {
+                fault.failure = ImageFailure::Unauthorized;
+            }
+            return Err(fault);
+        }
+        auth::issued(&response.bytes(MAX_TOKEN_BYTES).await?)
+    }
+
+    fn url(&self, kind: &str, name: &str) -> Faulty<Uri> {
+        let (address, repository) = (&self.endpoint.address, &self.endpoint.repository);
+        let tls = address.tls.unwrap_or(!self.state().fell_back);
+        let scheme = if tls { "https" } else { "http" };
+        let root = format!("{scheme}://{}{}", address.authority, address.path);
+        // A mirror of several registries learns from this which one is meant
+        let query = match &self.endpoint.mirror_of {
+            Some(registry) => format!("?{}", url::form(&[("ns", registry)])),
+            None => String::new(),
+        };
+        url::parse(&format!("{root}/{repository}/{kind}/{name}{query}"))
+            .ok_or_else(|| Fault::registry(format!("{root}/{repository} is not a URL")))
+    }
+
+    async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response, Failure> {
+        transport::send(&self.env, &self.registries, request).await
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn build(
+    method: Method,
+    url: &Uri,
+    accept: &'static str,
+    authorization: Option<HeaderValue>,
+) -> Request<Full<Bytes>> {
+    let mut request = Request::new(Full::default());
+    *request.method_mut() = method;
+    *request.uri_mut() = url.clone();
+    let headers = request.headers_mut();
+    headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
+    headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
+    request
+}
+
+/// Returns the target of a redirect, or `None` for any other response.
+fn redirect(response: &Response, count: &mut usize, may_leave_tls: bool) -> Faulty<Option<Uri>> {
+    if !matches!(response.status.as_u16(), 301..=303 | 307 | 308) {
+        return Ok(None);
+    }
+    *count += 1;
+    let location = response.header("location");
+    let leaves_tls = |next: &Uri| Origin::of(&response.url).tls && !Origin::of(next).tls;
+    let why = match location.and_then(|location| url::resolve(&response.url, location)) {
+        None => "a redirect without a usable Location",
+        Some(_) if *count > MAX_REDIRECTS => "too many redirects",
+        Some(next) if leaves_tls(&next) && !may_leave_tls => "a redirect from HTTPS to plain HTTP",
+        next => return Ok(next),
+    };
+    Err(Fault::registry(why).within(url::shown(&response.url)))
+}
+
+async fn successful(mut response: Response) -> Faulty<Response> {
+    match response.status {
+        StatusCode::OK => Ok(response),
+        _ => Err(refusal(&mut response).await),
+    }
+}
+
+/// Describes an error response. Only a registry's error list is quoted: the text reaches a pod's
+/// status, and the pod's author chose the host.
+async fn refusal(response: &mut Response) -> Fault {
+    #[derive(Deserialize)]
+    struct Envelope {
+        errors: Vec<Entry>,
+    }
+    #[derive(Deserialize)]
+    struct Entry {
+        code: String,
+        #[serde(default)]
+        message: String,
+    }
+    let failure = match response.status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ImageFailure::Unauthorized,
+        StatusCode::NOT_FOUND => ImageFailure::NotFound,
+        _ => ImageFailure::Registry,
+    };
+    let mut why = format!("{}: {}", url::shown(&response.url), response.status);
+    // The status is the reason; a body that cannot be read only takes the detail away
+    let body = response.bytes(MAX_ERROR_BYTES).await.unwrap_or_default();
+    let errors = serde_json::from_slice(&body).map_or(Vec::new(), |e: Envelope| e.errors);
+    if let Some(Entry { code, message }) = errors.first() {
+        why += &format!(" ({code:.50}: {message:.300})").replace(char::is_control, " ");
+    }
+    Fault::new(failure, why)
+}

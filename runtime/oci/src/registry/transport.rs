@@ -1,0 +1,244 @@
+//! One HTTP/1.1 exchange on a connection of its own, with time and size limits.
+
+use super::{
+    Registries,
+    url::{self, Origin},
+};
+use crate::fault::{Fault, Faulty};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::{
+    client::legacy::connect::{HttpConnector, proxy::Tunnel},
+    rt::TokioIo,
+};
+use luthier_env::{Env, Task};
+use rustls::pki_types::ServerName;
+use std::{io, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
+use tower::ServiceExt;
+
+/// A body must advance by this much within each idle timeout, so that a trickle ends too.
+const MIN_PROGRESS_BYTES: usize = 32 << 10;
+/// A plain HTTP server may wait for the end of a TLS handshake's "request line" forever.
+const LOOPBACK_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const USER_AGENT: &str = concat!("luthier/", env!("CARGO_PKG_VERSION"));
+
+/// A failed exchange.
+pub(super) struct Failure {
+    pub(super) fault: Fault,
+    /// Whether the server does not speak TLS, as opposed to having a bad certificate.
+    pub(super) no_tls: bool,
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Self {
+        failure.fault
+    }
+}
+
+/// A response whose body is still to be read. Dropping it closes the connection.
+pub(crate) struct Response {
+    pub(super) url: Uri,
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    body: Incoming,
+    env: Env,
+    idle_timeout: Duration,
+    /// The bytes received and the time spent waiting for them, since the last full step.
+    step: (usize, Duration),
+    _connection: Connection,
+}
+
+struct Connection(Task<()>);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Sends a request whose URI is absolute. Redirects are not followed.
+pub(super) async fn send(
+    env: &Env,
+    registries: &Registries,
+    mut request: Request<Full<Bytes>>,
+) -> Result<Response, Failure> {
+    let url = request.uri().clone();
+    let failed = |why: String, no_tls: bool| Failure {
+        fault: Fault::registry(format!("{}: {why}", url::shown(&url))),
+        no_tls,
+    };
+    let limit = registries.idle_timeout;
+    let late = |what: &str| format!("timed out: no {what} within {limit:?}");
+    let origin = Origin::of(&url);
+    let connected = env.timeout(limit, connect(registries, &mut request)).await;
+    let tcp = (connected.unwrap_or_else(|_| Err(late("connection"))))
+        .map_err(|why| failed(why, url.port().is_none()))?;
+    let stream: Box<dyn Stream> = if origin.tls {
+        let limit = match origin.is_loopback() {
+            true => limit.min(LOOPBACK_HANDSHAKE_TIMEOUT),
+            false => limit,
+        };
+        let secured = env.timeout(limit, secure(registries, &url, tcp)).await;
+        let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        secured.map_err(|e| {
+            let (why, no_tls) = explain(&e);
+            failed(why, no_tls)
+        })?
+    } else {
+        Box::new(tcp)
+    };
+    let broken = |e: hyper::Error| failed(causes(&e), false);
+    let (mut sender, connection) =
+        (http1::handshake(TokioIo::new(stream)).await).map_err(broken)?;
+    // Its errors also reach the response or the body
+    let connection = async move { drop(connection.await) };
+    let connection = Connection(env.spawn("registry connection", connection));
+    let response = env.timeout(limit, sender.send_request(request)).await;
+    let response = response.map_err(|_| failed(late("response"), false))?;
+    let (head, body) = response.map_err(broken)?.into_parts();
+    Ok(Response {
+        url,
+        status: head.status,
+        headers: head.headers,
+        body,
+        env: env.clone(),
+        idle_timeout: limit,
+        step: (0, Duration::ZERO),
+        _connection: connection,
+    })
+}
+
+/// Connects to the server or its proxy, and addresses the request to match.
+async fn connect(
+    registries: &Registries,
+    request: &mut Request<Full<Bytes>>,
+) -> Result<TcpStream, String> {
+    let url = request.uri().clone();
+    let origin = Origin::of(&url);
+    let host = HeaderValue::from_str(url.authority().map_or("", |a| a.as_str()));
+    let headers = request.headers_mut();
+    headers.insert(header::HOST, host.map_err(|e| e.to_string())?);
+    headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    // Divided among the host's addresses
+    connector.set_connect_timeout(Some(registries.idle_timeout));
+    let proxies = (registries.proxies.as_ref()).filter(|_| !origin.is_loopback());
+    let proxy = proxies.and_then(|proxies| proxies.intercept(&url));
+    if let Some(target) = url
+        .path_and_query()
+        .filter(|_| proxy.is_none() || origin.tls)
+    {
+        *request.uri_mut() = target.clone().into();
+    }
+    let Some(proxy) = proxy else {
+        let connected = connector.oneshot(url).await;
+        return connected.map(TokioIo::into_inner).map_err(|e| causes(&e));
+    };
+    let through = |why: String| format!("proxy {}: {why}", proxy.uri());
+    if proxy.uri().scheme_str() != Some("http") {
+        return Err(through("only http:// proxies are supported".into()));
+    }
+    let auth = proxy.basic_auth().cloned();
+    let connected = if origin.tls {
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
+        if let Some(auth) = auth {
+            tunnel = tunnel.with_auth(auth);
+        }
+        tunnel.oneshot(url).await.map_err(|e| causes(&e))
+    } else {
+        let auth = auth.map(|auth| (header::PROXY_AUTHORIZATION, auth));
+        request.headers_mut().extend(auth);
+        (connector.oneshot(proxy.uri().clone()).await).map_err(|e| causes(&e))
+    };
+    connected.map(TokioIo::into_inner).map_err(through)
+}
+
+async fn secure(registries: &Registries, url: &Uri, tcp: TcpStream) -> io::Result<Box<dyn Stream>> {
+    let config = registries.tls(url).client_config(&registries.system_roots);
+    let connector = TlsConnector::from(Arc::new(config.map_err(io::Error::other)?));
+    let name = ServerName::try_from(Origin::of(url).host).map_err(io::Error::other)?;
+    Ok(Box::new(connector.connect(name, tcp).await?))
+}
+
+/// Describes a failed handshake, and returns whether the server lacks TLS altogether.
+fn explain(e: &io::Error) -> (String, bool) {
+    let cause = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
+    let (hint, no_tls) = match cause {
+        Some(rustls::Error::InvalidCertificate(_)) => (
+            " (a private CA needs tls.ca_file in registries.yaml)",
+            false,
+        ),
+        Some(rustls::Error::InvalidMessage(_)) => (
+            " (a plain HTTP registry needs an http:// endpoint in registries.yaml)",
+            true,
+        ),
+        cause => ("", cause.is_none()),
+    };
+    (format!("TLS handshake failed: {e}{hint}"), no_tls)
+}
+
+fn causes(e: &(dyn std::error::Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(e), |e| e.source());
+    let texts: Vec<_> = chain.map(ToString::to_string).collect();
+    texts.join(": ")
+}
+
+impl Response {
+    /// Returns the next part of the body, or `None` at its end.
+    pub(crate) async fn chunk(&mut self) -> Faulty<Option<Bytes>> {
+        loop {
+            let began = self.env.now();
+            let left = self.idle_timeout.saturating_sub(self.step.1);
+            let why = match self.env.timeout(left, self.body.frame()).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(Ok(frame))) => {
+                    let data = frame.into_data().unwrap_or_default();
+                    let (bytes, waited) = self.step;
+                    self.step = match bytes + data.len() {
+                        MIN_PROGRESS_BYTES.. => (0, Duration::ZERO),
+                        bytes => (bytes, waited + (self.env.now() - began)),
+                    };
+                    match data.is_empty() {
+                        true => continue,
+                        false => return Ok(Some(data)),
+                    }
+                }
+                Ok(Some(Err(e))) => format!("the response was cut off: {}", causes(&e)),
+                Err(_) => format!(
+                    "timed out: less than {MIN_PROGRESS_BYTES} bytes arrived within {:?}",
+                    self.idle_timeout
+                ),
+            };
+            return Err(Fault::registry(why).within(url::shown(&self.url)));
+        }
+    }
+
+    /// Reads a body of at most `limit` bytes.
+    pub(crate) async fn bytes(&mut self, limit: u64) -> Faulty<Vec<u8>> {
+        let mut all = Vec::new();
+        while let Some(chunk) = self.chunk().await? {
+            if (all.len() + chunk.len()) as u64 > limit {
+                let why = format!("the response is over {limit} bytes");
+                return Err(Fault::invalid(why).within(url::shown(&self.url)));
+            }
+            all.extend_from_slice(&chunk);
+        }
+        Ok(all)
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+}

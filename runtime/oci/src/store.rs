@@ -1,0 +1,86 @@
+//! Direct access to a node's images, for tools.
+
+use crate::{
+    content::Content,
+    fault::Faulty,
+    import::{self, Imported},
+};
+use luthier_runtime::{Error, ErrorKind, Image, Result};
+use std::{
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+/// The images in a runtime's [`data_dir`](crate::Options::data_dir), for a process other than the
+/// runtime's. All methods block.
+///
+/// # Guarantees
+/// Any number of processes may use one directory, and a running runtime sees each change at once.
+/// Containers keep their files when their image is removed.
+#[derive(Clone, Debug)]
+pub struct ImageStore {
+    content: Content,
+}
+
+impl ImageStore {
+    /// Opens the store, and creates it if it does not exist.
+    ///
+    /// # Errors
+    /// The process is not root, or the directory cannot be used.
+    pub fn open(root: impl Into<PathBuf>) -> Result<Self> {
+        open_content(root.into()).map(|content| Self { content })
+    }
+
+    /// Imports all images of an archive: the output of `docker save` or an OCI layout in a tar,
+    /// plain or compressed with gzip or zstd. Each result has the tags that the archive gave it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Image`].
+    pub fn import(&self, archive: &Path) -> Result<Vec<Image>> {
+        let imported = import::file(&self.content, archive);
+        describe(imported, &archive.display().to_string())
+    }
+
+    /// Imports an archive from a stream, like [`import`](Self::import).
+    ///
+    /// # Errors
+    /// [`ErrorKind::Image`].
+    pub fn import_from(&self, archive: impl Read) -> Result<Vec<Image>> {
+        describe(import::stream(&self.content, archive), "archive")
+    }
+
+    /// Lists all images, ordered by id.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn list(&self) -> Result<Vec<Image>> {
+        let records = self.content.images();
+        let records = records.map_err(|e| Error::failed("list", "images", e))?;
+        Ok(records.iter().map(|r| r.describe(&r.id)).collect())
+    }
+
+    /// Removes a tag or repo digest, and the image with its last tag or when given its id. Returns
+    /// whether there was such an image.
+    ///
+    /// # Errors
+    /// `image` is not a reference, or the directory cannot be written.
+    pub fn remove(&self, image: &str) -> Result<bool> {
+        self.content.remove(image)
+    }
+}
+
+pub(crate) fn open_content(root: PathBuf) -> Result<Content> {
+    let subject = root.display().to_string();
+    // Layers have files of any owner, and devices
+    if !nix::unistd::geteuid().is_root() {
+        let kind = ErrorKind::Unsupported("images without root".into());
+        return Err(Error::new(kind, "open", subject));
+    }
+    Content::open(root).map_err(|e| Error::failed("open", subject, e))
+}
+
+fn describe(imported: Faulty<Vec<Imported>>, subject: &str) -> Result<Vec<Image>> {
+    let imported = imported.map_err(|e| e.into_error("import", subject))?;
+    let describe = |i: Imported| i.record.describe(&i.record.id).with_tags(i.names);
+    Ok(imported.into_iter().map(describe).collect())
+}

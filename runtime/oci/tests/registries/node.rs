@@ -1,0 +1,146 @@
+//! A node's image service in namespaces of its own.
+
+use luthier_env::Env;
+use luthier_runtime::{Auth, ErrorKind, ImageFailure, ImageService, PullRequest, Result};
+use luthier_runtime_oci::{Images, Registries};
+use nix::{
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+};
+use std::{
+    fs,
+    io::Write,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+use tempfile::TempDir;
+
+pub(crate) struct Node {
+    pub(crate) env: Env,
+    dir: TempDir,
+}
+
+impl Node {
+    /// Moves this thread, and so the threads and processes it starts, into new namespaces. Returns
+    /// `None`, and reports the skip, without root or one of `programs`.
+    pub(crate) fn new(programs: &[&str]) -> Option<Self> {
+        let skip = |needed: &str| {
+            let note = format!("SKIPPED a test of registries: it needs {needed}\n");
+            std::io::stderr().write_all(note.as_bytes()).unwrap();
+            None
+        };
+        let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
+        let exists = |name: &str| std::env::split_paths(&path).any(|d| d.join(name).exists());
+        if let Some(missing) = programs.iter().chain(&["ip"]).find(|name| !exists(name)) {
+            return skip(missing);
+        }
+        if unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).is_err() {
+            return skip("root");
+        }
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+        for certificates in ["/etc/ssl", "/etc/pki"].map(Path::new) {
+            if certificates.exists() {
+                tmpfs(certificates, "1m");
+            }
+        }
+        let mut ip = Command::new("ip");
+        let up = ip.env("PATH", &path).args(["link", "set", "lo", "up"]);
+        assert!(up.status().unwrap().success());
+        let dir = TempDir::new().unwrap();
+        fs::create_dir(dir.path().join("archives")).unwrap();
+        let env = Env::real();
+        Some(Self { env, dir })
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content).unwrap();
+        path
+    }
+
+    pub(crate) fn registries(&self, yaml: &str) -> Registries {
+        Registries::load(self.write("registries.yaml", yaml)).unwrap()
+    }
+
+    pub(crate) fn offline(&self) -> Images {
+        Images::open(self.env.clone(), self.path("store"), self.path("archives")).unwrap()
+    }
+
+    pub(crate) fn images(&self, yaml: &str) -> Images {
+        self.offline().with_registries(self.registries(yaml))
+    }
+
+    /// Returns the content of a file in each unpacked layer that has it, sorted.
+    pub(crate) fn unpacked(&self, file: &str) -> Vec<String> {
+        let layers = fs::read_dir(self.path("store/layers")).unwrap();
+        let read = |layer: fs::DirEntry| fs::read_to_string(layer.path().join(file)).ok();
+        let mut found: Vec<_> = layers.flatten().filter_map(read).collect();
+        found.sort();
+        found
+    }
+
+    pub(crate) fn count(&self, directory: &str) -> usize {
+        fs::read_dir(self.path(directory)).unwrap().count()
+    }
+
+    pub(crate) async fn until(&self, what: &str, mut holds: impl FnMut() -> bool) {
+        let poll = async {
+            while !holds() {
+                self.env.sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let waited = self.env.timeout(Duration::from_secs(60), poll).await;
+        assert!(waited.is_ok(), "timed out waiting until {what}");
+    }
+
+    /// Returns a command that runs the current test again as [`pull_if_child`].
+    pub(crate) fn child(&self, image: &str) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", std::thread::current().name().unwrap()]);
+        (command.env_clear().env("TEST_IMAGE", image)).env("TEST_NODE", self.dir.path());
+        command.stdout(Stdio::null()).kill_on_drop(true);
+        command
+    }
+}
+
+/// In a process started by [`Node::child`], pulls the image and returns `true`.
+pub(crate) async fn pull_if_child() -> bool {
+    let (Ok(image), Ok(dir)) = (std::env::var("TEST_IMAGE"), std::env::var("TEST_NODE")) else {
+        return false;
+    };
+    let dir = Path::new(&dir);
+    let registries = Registries::load_if_exists(dir.join("registries.yaml")).unwrap();
+    let images = Images::open(Env::real(), dir.join("store"), dir.join("archives")).unwrap();
+    let images = images.with_registries(registries.with_environment());
+    pull(&images, &image).await.unwrap();
+    true
+}
+
+pub(crate) fn tmpfs(at: &Path, size: &str) {
+    let (tmpfs, options) = (Some("tmpfs"), format!("size={size}"));
+    mount(tmpfs, at, tmpfs, MsFlags::empty(), Some(&*options)).unwrap();
+}
+
+pub(crate) async fn pull(images: &Images, image: &str) -> Result<String> {
+    images.pull(&PullRequest::new(image)).await
+}
+
+pub(crate) fn login(image: &str, user: &str, password: &str) -> PullRequest {
+    PullRequest::new(image).with_auth(Auth::Basic(user.into(), password.into()))
+}
+
+#[track_caller]
+pub(crate) fn assert_fails(result: Result<String>, failure: ImageFailure, reason: &str) {
+    let fits = matches!(
+        result.as_ref().map_err(|e| &e.kind),
+        Err(ErrorKind::Image(f, why)) if *f == failure && why.contains(reason)
+    );
+    assert!(fits, "wanted {failure:?} with {reason:?}, got {result:?}");
+}
