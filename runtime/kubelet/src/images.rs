@@ -1,4 +1,4 @@
-//! Images: when they are pulled, and how failures are told.
+//! Image pulls: the pull policy, credentials, events and back-off (Kubernetes: pkg/kubelet/images).
 
 mod credentials;
 
@@ -8,14 +8,23 @@ use crate::{
     environment::namespace,
     members::Member,
 };
-use credentials::credentials;
+use credentials::Keyring;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
-use luthier_runtime::{Auth, ErrorKind, Image, ImageFailure, ImageService, PullRequest};
-use std::time::Duration;
+use luthier_runtime::{
+    Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
+    PullRequest,
+};
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 const FIRST: Duration = Duration::from_secs(10);
 const LONGEST: Duration = Duration::from_secs(300);
+/// The time before a pull's first progress event. It doubles, up to `LONGEST`.
+const FIRST_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A failure that doubles the wait of one of its kind before it, from 10 s to 300 s.
 pub(crate) fn failure(
@@ -61,22 +70,38 @@ pub(crate) async fn ensure(
     let Some(images) = agent.runtime.images() else {
         return Ok(None);
     };
-    let there = images.status(name).await.ok().flatten();
     let policy = member.container.image_pull_policy.as_deref();
-    match (policy.unwrap_or("IfNotPresent"), there) {
-        ("Always", _) | ("IfNotPresent", None) => {}
-        (_, None) => {
-            let message =
-                format!("Container image {name:?} is not present with pull policy of Never");
-            return Err(fails("ErrImageNeverPull", message, false));
+    let mut present = match images.status(name).await {
+        Ok(present) => present.filter(|_| policy != Some("Always")),
+        Err(e) if is_invalid_name(&e) => {
+            let message = format!("Failed to parse image {name:?}: {}", e.kind);
+            return Err(fails("InvalidImageName", message, false));
         }
-        (_, there) => {
-            let note = format!(
-                "Container image {name:?} already present on machine and can be accessed by the pod"
-            );
-            agent.say_of(pod, member, false, "Pulled", note);
-            return Ok(there);
+        Err(e) => {
+            let message = format!("Failed to inspect image {name:?}: {e}");
+            return Err(fails("ImageInspectError", message, false));
         }
+    };
+    // Another pod's credentials may have pulled it (KEP-2535)
+    let unverified = |image: &Image| image.needs_credentials && !has_run(pod, image);
+    let mut credentials = Vec::new();
+    if present.as_ref().is_none_or(unverified) {
+        credentials = pull_credentials(agent, pod, name).await;
+        let local = PullRequest::new(name).with_local_only(true);
+        if present.is_some() && pull(images, local, &credentials).await.is_err() {
+            present = None;
+        }
+    }
+    if present.is_some() {
+        let note = format!(
+            "Container image {name:?} already present on machine and can be accessed by the pod"
+        );
+        agent.say_of(pod, member, false, "Pulled", note);
+        return Ok(present);
+    }
+    if policy == Some("Never") {
+        let message = format!("Container image {name:?} is not present with pull policy of Never");
+        return Err(fails("ErrImageNeverPull", message, false));
     }
     if before.is_some() {
         let note = format!("Back-off pulling image {name:?}");
@@ -90,7 +115,13 @@ pub(crate) async fn ensure(
         format!("Pulling image {name:?}"),
     );
     let began = agent.env.now();
-    match pull(agent, images, pod, name).await {
+    let report = |Progress { done, total }| {
+        let megabytes = |bytes: u64| bytes as f64 / 1e6;
+        let (done, total) = (megabytes(done), megabytes(total));
+        let note = format!("Pulling image {name:?}: {done:.1} of {total:.1} MB");
+        agent.say_of(pod, member, false, "Pulling", note);
+    };
+    match pull_with_progress(agent, images, name, &credentials, report).await {
         Ok(image) => {
             let took = agent.env.now() - began;
             let size = image.as_ref().map_or(0, |i| i.size);
@@ -103,7 +134,7 @@ pub(crate) async fn ensure(
         Err(e) => {
             let message = format!("failed to pull image {name:?}: {}", e.kind);
             agent.say_of(pod, member, true, "Failed", message.clone());
-            let invalid = matches!(e.kind, ErrorKind::Image(ImageFailure::InvalidName, _));
+            let invalid = is_invalid_name(&e);
             let reason = if invalid {
                 "InvalidImageName"
             } else {
@@ -114,48 +145,88 @@ pub(crate) async fn ensure(
     }
 }
 
-/// Tries each credential that the pod names for the image's registry, or none.
-async fn pull(
-    agent: &Agent,
-    images: &dyn ImageService,
-    pod: &Pod,
-    name: &str,
-) -> luthier_runtime::Result<Option<Image>> {
-    let mut keys: Vec<Option<Auth>> = keys(agent, pod, name).await.into_iter().map(Some).collect();
-    keys.push(None);
-    let mut refused = None;
-    for key in keys {
-        let request = PullRequest::new(name).with_auth(key);
-        match images.pull(&request).await {
-            Ok(id) => return images.status(&id).await,
-            Err(e) if matches!(e.kind, ErrorKind::Image(ImageFailure::Unauthorized, _)) => {
-                refused.get_or_insert(e);
-            }
-            Err(e) => return Err(e),
-        }
-    }
-    Err(refused.expect("each try either returned or was refused"))
+fn is_invalid_name(e: &luthier_runtime::Error) -> bool {
+    matches!(e.kind, ErrorKind::Image(ImageFailure::InvalidName, _))
 }
 
-async fn keys(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
-    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
-    let names = pod
-        .spec
-        .iter()
-        .flat_map(|s| s.image_pull_secrets.iter().flatten());
-    let mut all = Vec::new();
-    for name in names {
-        match secrets.get(&name.name).await {
-            Ok(secret) => all.extend(credentials(&secret, image)),
-            Err(e) => {
-                let note = format!(
-                    "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-                    name.name
-                );
-                agent.say(pod, true, "FailedToRetrieveImagePullSecret", note);
-                tracing::debug!("pull secret {}: {e}", name.name);
-            }
+/// Whether a container of the pod has run this image. It then restarts without its pull secrets,
+/// which cannot be read while the API server is away.
+fn has_run(pod: &Pod, image: &Image) -> bool {
+    let lists =
+        (pod.status.iter()).flat_map(|s| [&s.container_statuses, &s.init_container_statuses]);
+    (lists.flatten().flatten()).any(|status| image.digests.contains(&status.image_id))
+}
+
+async fn pull_with_progress(
+    agent: &Agent,
+    images: &dyn ImageService,
+    name: &str,
+    credentials: &[Auth],
+    report: impl Fn(Progress),
+) -> luthier_runtime::Result<Option<Image>> {
+    let latest = Arc::new(Mutex::new(Progress::default()));
+    let written = latest.clone();
+    let on_progress = OnProgress::new(move |progress| {
+        *written.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+    });
+    let request = PullRequest::new(name).with_progress(on_progress);
+    let mut pulled = pin!(pull(images, request, credentials));
+    let mut interval = FIRST_PROGRESS_INTERVAL;
+    loop {
+        if let Ok(id) = agent.env.timeout(interval, &mut pulled).await {
+            return images.status(&id?).await;
+        }
+        let progress = *latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if progress.total > 0 {
+            report(progress);
+        }
+        interval = (interval * 2).min(LONGEST);
+    }
+}
+
+/// Tries each of the pod's credentials, then none, which leaves the node's own. Returns the
+/// image's id, or the first refusal.
+async fn pull(
+    images: &dyn ImageService,
+    request: PullRequest,
+    credentials: &[Auth],
+) -> luthier_runtime::Result<String> {
+    // Some registries hide a repository from those who may not read it
+    let is_refusal = |e: &luthier_runtime::Error| {
+        use ImageFailure::{NotFound, Unauthorized};
+        matches!(e.kind, ErrorKind::Image(Unauthorized | NotFound, _))
+    };
+    let mut first = None;
+    for auth in credentials {
+        match images.pull(&request.clone().with_auth(auth.clone())).await {
+            Err(e) if is_refusal(&e) => first = first.or(Some(e)),
+            other => return other,
         }
     }
-    all
+    (images.pull(&request).await).map_err(|e| first.filter(|_| is_refusal(&e)).unwrap_or(e))
+}
+
+/// Returns the entries of the pod's imagePullSecrets that match the image.
+async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
+    let Ok(image) = image.parse::<ImageReference>() else {
+        return Vec::new();
+    };
+    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
+    let names = (pod.spec.iter()).flat_map(|s| s.image_pull_secrets.iter().flatten());
+    let mut keyring = Keyring::default();
+    for name in names.map(|n| &n.name).filter(|name| !name.is_empty()) {
+        let note = match secrets.get(name).await.map(|secret| keyring.add(&secret)) {
+            Ok(Ok(())) => continue,
+            Ok(Err(why)) => format!("Unable to use image pull secret {name}: {why}"),
+            Err(error) => {
+                tracing::debug!(secret = name, %error, "cannot read an image pull secret");
+                format!(
+                    "Unable to retrieve some image pull secrets ({name}); \
+                     attempting to pull the image may not succeed."
+                )
+            }
+        };
+        agent.say(pod, true, "FailedToRetrieveImagePullSecret", note);
+    }
+    keyring.lookup(&image)
 }
