@@ -193,8 +193,9 @@ fn write_type(
             if fact.number != 0 {
                 write!(text, " n={}", fact.number)?;
             }
-            if fact.within != 0 {
-                write!(text, " in={}", fact.within)?;
+            if !fact.within.is_empty() {
+                let path: Vec<String> = fact.within.iter().map(u32::to_string).collect();
+                write!(text, " in={}", path.join(","))?;
             }
             if fact.go != go_name(&kind) {
                 write!(text, " go={}", fact.go)?;

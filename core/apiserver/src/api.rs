@@ -8,14 +8,17 @@ use crate::{
     computed::{Computed, Served},
     kinds::Table,
     nodes::NodeDialer,
-    registry::{self, ServiceRanges},
+    registry::{self, Advertiser, ServiceRanges},
     sealing::Sealer,
     server::{Figures, Server},
 };
 use futures::FutureExt;
 use luthier_env::{Cancel, Env};
 use luthier_store::Store;
-use std::{fmt, ops::RangeInclusive, sync::Arc};
+use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
+
+/// The longest time that [`ApiServer::withdraw`] waits for the store.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The Kubernetes API over a store. Clones are the same server; it ends when the last one is dropped.
 #[derive(Clone, Debug)]
@@ -25,6 +28,7 @@ pub struct ApiServer(Arc<Handle>);
 struct Handle {
     server: Arc<Server>,
     cancel: Cancel,
+    advertiser: Option<Arc<Advertiser>>,
 }
 
 impl Drop for Handle {
@@ -48,6 +52,7 @@ pub struct Builder {
     loopback: bool,
     dialer: Option<Arc<dyn NodeDialer>>,
     port: u16,
+    advertised: Option<SocketAddr>,
     computed: Vec<Box<dyn Computed>>,
     metrics: Vec<Box<dyn Figures>>,
 }
@@ -78,6 +83,7 @@ impl ApiServer {
             loopback: false,
             dialer: None,
             port: 6443,
+            advertised: None,
             computed: vec![],
             metrics: vec![],
         }
@@ -97,6 +103,26 @@ impl ApiServer {
         cancel: Cancel,
     ) {
         crate::http::serve(self.0.server.clone(), listener, tls, cancel).await;
+    }
+
+    /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of
+    /// the Service `kubernetes`, for good. Call it before an orderly stop, so that pods do not
+    /// connect to this server until its lease ends. If the store does not answer within 2 s, this
+    /// logs a warning and returns.
+    pub async fn withdraw(&self) {
+        let Some(advertiser) = &self.0.advertiser else {
+            return;
+        };
+        let env = &self.0.server.env;
+        let error = match env.timeout(WITHDRAW_TIMEOUT, advertiser.withdraw()).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the store timed out".to_owned(),
+        };
+        tracing::warn!(
+            error,
+            "cannot withdraw the advertised address; it ends with its lease"
+        );
     }
 
     /// What the stages of a request share.
@@ -184,10 +210,25 @@ impl Builder {
         self
     }
 
+    /// Publishes `address` in the Endpoints and the EndpointSlice of the Service `kubernetes`,
+    /// through which pods reach the API. Without it this server publishes nothing.
+    ///
+    /// Every server on one store advertises its own address. An address is removed 15 s after its
+    /// server died, or at once by [`ApiServer::withdraw`]; on a store without leases, when the next
+    /// server starts. While the set of servers is unchanged, the store's revision is too.
+    ///
+    /// A loopback address is accepted. An address of another family than the service range is not
+    /// published, and a warning is logged.
+    pub fn with_advertise_address(mut self, address: SocketAddr) -> Self {
+        self.advertised = Some(address);
+        self
+    }
+
     /// Reads the store, makes what a new cluster begins with, and is ready for requests when this returns.
     ///
     /// # Errors
-    /// If the environment runs no tasks any more, or the definition of a [`Computed`] kind cannot be read.
+    /// If the environment runs no tasks any more, the definition of a [`Computed`] kind cannot be read,
+    /// or the advertised address is unspecified, multicast or has port 0.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         let Self {
             env,
@@ -200,9 +241,25 @@ impl Builder {
             loopback,
             dialer,
             port,
+            advertised,
             computed,
             metrics,
         } = self;
+        if let Some(address) = advertised
+            && (address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
+        {
+            return Err(BuildError(format!(
+                "cannot advertise {address}: expected a unicast address and a port"
+            )));
+        }
+        let range = ranges.addresses;
+        let advertised = advertised.filter(|address| {
+            let fits = address.is_ipv4() == range.addr().is_ipv4();
+            if !fits {
+                tracing::warn!(%address, %range, "the advertised address is not published: the service range is of another family");
+            }
+            fits
+        });
         let computed: Result<Vec<_>, _> = computed.into_iter().map(Served::new).collect();
         let computed = computed.map_err(BuildError)?;
         computed.iter().for_each(|c| kinds.insert(c.kind.clone()));
@@ -242,7 +299,12 @@ impl Builder {
             }
         };
         env.spawn("apiserver/cache", work).detach();
-        let api = ApiServer(Arc::new(Handle { server, cancel }));
+        let advertiser = advertised.map(|at| Arc::new(Advertiser::new(server.clone(), at, port)));
+        let api = ApiServer(Arc::new(Handle {
+            server,
+            cancel,
+            advertiser,
+        }));
         let failed = |_| BuildError("the environment runs no tasks".into());
         ready.await.map_err(failed)?;
         let work = async move {
@@ -255,9 +317,31 @@ impl Builder {
         registry::begin(api.server(), port)
             .await
             .map_err(|e| BuildError(e.to_string()))?;
+        if let Some(advertiser) = api.0.advertiser.clone() {
+            // a failure is logged, and the task below tries again
+            advertiser.sync().await;
+            let over = api.0.cancel.cancelled();
+            let work = async move {
+                luthier_env::select! {
+                    () = over => {}
+                    () = advertiser.run() => {}
+                }
+            };
+            env.spawn("apiserver/endpoints", work).detach();
+        }
         Ok(api)
     }
 }
 
+#[cfg(test)]
+mod endpoints_tests;
+#[cfg(test)]
+mod fixture;
+#[cfg(test)]
+mod protocol_tests;
+#[cfg(test)]
+mod request_tests;
+#[cfg(test)]
+mod stream_tests;
 #[cfg(test)]
 mod tests;

@@ -75,6 +75,9 @@ impl Descriptions {
     pub(crate) fn new<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut generator = SchemaGenerator::default();
         generator.subschema_for::<meta::DeleteOptions>();
+        generator.subschema_for::<meta::Status>();
+        // for ObjectMeta and the members that every resource has
+        generator.subschema_for::<core::ConfigMap>();
         for (group, version) in versions {
             add(&mut generator, group, version);
         }

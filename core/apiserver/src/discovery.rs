@@ -2,12 +2,13 @@
 
 use crate::{
     hooks,
-    http::{Answer, Body, Format, Media},
+    http::{Answer, Body, Format, Media, Offer},
     kinds::{Kind, Subresource, Table, Verbs},
     openapi,
     request::Request,
     server::Server,
     status::Status,
+    wire::protobuf,
 };
 use http::{HeaderName, HeaderValue, Method, header};
 use serde_json::{Value, json};
@@ -84,7 +85,12 @@ pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Met
         _ => {
             let address = request.header(header::HOST).unwrap_or("");
             match hooks::issuer_document(server, path, address) {
-                Some(json) => document(server, request, json),
+                Some(keys) if parts[0] == "openid" => Answer::new(
+                    200,
+                    "application/jwk-set+json",
+                    Body::full(keys.to_string()),
+                ),
+                Some(json) => Answer::json(200, json.to_string()),
                 None if parts[0] == "api" => Answer::status(Status::no_such_resource()),
                 None => Answer::text(404, "404 page not found\n"),
             }
@@ -99,7 +105,13 @@ fn merge(into: &mut Value, from: Value) {
 }
 
 fn document(server: &Server, request: &Request, json: Value) -> Answer {
-    let format = match Format::negotiate(request.header(header::ACCEPT), false) {
+    let offer = Offer {
+        protobuf: json.get("kind").is_some(),
+        yaml: true,
+        table: true,
+    };
+    let accept = request.header(header::ACCEPT);
+    let format = match Format::choose(accept, false, offer) {
         Ok(format) => format,
         Err(status) => return Answer::status(status),
     };
@@ -316,6 +328,8 @@ fn subresource(kind: &Kind, sub: &Subresource) -> Value {
     out
 }
 
+const AGGREGATED_PROTOBUF: &str =
+    "application/vnd.kubernetes.protobuf;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// The short form, or everything in one document for those who ask for it.
@@ -326,20 +340,20 @@ fn discover(
     short: impl FnOnce() -> Value,
 ) -> Answer {
     let wanted = request.header(header::ACCEPT).unwrap_or("");
-    let mut aggregated = false;
+    let mut aggregated = None;
     for choice in crate::http::choices(wanted) {
         let of = (choice.get("g"), choice.get("v"), choice.get("as"));
         if of == ("apidiscovery.k8s.io", "v2", "APIGroupDiscoveryList") {
-            aggregated = true;
+            aggregated = Some(choice.media == Media::Protobuf.name());
             break;
         }
         if choice.get("as").is_empty() {
             break;
         }
     }
-    if !aggregated {
+    let Some(binary) = aggregated else {
         return document(server, request, short());
-    }
+    };
     let table = server.kinds();
     let names = if core {
         vec![String::new()]
@@ -348,13 +362,16 @@ fn discover(
     };
     let items: Vec<Value> = names.iter().map(|g| aggregate(&table, g)).collect();
     let list = json!({"kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items});
-    let text = list.to_string();
-    let digest = ring::digest::digest(&ring::digest::SHA512, text.as_bytes());
+    let (media, text) = match binary {
+        true => (AGGREGATED_PROTOBUF, protobuf::document::discovery(&list)),
+        false => (AGGREGATED, list.to_string().into_bytes()),
+    };
+    let digest = ring::digest::digest(&ring::digest::SHA512, &text);
     let hex: String = digest.as_ref().iter().map(|b| format!("{b:02X}")).collect();
     let tag = format!("\"{hex}\"");
     let mut answer = match request.header(header::IF_NONE_MATCH) == Some(tag.as_str()) {
         true => Answer::new(304, "", Body::full("")),
-        false => Answer::new(200, AGGREGATED, Body::full(text)),
+        false => Answer::new(200, media, Body::full(text)),
     };
     let vary: (HeaderName, HeaderValue) = (header::VARY, HeaderValue::from_static("Accept"));
     answer.headers.push(vary);

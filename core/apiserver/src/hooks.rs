@@ -215,18 +215,30 @@ pub fn patch(
     old: Option<&Tree>,
     body: &Bytes,
 ) -> Result<Tree> {
+    let validation = Validation::new(request.query.get("fieldValidation"));
     if is_apply(request) {
         let manager = Manager::of(request, kind, true);
-        return owners::apply_request(
+        let (config, duplicates) = owners::read_config(body)?;
+        let new = owners::apply_config(
             kind,
             old,
-            body,
+            &config,
             (&manager, &request.info.name),
             request.query.is_on("force"),
             &server.time(),
-        );
+        )?;
+        match validation {
+            Validation::Strict if !duplicates.is_empty() => {
+                return Err(Status::bad_request(format!(
+                    "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n{}",
+                    duplicates.join("\n")
+                )));
+            }
+            Validation::Warn => duplicates.iter().for_each(|line| request.warn(line.trim())),
+            _ => {}
+        }
+        return Ok(new);
     }
-    let validation = Validation::new(request.query.get("fieldValidation"));
     let content_type = request.header(header::CONTENT_TYPE).unwrap_or_default();
     let patch = Patch::new(kind, content_type)?;
     let Some(old) = old else {
@@ -308,7 +320,7 @@ pub fn prepare(server: &Server, write: &Write<'_>, new: &mut Tree) {
 /// What is wrong with an object on its own, or as the successor of `write.old`.
 pub fn validate(server: &Server, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
     let mut errors = crate::validation::validate(write.kind, write.subresource, new, write.old);
-    if server.loopback {
+    if server.loopback || crate::registry::is_own_endpoints(write) {
         errors.retain(|e| !e.body().ends_with(crate::validation::LOOPBACK));
     }
     errors.extend(custom::validate(

@@ -47,7 +47,7 @@ pub struct Info {
 
 /// The parameters of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Query(Vec<(String, String)>);
+pub struct Query(Vec<(String, String)>, String);
 
 impl Query {
     /// Reads what follows the `?`.
@@ -59,7 +59,13 @@ impl Query {
                 .map(|p| p.split_once('=').unwrap_or((p, "")))
                 .map(|(k, v)| (decode(k), decode(v)))
                 .collect(),
+            text.to_owned(),
         )
+    }
+
+    /// The query as it was sent, with its escapes.
+    pub(crate) fn raw(&self) -> &str {
+        &self.1
     }
 
     /// The first value of a parameter.
@@ -120,15 +126,25 @@ impl Info {
             path: uri.path().to_owned(),
             ..Self::default()
         };
-        if uri.path().contains("//") {
-            return info; // an empty part names nothing
+        // An empty segment names nothing, except in the path that a proxy passes on.
+        let (path, gap) = match uri.path().split_once("//") {
+            Some((before, _)) => (before, true),
+            None => (uri.path(), false),
+        };
+        let segments = |path: &str| -> Vec<String> {
+            path.split('/')
+                .filter(|p| !p.is_empty())
+                .map(decode)
+                .collect()
+        };
+        if gap {
+            let mut before = Self::default();
+            before.locate(segments(path).get(2..).unwrap_or_default());
+            if !path.starts_with("/api/") || before.subresource != "proxy" {
+                return info;
+            }
         }
-        let parts: Vec<String> = uri
-            .path()
-            .split('/')
-            .filter(|p| !p.is_empty())
-            .map(decode)
-            .collect();
+        let parts = segments(uri.path());
         let rest = match parts.first().map(String::as_str) {
             Some("api") if parts.len() >= 3 => {
                 info.version.clone_from(&parts[1]);

@@ -48,6 +48,7 @@ pub struct Server {
     pub(crate) computed: Vec<crate::computed::Served>,
     /// Of other parts of this process
     pub(crate) other_metrics: Vec<Box<dyn Figures>>,
+    pub(crate) encodings: crate::registry::Encodings,
     kinds: RwLock<Arc<Table>>,
     uids: Mutex<Rng>,
     suffixes: Mutex<Rng>,
@@ -88,6 +89,7 @@ impl Server {
             loopback: false,
             computed: vec![],
             other_metrics: vec![],
+            encodings: Default::default(),
             dialer,
             draws: Mutex::new(env.rng("apiserver/allocation")),
             kinds: RwLock::new(Arc::new(kinds)),
@@ -199,6 +201,10 @@ impl Server {
                 all.len()
             );
         }
+        out += &format!(
+            "# HELP luthier_apiserver_watch_encodings_total Changes encoded for watchers that do not take the stored JSON.\n# TYPE luthier_apiserver_watch_encodings_total counter\nluthier_apiserver_watch_encodings_total {}\n",
+            self.encodings.made()
+        );
         out.extend(self.other_metrics.iter().map(ToString::to_string));
         let revision = view.revision();
         out + &format!(

@@ -35,8 +35,8 @@ pub(crate) struct Fact {
     pub(crate) pointer: bool,
     /// Protobuf number.
     pub(crate) number: u32,
-    /// Protobuf number of the message that it is in, where JSON shows it flat.
-    pub(crate) within: u32,
+    /// Protobuf numbers of the messages that it is in, where JSON shows it flat; outermost first.
+    pub(crate) within: Vec<u32>,
     /// The type's name in decode errors.
     pub(crate) go: String,
     /// Values of an enumeration, sorted.
@@ -93,20 +93,22 @@ impl Declarations {
         let mut found = BTreeMap::new();
         self.collect(
             &format!("{package}.{}", name.unwrap_or_default()),
-            0,
+            &[],
             &mut found,
         );
         found
     }
 
-    fn collect<'a>(&'a self, name: &str, within: u32, found: &mut BTreeMap<&'a str, Fact>) {
+    fn collect<'a>(&'a self, name: &str, within: &[u32], found: &mut BTreeMap<&'a str, Fact>) {
         for field in self.structs.get(name).into_iter().flatten() {
             let (pointer, kind) = match field.kind.strip_prefix('*') {
                 Some(kind) => (true, kind),
                 None => (false, field.kind.as_str()),
             };
             if field.inline {
-                self.collect(kind, field.number, found);
+                let mut path = within.to_vec();
+                path.extend((field.number != 0).then_some(field.number));
+                self.collect(kind, &path, found);
                 continue;
             }
             let is_struct = !pointer
@@ -122,7 +124,7 @@ impl Declarations {
                 } else {
                     field.number
                 },
-                within,
+                within: within.to_vec(),
                 go: go_name(kind),
                 values: self.values_of(kind),
             };

@@ -30,13 +30,14 @@ pub(crate) use impersonation::impersonate;
 use crate::{
     Identity,
     cache::View,
+    http::websocket,
     status::{Result, Status},
 };
 use http::{HeaderMap, header};
 use luthier_env::Wall;
 use luthier_pki::{Subject, TokenKey};
 use ring::digest::{SHA256, digest};
-use std::{fmt, sync::Arc};
+use std::{borrow::Cow, fmt, sync::Arc};
 
 /// In `extra`: which credential it was.
 const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
@@ -110,10 +111,16 @@ impl Authenticator {
         if let Some(who) = certificate.and_then(by_certificate) {
             return Ok(who);
         }
-        let Some(token) = bearer(headers) else {
-            return Ok(Identity::anonymous());
+        let token = match bearer(headers) {
+            Some(token) => Ok(Some(token.into())),
+            None => websocket::token(headers).map(|token| token.map(Cow::Owned)),
         };
-        match self.by_token(view, now, token, &self.audiences) {
+        let known = match token {
+            Ok(None) => return Ok(Identity::anonymous()),
+            Ok(Some(token)) => self.by_token(view, now, &token, &self.audiences),
+            Err(why) => Err(why.to_owned()),
+        };
+        match known {
             Ok(known) => Ok(known.identity),
             Err(why) => {
                 tracing::debug!(why, "refused a bearer token");

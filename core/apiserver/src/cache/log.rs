@@ -104,6 +104,7 @@ impl Log {
         if self.waiting.keys().all(|s| *s == Scope::All) {
             return;
         }
+        let by_node = matches!(self.waiting.keys().next_back(), Some(Scope::Node(_)));
         for (_, change) in self.changes.range(start..) {
             let objects = [&change.old, &change.new].map(|o| o.as_deref());
             let Some(any) = objects[1].or(objects[0]) else {
@@ -112,6 +113,9 @@ impl Log {
             wake(&Scope::Object(any.key().clone()));
             if !any.namespace().is_empty() {
                 wake(&Scope::Namespace(any.namespace().into()));
+            }
+            if !by_node {
+                continue; // looking for the field would parse objects that are not pods
             }
             let mut last = String::new();
             for object in objects.into_iter().flatten() {

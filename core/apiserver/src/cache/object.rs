@@ -45,7 +45,15 @@ impl Object {
                 .collect()
         });
         let names = fields_of(resource);
-        let place = |f: &Selectable| tree.path(f.1).map_or((0, 0), |at| tree.place(at));
+        let place = |f: &Selectable| {
+            // an Event of events.k8s.io has no source, and is selected by its controller
+            let reporter = || {
+                tree.path(&["reportingComponent"])
+                    .filter(|_| f.0 == "source")
+            };
+            let found = tree.path(f.1).or_else(reporter);
+            found.map_or((0, 0), |at| tree.place(at))
+        };
         Ok(Self {
             key: key.into(),
             body: body as u32,

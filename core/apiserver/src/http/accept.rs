@@ -1,6 +1,7 @@
 //! In which form an answer is wanted.
 
 use crate::status::{Result, Status};
+use http::{HeaderMap, HeaderName};
 
 /// The form of an answer.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +65,15 @@ impl Choice<'_> {
     }
 }
 
+/// The items of a comma-separated header.
+pub(crate) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter();
+    let items = lines
+        .filter_map(|line| line.to_str().ok())
+        .flat_map(|line| line.split(','));
+    items.map(str::trim).filter(|item| !item.is_empty())
+}
+
 /// The alternatives, best first.
 pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
     let mut all: Vec<Choice<'_>> = accept
@@ -90,12 +100,48 @@ pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
 
 const REPRESENTATIONS: &str = "406: Not Acceptable\n\nAvailable representations: application/json, application/yaml, application/vnd.kubernetes.protobuf, application/json;stream=watch, application/vnd.kubernetes.protobuf;stream=watch";
 
+/// The forms that an endpoint has besides plain JSON.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Offer {
+    /// Whole objects in protobuf. Their metadata has that form for every kind, a Table for none.
+    pub(crate) protobuf: bool,
+    /// YAML, which has no framing for a watch
+    pub(crate) yaml: bool,
+    /// A Table
+    pub(crate) table: bool,
+}
+
+impl Offer {
+    fn has(self, media: Media, shape: Shape) -> bool {
+        match (media, shape) {
+            (Media::Yaml, _) if !self.yaml => false,
+            (Media::Protobuf, Shape::Whole) => self.protobuf,
+            (Media::Protobuf, Shape::Table) => false,
+            (_, Shape::Table) => self.table,
+            _ => true,
+        }
+    }
+}
+
 impl Format {
-    /// Chooses among what the client takes. `list` is whether lists (or watches) are asked for.
+    /// Chooses the client's most preferred form, whatever the resource.
     ///
     /// # Errors
     /// 406
     pub fn negotiate(accept: Option<&str>, pretty: bool) -> Result<Self> {
+        Self::first(accept, pretty, |_, _| true)
+    }
+
+    /// Chooses the client's most preferred form among those of `offer`.
+    pub(crate) fn choose(accept: Option<&str>, pretty: bool, offer: Offer) -> Result<Self> {
+        Self::first(accept, pretty, |media, shape| offer.has(media, shape))
+    }
+
+    fn first(
+        accept: Option<&str>,
+        pretty: bool,
+        offered: impl Fn(Media, Shape) -> bool,
+    ) -> Result<Self> {
         let accept = accept.map(str::trim).filter(|a| !a.is_empty());
         let Some(accept) = accept else {
             return Ok(Self {
@@ -122,6 +168,9 @@ impl Format {
                 }
                 _ => continue,
             };
+            if !offered(media, shape) {
+                continue;
+            }
             return Ok(Self {
                 media,
                 shape,
@@ -129,7 +178,9 @@ impl Format {
             });
         }
         Err(if understood {
-            let media = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
+            let all = [Media::Json, Media::Yaml, Media::Protobuf].into_iter();
+            let media = all.filter(|media| offered(*media, Shape::Whole));
+            let media = media.map(Media::name).collect::<Vec<_>>().join(", ");
             let message = format!("only the following media types are accepted: {media}");
             Status::new(406, "NotAcceptable", message)
         } else {

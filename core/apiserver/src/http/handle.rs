@@ -1,6 +1,6 @@
 //! From a request to its answer: path, credentials, rights, resource.
 
-use super::{Answer, Body, Format, Media};
+use super::{Answer, Body, Format, Media, Offer, websocket};
 use crate::{
     Identity, discovery, hooks,
     kinds::Kind,
@@ -35,6 +35,13 @@ where
 {
     let (mut parts, body) = request.into_parts();
     let upgrade = parts.extensions.remove::<OnUpgrade>();
+    // HTTP/2 has the host in the URI
+    if let Some(authority) = parts.uri.authority()
+        && !parts.headers.contains_key(header::HOST)
+        && let Ok(host) = HeaderValue::from_str(authority.as_str())
+    {
+        parts.headers.insert(header::HOST, host);
+    }
     let query = Query::parse(parts.uri.query().unwrap_or(""));
     let info = Info::new(&parts.method, &parts.uri, &query);
     let head = parts.method == Method::HEAD;
@@ -54,6 +61,7 @@ where
             return readable(&server, accept, Answer::status(status)).into();
         }
     };
+    websocket::remove_token(&mut parts.headers);
     let accept = parts.headers.get(header::ACCEPT).cloned();
     let request = Request::new(identity, info, query, parts.headers);
     let env = server.env.clone();
@@ -203,12 +211,22 @@ fn find(
     if custom && kind.namespaced && info.namespace.is_empty() && !reads {
         return Err(Box::new(not_found()));
     }
-    if method == Method::HEAD || !allows(kind, info) {
+    // a proxy passes on HEAD and OPTIONS too
+    let proxied = info.subresource == "proxy"
+        && matches!(*method, Method::HEAD | Method::OPTIONS)
+        && info.verb != "watch"
+        && kind.namespaced != info.namespace.is_empty();
+    if !proxied && (method == Method::HEAD || !allows(kind, info)) {
         return Err(Box::new(Answer::status(not_allowed(kind, info, custom))));
     }
     let pretty = request.query.is_on("pretty");
-    let accept = request.header(header::ACCEPT);
-    match Format::negotiate(accept, pretty) {
+    // the Accept header of a connection is meant for the other end
+    let connects = matches!(
+        &*info.subresource,
+        "proxy" | "exec" | "attach" | "portforward"
+    );
+    let accept = request.header(header::ACCEPT).filter(|_| !connects);
+    match Format::choose(accept, pretty, offer(kind, info)) {
         Ok(format) => {
             kind.deprecation()
                 .into_iter()
@@ -216,6 +234,17 @@ fn find(
             Ok(Call::new(server.clone(), request, kind.clone(), format))
         }
         Err(status) => Err(Box::new(Answer::status(status))),
+    }
+}
+
+/// The forms in which a resource can be returned. This is known before anything is written.
+fn offer(kind: &Kind, info: &Info) -> Offer {
+    let is_review = kind.storage_hash.is_empty() && !kind.custom && info.verb == "create";
+    let is_action = matches!(&*info.subresource, "binding" | "eviction" | "token");
+    Offer {
+        protobuf: !kind.custom || info.subresource == "scale",
+        yaml: info.verb != "watch",
+        table: !is_review && !is_action,
     }
 }
 

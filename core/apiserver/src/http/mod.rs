@@ -5,12 +5,13 @@ mod answer;
 mod body;
 mod handle;
 mod serve;
+pub(crate) mod websocket;
 
 pub use accept::{Format, Media, Shape};
 pub use answer::Answer;
 pub use body::Body;
 
-pub(crate) use accept::choices;
+pub(crate) use accept::{Offer, choices, header_items};
 pub(crate) use handle::handle;
 pub(crate) use serve::serve;
 

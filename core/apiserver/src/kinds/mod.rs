@@ -181,9 +181,9 @@ pub(crate) fn published(name: &str, key: &str) -> Option<&'static str> {
     read::published(KINDS, name, key)
 }
 
-/// The name in OpenAPI of the type that is published as this group, version and kind.
-pub(crate) fn published_as(kind: &str) -> Option<String> {
-    read::published_as(KINDS, kind)
+/// Every `GROUP/VERSION/KIND` that is published, with the OpenAPI name of its type.
+pub(crate) fn published_kinds() -> impl Iterator<Item = (&'static str, String)> {
+    read::published_kinds(KINDS)
 }
 
 impl Table {

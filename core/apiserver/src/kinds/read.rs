@@ -70,12 +70,10 @@ pub(super) fn published(text: &'static str, name: &str, key: &str) -> Option<&'s
     attribute(named.next()?, key)
 }
 
-/// The full name of the type whose attribute `gvk` is this.
-pub(super) fn published_as(text: &'static str, kind: &str) -> Option<String> {
-    let mut types = text.lines().filter_map(|line| line.strip_prefix("T "));
-    types
-        .find(|line| attribute(line, "gvk=") == Some(kind))
-        .map(|line| full_name(first_word(line)))
+/// The attribute `gvk` of each type that has one, and the type's full name.
+pub(super) fn published_kinds(text: &'static str) -> impl Iterator<Item = (&'static str, String)> {
+    let types = text.lines().filter_map(|line| line.strip_prefix("T "));
+    types.filter_map(|line| Some((attribute(line, "gvk=")?, full_name(first_word(line)))))
 }
 
 #[derive(Default)]
@@ -172,7 +170,7 @@ impl Types {
             go: attribute(rest, "go=").map(Name::Borrowed),
             values: attribute(rest, "enum=").map(values).unwrap_or_default(),
             number: number("n="),
-            within: number("in="),
+            within: attribute(rest, "in=").map_or(0, message_path),
         }
     }
 
@@ -269,6 +267,12 @@ fn subresource(line: &'static str) -> Option<Subresource> {
         kind: of.next()?.into(),
         verbs: verbs(all),
     })
+}
+
+/// Packs `OUTER` or `OUTER,INNER` as [`Field::within`] has them.
+fn message_path(numbers: &str) -> u16 {
+    let mut numbers = numbers.split(',').map(|n| n.parse().unwrap_or(0));
+    u16::from_le_bytes([(); 2].map(|()| numbers.next().unwrap_or(0)))
 }
 
 /// Values of an enumeration; a `~` stands for a space.

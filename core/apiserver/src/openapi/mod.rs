@@ -4,7 +4,9 @@
 //! what they are made from.
 
 mod answer;
+mod custom;
 mod operations;
+mod protobuf;
 mod schemas;
 mod v2;
 

@@ -10,12 +10,12 @@ const READ: [&str; 3] = [
     "application/yaml",
     "application/vnd.kubernetes.protobuf",
 ];
-const PATCHES: [&str; 5] = [
+/// Custom resources take all but the last: nothing says how to merge their lists.
+const PATCHES: [&str; 4] = [
     "application/json-patch+json",
     "application/merge-patch+json",
-    "application/strategic-merge-patch+json",
     "application/apply-patch+yaml",
-    "application/apply-patch+cbor",
+    "application/strategic-merge-patch+json",
 ];
 const LIST: [&str; 11] = [
     "allowWatchBookmarks",
@@ -451,9 +451,11 @@ impl<'a, 's> Path<'a, 's> {
             None => self.schemas.reference(&name),
         };
         let mut responses = Map::new();
-        let content: Map<_, _> = READ
-            .map(|media| (media.to_owned(), json!({"schema": schema})))
-            .into_iter()
+        // custom resources have neither protobuf nor strategic merge patches
+        let custom = usize::from(self.kind.custom);
+        let content: Map<_, _> = READ[..READ.len() - custom]
+            .iter()
+            .map(|media| ((*media).to_owned(), json!({"schema": schema})))
             .collect();
         for code in codes {
             let description = match code {
@@ -481,7 +483,10 @@ impl<'a, 's> Path<'a, 's> {
         }
         let body = match (method, action) {
             (_, "connect") => None,
-            ("patch", _) => Some((self.schemas.shared("Patch"), &PATCHES[..])),
+            ("patch", _) => Some((
+                self.schemas.shared("Patch"),
+                &PATCHES[..PATCHES.len() - custom],
+            )),
             ("post" | "put", _) => Some((self.schemas.reference(&name), &["*/*"][..])),
             ("delete", _) => Some((self.schemas.shared("DeleteOptions"), &["*/*"][..])),
             _ => None,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use super::Source;
+use super::{Source, custom};
 use crate::descriptions::Descriptions;
 use crate::kinds::{self, Kind};
 use crate::schema::{Field, ListKind, Schema, Shape, TypeId};
@@ -203,7 +203,7 @@ impl<'a> Schemas<'a> {
                 out.insert("type".into(), "object".into());
             }
         }
-        if self.prefix.starts_with("#/def") && out.remove("oneOf").is_some() {
+        if self.is_v2() && out.remove("oneOf").is_some() {
             out.insert("type".into(), "string".into());
         }
         if let Some(unions) =
@@ -258,6 +258,7 @@ impl<'a> Schemas<'a> {
         if let Some(default) = field
             .default
             .as_deref()
+            .filter(|_| !self.is_v2())
             .and_then(|json| serde_json::from_str(json).ok())
         {
             out["default"] = default;
@@ -281,7 +282,7 @@ impl<'a> Schemas<'a> {
         }
         // what stands beside a reference is only seen if the reference is wrapped
         match out.as_object_mut() {
-            Some(object) if self.prefix.starts_with("#/comp") && object.contains_key("$ref") => {
+            Some(object) if !self.is_v2() && object.contains_key("$ref") => {
                 let reference = object.remove("$ref");
                 object.insert("allOf".into(), json!([{"$ref": reference}]));
             }
@@ -349,30 +350,62 @@ impl<'a> Schemas<'a> {
         };
         let kinds =
             |name: &str| json!([{"group": kind.group, "version": kind.version, "kind": name}]);
-        if !single {
-            let (items, metadata) = (self.reference(&schema_name(&kind)), self.shared("ListMeta"));
-            return json!({
+        let mut out = if single {
+            let definition = self.source.definition(&kind);
+            let schema = definition.and_then(|tree| schema_of(tree, &kind.version));
+            let members = self.resource_members("ObjectMeta", "io.k8s.api.core.v1.ConfigMap");
+            let mut out = custom::publish(schema, &members, self.is_v2());
+            out["x-kubernetes-group-version-kind"] = kinds(&kind.kind);
+            out
+        } else {
+            let mut members = self.resource_members("ListMeta", &format!("{META}Status"));
+            let items = json!({
+                "description": format!("List of {}.", kind.plural),
+                "type": "array",
+                "items": self.reference(&schema_name(&kind)),
+            });
+            members.insert("items".into(), items);
+            json!({
+                "description": format!("{} is a list of {}", kind.list_kind, kind.kind),
                 "type": "object",
                 "required": ["items"],
-                "properties": {
-                    "apiVersion": {"type": "string"},
-                    "kind": {"type": "string"},
-                    "metadata": {"allOf": [metadata]},
-                    "items": {"type": "array", "items": items},
-                },
+                "properties": members,
                 "x-kubernetes-group-version-kind": kinds(&kind.list_kind),
-            });
+            })
+        };
+        let selectable = kind.definition.iter().flat_map(|d| &d.selectable);
+        let selectable: Vec<Value> = selectable
+            .map(|path| json!({"fieldPath": path.trim_start_matches('.')}))
+            .collect();
+        if !selectable.is_empty() {
+            out["x-kubernetes-selectable-fields"] = selectable.into();
         }
-        let definition = self.source.definition(&kind);
-        let mut out = definition
-            .and_then(|tree| schema_of(tree, &kind.version))
-            .unwrap_or_else(|| json!({"type": "object"}));
-        let metadata = self.shared("ObjectMeta");
-        out["properties"]["apiVersion"] = json!({"type": "string"});
-        out["properties"]["kind"] = json!({"type": "string"});
-        out["properties"]["metadata"] = json!({"allOf": [metadata]});
-        out["x-kubernetes-group-version-kind"] = kinds(&kind.kind);
         out
+    }
+
+    /// The schemas of `apiVersion`, `kind` and `metadata`, described as in the type `like`.
+    fn resource_members(&mut self, metadata: &str, like: &str) -> Map<String, Value> {
+        let metadata = match (self.shared(metadata), self.is_v2()) {
+            (reference, true) => reference,
+            (reference, false) => json!({"allOf": [reference]}),
+        };
+        let text = json!({"type": "string"});
+        let members = [
+            ("apiVersion", text.clone()),
+            ("kind", text),
+            ("metadata", metadata),
+        ];
+        let described = members.into_iter().map(|(name, mut schema)| {
+            if let Some(description) = self.texts.of_field(like, name) {
+                schema["description"] = description.into();
+            }
+            (name.to_owned(), schema)
+        });
+        described.collect()
+    }
+
+    fn is_v2(&self) -> bool {
+        self.prefix == "#/definitions/"
     }
 }
 

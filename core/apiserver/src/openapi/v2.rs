@@ -55,6 +55,9 @@ fn path(path: &mut Value) {
         if !parameters.is_empty() {
             operation.insert("parameters".into(), parameters.into());
         }
+        let produced = operation["responses"]["200"]["content"].as_object();
+        let produces: Vec<String> = produced.into_iter().flat_map(Map::keys).cloned().collect();
+        operation.insert("produces".into(), produces.into());
         for response in operation
             .get_mut("responses")
             .and_then(Value::as_object_mut)

@@ -28,7 +28,19 @@ pub fn apply_request(
     force: bool,
     now: &str,
 ) -> Result<Tree> {
-    let config = read_config(body)?;
+    let config = read_config(body)?.0;
+    apply_config(kind, old, &config, (manager, called), force, now)
+}
+
+/// [`apply_request`] for a body that [`read_config`] has read.
+pub(crate) fn apply_config(
+    kind: &Kind,
+    old: Option<&Tree>,
+    config: &Tree,
+    (manager, called): (&Manager, &str),
+    force: bool,
+    now: &str,
+) -> Result<Tree> {
     let text = |name| config.field_str(config.root(), name).unwrap_or_default();
     let (version, name) = (text("apiVersion"), text("kind"));
     if version != kind.api_version() || name != kind.kind {
@@ -50,35 +62,39 @@ pub fn apply_request(
     if given("managedFields").is_some() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    if given("name")
-        .and_then(|name| config.str(name))
-        .is_none_or(|name| name.is_empty())
+    // an object that exists keeps its name through the merge
+    if old.is_none()
+        && given("name")
+            .and_then(|name| config.str(name))
+            .is_none_or(|name| name.is_empty())
     {
         let why = "was undeterminable: name must be provided";
         return Err(Status::bad_request(format!(
             "the name of the object ({called} based on URL) {why}"
         )));
     }
-    let mut new = apply(kind, old, &config, manager, force, now)?;
+    let mut new = apply(kind, old, config, manager, force, now)?;
     complete(kind, &mut new, Validation::Ignore, &mut |_| {})
         .map_err(|why| Status::new(500, "", why))?;
     Ok(new)
 }
 
-/// Reads a configuration: mostly it is JSON, whatever its Content-Type says.
-fn read_config(body: &Bytes) -> Result<Tree> {
+/// Reads a configuration: mostly it is JSON, whatever its Content-Type says. Also returns a line
+/// for each duplicate key, in the words of Go's YAML decoder.
+pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     let fail = |why: &str| Status::bad_request(format!("error decoding YAML: {why}"));
-    let config = match Tree::parse(body.clone()) {
-        Ok(config) => config,
-        Err(_) => {
-            let (json, _) = wire::from_yaml(&String::from_utf8_lossy(body))
+    let (config, duplicates) = match Tree::parse(body.clone()) {
+        Ok(config) if config.duplicates().is_empty() => (config, Vec::new()),
+        _ => {
+            let (json, duplicates) = wire::from_yaml(&String::from_utf8_lossy(body))
                 .map_err(|error| fail(&format!("error converting YAML to JSON: {error}")))?;
-            Tree::parse(json.into()).map_err(|error| fail(&error.to_string()))?
+            let config = Tree::parse(json.into()).map_err(|error| fail(&error.to_string()))?;
+            (config, duplicates)
         }
     };
     match config.kind(config.root()) {
-        Form::Object => Ok(config),
-        Form::Null => Ok(Tree::object()),
+        Form::Object => Ok((config, duplicates)),
+        Form::Null => Ok((Tree::object(), duplicates)),
         form => {
             let why = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal";
             Err(fail(&format!(

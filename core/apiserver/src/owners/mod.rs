@@ -15,6 +15,7 @@ mod set;
 mod update;
 
 pub use apply::{apply, apply_request};
+pub(crate) use apply::{apply_config, read_config};
 pub use entries::Manager;
 pub use set::Set;
 pub use update::update;

@@ -19,12 +19,7 @@ const AT_ONCE: usize = 16;
 
 /// Makes the initial objects that are missing. Kinds that are not served are left out.
 pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
-    let range = &server.ranges.addresses;
-    let first = match range.network() {
-        IpAddr::V4(a) => IpAddr::V4((u32::from(a) + 1).into()),
-        IpAddr::V6(a) => IpAddr::V6((u128::from(a) + 1).into()),
-    };
-    let mut objects = initial::objects(first, port);
+    let mut objects = objects(server, port);
     if server
         .kinds()
         .versions("scheduling.k8s.io", "podgroups")
@@ -39,10 +34,36 @@ pub(crate) async fn begin(server: &Arc<Server>, port: u16) -> Result<()> {
             try_join_all(together.iter().map(|new| ensure(server, new))).await?;
         }
     }
-    Ok(())
+    super::service_cidr::ensure(server).await
 }
 
-async fn ensure(server: &Arc<Server>, new: &initial::Initial) -> Result<()> {
+/// Creates the Service `default/kubernetes` again if it was deleted.
+pub(super) async fn ensure_service(server: &Arc<Server>, port: u16) -> Result<()> {
+    if server
+        .view()
+        .get("", "services", "default", "kubernetes")
+        .is_some()
+    {
+        return Ok(());
+    }
+    match objects(server, port)
+        .iter()
+        .find(|new| new.resource == "services")
+    {
+        Some(service) => ensure(server, service).await,
+        None => Ok(()),
+    }
+}
+
+fn objects(server: &Server, port: u16) -> Vec<initial::Initial> {
+    let first = match server.ranges.addresses.network() {
+        IpAddr::V4(a) => IpAddr::V4((u32::from(a) + 1).into()),
+        IpAddr::V6(a) => IpAddr::V6((u128::from(a) + 1).into()),
+    };
+    initial::objects(first, port)
+}
+
+pub(super) async fn ensure(server: &Arc<Server>, new: &initial::Initial) -> Result<()> {
     let (kinds, view) = (server.kinds(), server.view());
     let Some(kind) = kinds.resource(new.group, new.version, new.resource) else {
         return Ok(());

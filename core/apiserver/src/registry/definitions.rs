@@ -160,7 +160,7 @@ pub(super) async fn write(
     call(server, kind.clone(), info).update(change).await
 }
 
-fn info(kind: &crate::kinds::Kind) -> Info {
+pub(super) fn info(kind: &crate::kinds::Kind) -> Info {
     Info {
         is_resource: true,
         group: kind.group.to_string(),
@@ -170,7 +170,7 @@ fn info(kind: &crate::kinds::Kind) -> Info {
     }
 }
 
-fn call(server: &Arc<Server>, kind: Arc<crate::kinds::Kind>, info: Info) -> Call {
+pub(super) fn call(server: &Arc<Server>, kind: Arc<crate::kinds::Kind>, info: Info) -> Call {
     let identity = Identity::new("system:apiserver").group("system:masters");
     let agent = HeaderValue::from_static("kube-apiserver");
     let headers = HeaderMap::from_iter([(header::USER_AGENT, agent)]);

@@ -53,7 +53,7 @@ impl Call {
         }
         let mut object = deleted.object;
         let at = metadata(&mut object);
-        Ok(Answer::status(self.success(&text(&object, at, "uid"))))
+        self.succeeded(self.success(&text(&object, at, "uid")))
     }
 
     fn success(&self, uid: &str) -> Status {
@@ -116,12 +116,22 @@ impl Call {
             .server
             .read(&self.stored, self.namespace(), name)
             .await?;
+        // The object as this request marked it. Whoever sees the mark may remove it first.
+        let mut marked: Option<Tree> = None;
         loop {
+            let uid = |tree: &Tree| tree.text(tree.root(), &["metadata", "uid"]).into_owned();
+            let is_gone =
+                |ours: &mut Tree| found.as_ref().is_none_or(|o| uid(&o.tree()) != uid(ours));
+            if let Some(object) = marked.take_if(is_gone) {
+                return Ok(Deleted { object, gone: true });
+            }
             let Some(object) = &found else {
                 return Err(self.not_found(name));
             };
             let mut old = self.tree(object).await?;
-            self.check_preconditions(name, &mut old, options)?;
+            if marked.is_none() {
+                self.check_preconditions(name, &mut old, options)?;
+            }
             let write = self.write(Operation::Delete, name, Some(&old));
             hooks::admit(&self.server, &write, None).await?;
             let step = self.step(&old, options);
@@ -153,6 +163,7 @@ impl Call {
                     }
                     let at = metadata(&mut last);
                     last.set(at, "resourceVersion", &revision.to_string());
+                    marked = go.then(|| last.clone());
                 }
             }
             if go && !options.dry_run {

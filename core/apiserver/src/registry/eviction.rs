@@ -11,6 +11,7 @@ use crate::{
     http::Answer,
     status::{Cause, Result, Status},
     tree::{New, Tree},
+    wire::protobuf,
 };
 use bytes::Bytes;
 
@@ -24,6 +25,10 @@ impl Call {
         let kind = self.kind_of("eviction")?;
         // the first version of this kind said the same
         let body = match std::str::from_utf8(&body) {
+            _ if protobuf::is_protobuf(&body) => {
+                let renamed = protobuf::with_version(&body, "policy/v1beta1", "policy/v1");
+                renamed.map_or(body, Bytes::from)
+            }
             Ok(t) if t.contains("policy/v1beta1") => {
                 t.replacen("policy/v1beta1", "policy/v1", 1).into()
             }
@@ -55,12 +60,15 @@ impl Call {
                 .path(&["metadata", "uid"])
                 .and_then(|at| found.str(at));
             if at.as_deref() != Some(uid) {
-                return pod.delete_one(pod.name(), &options).await.map(|_| done());
+                return pod
+                    .delete_one(pod.name(), &options)
+                    .await
+                    .and_then(|_| self.created());
             }
         }
         if !counts(&found) {
             pod.delete_one(pod.name(), &options).await?;
-            return Ok(done());
+            return self.created();
         }
         match &self.budgets_of(&found)?[..] {
             [] => {}
@@ -88,7 +96,7 @@ impl Call {
             .await?;
         }
         pod.delete_one(pod.name(), &options).await?;
-        Ok(done())
+        self.created()
     }
 
     /// The names of the budgets whose selector finds the pod.
@@ -206,10 +214,6 @@ impl Call {
         }
         budget.modify(&change).await.map(drop)
     }
-}
-
-fn done() -> Answer {
-    Answer::status(Status::new(201, "", ""))
 }
 
 /// Whether a pod is one of those that a budget protects: neither waiting nor at its end.

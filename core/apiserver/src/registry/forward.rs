@@ -1,50 +1,42 @@
-//! Requests that a node or a pod answers: logs, exec, attach, port-forward, proxies.
+//! Requests that the node of a pod answers: logs, exec, attach, port-forward.
 
-use super::{Call, create::text};
+use super::{
+    Call,
+    create::text,
+    exchange::{self, passed_on},
+};
 use crate::{
     hooks::{self, Operation},
-    http::{Answer, Body},
+    http::{
+        Answer, Body,
+        websocket::{self, Handshake, Message},
+    },
     nodes::{NodeAddress, NodeStream},
     status::{FieldError, Result, Status},
     tree::Tree,
 };
+use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use futures::StreamExt;
-use http::{HeaderMap, Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, BodyStream, Full};
+use futures::{StreamExt, stream};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 
-/// Headers that concern one connection, or that are nobody else's business.
-const OWN: [&str; 8] = [
-    "authorization",
-    "host",
-    "content-length",
-    "transfer-encoding",
-    "te",
-    "trailer",
-    "keep-alive",
-    "cookie",
-];
+/// A node's error message is cut off after this size.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+/// The WebSocket subprotocols for logs.
+const BINARY: &str = "binary.k8s.io";
+const BASE64: &str = "base64.binary.k8s.io";
 
 impl Call {
     pub(super) async fn forward(&self, method: &Method, body: Bytes) -> Result<Answer> {
         let sub = self.subresource();
         let write = self.write(Operation::Connect, self.name(), None);
         if sub != "log" {
+            // a WebSocket starts with a GET, which must not let a reader run commands
+            let mut info = self.request.info.clone();
+            info.verb = "create".into();
+            hooks::authorize_as(&self.server, &self.request, &info)?;
             hooks::admit(&self.server, &write, Some(&Tree::object())).await?;
-        }
-        if self.resource == "/nodes" {
-            let query = self.query_text(&[]);
-            let path = format!("/{}", self.request.info.rest);
-            let (scheme, name, _) = split_name(self.name());
-            let _ = scheme;
-            return self
-                .to_node(name, method, &with_query(&path, &query), body)
-                .await;
-        }
-        if sub == "proxy" {
-            return self.to_application(method, body).await;
         }
         let (namespace, name) = (self.namespace(), self.name());
         let found = self.server.read(&self.stored, namespace, name).await?;
@@ -59,9 +51,7 @@ impl Call {
             }
             let query = self.query_text(&["container"]);
             let path = format!("/containerLogs/{namespace}/{name}/{container}");
-            return self
-                .to_node(&node, method, &with_query(&path, &query), body)
-                .await;
+            return self.logs(&node, &with_query(&path, &query)).await;
         }
         if sub == "portforward" {
             if node.is_empty() {
@@ -198,175 +188,76 @@ impl Call {
         pairs.join("&")
     }
 
+    async fn logs(&self, node: &str, uri: &str) -> Result<Answer> {
+        let headers = &self.request.headers;
+        if !websocket::is_requested(headers) {
+            return self.to_node(node, &Method::GET, uri, Bytes::new()).await;
+        }
+        let protocol = websocket::protocols(headers).find(|p| [BINARY, BASE64].contains(p));
+        if protocol.is_none() && websocket::protocols(headers).next().is_some() {
+            return Err(Status::bad_request(format!(
+                "the WebSocket subprotocol for logs must be {BINARY} or {BASE64}"
+            )));
+        }
+        let handshake = Handshake::new(headers, self.upgrade.clone(), protocol)?;
+        let response = self.ask_node(node, &Method::GET, uri, HeaderMap::new(), Bytes::new());
+        let pieces = exchange::pieces(response.await?.into_body())
+            .filter(|piece| std::future::ready(!piece.is_empty()));
+        let as_text = protocol == Some(BASE64);
+        // an empty first message shows that the stream is open
+        let messages = stream::iter([Bytes::new()])
+            .chain(pieces)
+            .map(move |piece| match as_text {
+                true => Message::text(STANDARD.encode(piece)),
+                false => Message::Binary(piece),
+            });
+        Ok(handshake.send(&self.server.env, self.closing.clone(), messages))
+    }
+
     async fn to_node(&self, name: &str, method: &Method, uri: &str, body: Bytes) -> Result<Answer> {
+        let mut headers = passed_on(&self.request.headers);
+        headers.remove(header::COOKIE);
+        Ok(self.relay(self.ask_node(name, method, uri, headers, body).await?))
+    }
+
+    /// Sends a request to a node's agent, and turns its errors into a Status.
+    async fn ask_node(
+        &self,
+        name: &str,
+        method: &Method,
+        uri: &str,
+        mut headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<Response<Incoming>> {
+        let stream = self.dial_node(&self.node_address(name)?).await?;
+        headers.insert(header::HOST, HeaderValue::from_static("node"));
+        let request = exchange::request(method, uri, headers, body)?;
+        let response = self.exchange(stream, request).await;
+        let response =
+            response.map_err(|e| Status::internal(format!("error on the way to the node: {e}")))?;
+        let code = response.status();
+        if !code.is_client_error() && !code.is_server_error() {
+            return Ok(response);
+        }
+        let mut pieces = std::pin::pin!(exchange::pieces(response.into_body()));
+        let (message, _) = exchange::read_up_to(&mut pieces, MAX_ERROR_BYTES).await;
+        Err(refused(code, &String::from_utf8_lossy(&message)))
+    }
+
+    pub(super) fn node_address(&self, name: &str) -> Result<NodeAddress> {
         let view = self.server.view();
         let node = view.get("", "nodes", "", name);
         let node = node.ok_or_else(|| Status::not_found("", "nodes", name))?;
-        let address = NodeAddress::of(&node.tree());
-        let dialer = self.server.dialer.as_ref();
-        let dialer = dialer.ok_or_else(|| {
-            Status::new(
-                503,
-                "ServiceUnavailable",
-                "this server was given no way to reach nodes",
-            )
-        })?;
-        let stream = dialer.dial(&address).await;
-        let stream =
-            stream.map_err(|e| Status::internal(format!("error dialing node {name}: {e}")))?;
-        self.exchange(stream, method, uri, body).await
+        Ok(NodeAddress::of(&node.tree()))
     }
 
-    /// Speaks to a port of a pod, or of one of the pods of a service.
-    async fn to_application(&self, method: &Method, body: Bytes) -> Result<Answer> {
-        let (scheme, name, port) = split_name(self.name());
-        if scheme == "https" {
-            return Err(Status::bad_request("only plain HTTP can be proxied"));
-        }
-        let found = match self.resource.as_str() {
-            "/pods" => self.pod_address(name, port).await?,
-            _ => self.service_address(name, port)?,
+    pub(super) async fn dial_node(&self, node: &NodeAddress) -> Result<NodeStream> {
+        let Some(dialer) = &self.server.dialer else {
+            let why = "this server was given no way to reach nodes";
+            return Err(Status::new(503, "ServiceUnavailable", why));
         };
-        let (ip, port) = found.ok_or_else(|| {
-            let why = format!("no endpoints available for \"{}\"", self.name());
-            Status::new(503, "ServiceUnavailable", why)
-        })?;
-        let stream = tokio::net::TcpStream::connect((ip.as_str(), port)).await;
-        let failed = |e| {
-            Status::new(
-                503,
-                "ServiceUnavailable",
-                format!("error trying to reach service: {e}"),
-            )
-        };
-        let path = format!("/{}", self.request.info.rest);
-        let uri = with_query(&path, &self.query_text(&[]));
-        self.exchange(Box::new(stream.map_err(failed)?), method, &uri, body)
-            .await
-    }
-
-    async fn pod_address(&self, name: &str, port: &str) -> Result<Option<(String, u16)>> {
-        let found = self
-            .server
-            .read(&self.stored, self.namespace(), name)
-            .await?;
-        let pod = found.ok_or_else(|| self.not_found(name))?.tree();
-        let ip = pod.path(&["status", "podIP"]).and_then(|at| pod.str(at));
-        let containers = pod.path(&["spec", "containers"]);
-        let containers = containers.into_iter().flat_map(|all| pod.items(all));
-        let mut ports =
-            containers.flat_map(|c| pod.get(c, "ports").into_iter().flat_map(|p| pod.items(p)));
-        let first = ports.find_map(|p| pod.i64(pod.get(p, "containerPort")?));
-        let port = port
-            .parse()
-            .ok()
-            .or(first.and_then(|p| u16::try_from(p).ok()));
-        Ok(ip.map(|ip| (ip.into_owned(), port.unwrap_or(80))))
-    }
-
-    fn service_address(&self, name: &str, port: &str) -> Result<Option<(String, u16)>> {
-        let view = self.server.view();
-        let service = view.get("", "services", self.namespace(), name);
-        let service = service.ok_or_else(|| self.not_found(name))?.tree();
-        let ports = service.path(&["spec", "ports"]);
-        let mut ports = ports.into_iter().flat_map(|all| service.items(all));
-        let meant = ports.find(|p| {
-            let number = service.get(*p, "port").and_then(|at| service.i64(at));
-            port.is_empty()
-                || text(&service, *p, "name") == port
-                || number.map(|n| n.to_string()).as_deref() == Some(port)
-        });
-        let port_name = meant.map(|p| text(&service, p, "name")).unwrap_or_default();
-        let slices = view.resource("discovery.k8s.io", "endpointslices");
-        for slice in slices.namespace(self.namespace()) {
-            if slice.label("kubernetes.io/service-name") != Some(name) {
-                continue;
-            }
-            let slice = slice.tree();
-            let items = |name| {
-                let all = slice.get(slice.root(), name);
-                all.into_iter().flat_map(|all| slice.items(all))
-            };
-            let number = items("ports").find(|p| text(&slice, *p, "name") == port_name);
-            let number = number.and_then(|p| slice.i64(slice.get(p, "port")?));
-            let ready = items("endpoints").find(|e| {
-                let ready = slice
-                    .get(*e, "conditions")
-                    .and_then(|c| slice.get(c, "ready"));
-                ready.and_then(|at| slice.bool(at)) != Some(false)
-            });
-            let ip = ready.and_then(|e| slice.str(slice.first(slice.get(e, "addresses")?)?));
-            if let (Some(ip), Some(Ok(port))) = (ip, number.map(u16::try_from)) {
-                return Ok(Some((ip.into_owned(), port)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Sends the request on, and gives the answer back; after an upgrade both ends are joined, byte for byte.
-    async fn exchange(
-        &self,
-        stream: NodeStream,
-        method: &Method,
-        uri: &str,
-        body: Bytes,
-    ) -> Result<Answer> {
-        let failed =
-            |e: hyper::Error| Status::internal(format!("error on the way to the node: {e}"));
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(failed)?;
-        let env = &self.server.env;
-        let work = async move {
-            let _ = connection.with_upgrades().await;
-        };
-        env.spawn("apiserver/node connection", work).detach();
-        let mut request = Request::new(Full::new(body));
-        *request.method_mut() = method.clone();
-        *request.uri_mut() = uri
-            .parse()
-            .map_err(|e| Status::bad_request(format!("{e}")))?;
-        *request.headers_mut() = passed_on(&self.request.headers);
-        let host = header::HeaderValue::from_static("node");
-        request.headers_mut().insert(header::HOST, host);
-        let mut response = sender.send_request(request).await.map_err(failed)?;
-        let code = response.status();
-        let headers = passed_on(response.headers());
-        if code == StatusCode::SWITCHING_PROTOCOLS {
-            let (near, far) = (self.upgrade.clone(), hyper::upgrade::on(&mut response));
-            let closing = self.closing.clone();
-            let work = async move {
-                let Some(near) = near else { return };
-                let (Ok(near), Ok(far)) = (near.await, far.await) else {
-                    return;
-                };
-                let (mut near, mut far) = (TokioIo::new(near), TokioIo::new(far));
-                luthier_env::select! {
-                    _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
-                    () = closing.cancelled() => {}
-                }
-            };
-            env.spawn("apiserver/stream", work).detach();
-            let mut answer = Answer::new(101, "", Body::full(""));
-            answer.headers = all(headers);
-            return Ok(answer);
-        }
-        if code.is_client_error() || code.is_server_error() {
-            let text = response
-                .into_body()
-                .collect()
-                .await
-                .map_err(failed)?
-                .to_bytes();
-            return Err(refused(code, &String::from_utf8_lossy(&text)));
-        }
-        let mut answer = Answer::new(
-            code.as_u16(),
-            "",
-            Body::stream(pieces(response.into_body())),
-        );
-        answer.headers = all(headers);
-        Ok(answer)
+        let stream = dialer.dial(node).await;
+        stream.map_err(|e| Status::internal(format!("error dialing node {}: {e}", node.name)))
     }
 }
 
@@ -384,37 +275,7 @@ fn refused(code: StatusCode, text: &str) -> Status {
     Status::new(code.as_u16(), reason, text.trim_end())
 }
 
-fn pieces(body: Incoming) -> impl futures::Stream<Item = Bytes> + Send {
-    let frames = BodyStream::new(body).take_while(|f| std::future::ready(f.is_ok()));
-    frames.filter_map(|f| std::future::ready(f.ok().and_then(|f| f.into_data().ok())))
-}
-
-fn passed_on(headers: &HeaderMap) -> HeaderMap {
-    let mut kept = headers.clone();
-    for name in OWN {
-        kept.remove(name);
-    }
-    let foreign: Vec<_> = kept
-        .keys()
-        .filter(|k| k.as_str().starts_with("impersonate-"))
-        .cloned()
-        .collect();
-    for name in foreign {
-        kept.remove(name);
-    }
-    kept
-}
-
-fn all(headers: HeaderMap) -> Vec<(header::HeaderName, header::HeaderValue)> {
-    let mut last = None;
-    let named = headers.into_iter().filter_map(|(name, value)| {
-        last = name.or(last.take());
-        Some((last.clone()?, value))
-    });
-    named.collect()
-}
-
-fn with_query(path: &str, query: &str) -> String {
+pub(super) fn with_query(path: &str, query: &str) -> String {
     match query {
         "" => path.to_owned(),
         query => format!("{path}?{query}"),
@@ -434,25 +295,12 @@ fn encode(text: &str) -> String {
     out
 }
 
-/// `SCHEME:NAME:PORT`, of which scheme and port may be missing.
-fn split_name(text: &str) -> (&str, &str, &str) {
-    let parts: Vec<&str> = text.split(':').collect();
-    match parts[..] {
-        [scheme, name, port] => (scheme, name, port),
-        [name, port] => ("", name, port),
-        _ => ("", text, ""),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn names_may_have_a_scheme_and_a_port() {
-        assert_eq!(split_name("https:web:443"), ("https", "web", "443"));
-        assert_eq!(split_name("web:80"), ("", "web", "80"));
-        assert_eq!(split_name("web"), ("", "web", ""));
+    fn query_values_are_escaped() {
         assert_eq!(encode("a b&c=d"), "a%20b%26c%3Dd");
     }
 }

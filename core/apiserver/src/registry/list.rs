@@ -20,6 +20,10 @@ use std::sync::Arc;
 /// Keys that are read from the store at a time for a page: about so many at most.
 const MOST_READ: usize = 10_000;
 
+/// A continue token of an earlier revision expires after this time, kube-apiserver's compaction
+/// interval, also where the store keeps its history for longer.
+const TOKEN_LIFE_SECONDS: u64 = 300;
+
 /// As lenient as Go's with what is left over at the end.
 const TOKENS: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
@@ -53,6 +57,8 @@ struct Token {
     revision: Option<u64>,
     /// The first key, as seen from the namespace
     start: String,
+    /// Unix time of the first page, in seconds
+    issued: Option<u64>,
 }
 
 impl Token {
@@ -93,6 +99,9 @@ impl Token {
         Ok(Self {
             revision: revision.and_then(|r| u64::try_from(r).ok()),
             start: start.trim_start_matches('/').to_owned(),
+            issued: tree
+                .get(tree.root(), "issued")
+                .and_then(|at| u64::try_from(tree.i64(at)?).ok()),
         })
     }
 
@@ -100,6 +109,9 @@ impl Token {
         let revision = self.revision.map_or("-1".into(), |r| r.to_string());
         let mut text = format!(r#"{{"v":"meta.k8s.io/v1","rv":{revision},"start":"#).into_bytes();
         crate::tree::quote(&self.start, &mut text);
+        if let Some(issued) = self.issued {
+            text.extend_from_slice(format!(r#","issued":{issued}"#).as_bytes());
+        }
         text.push(b'}');
         TOKENS.encode(text)
     }
@@ -214,6 +226,17 @@ fn check_watch(matching: &str, next: &str, initial: Option<bool>) -> Vec<FieldEr
     errors
 }
 
+/// The name in the core group of a selectable field of `events.k8s.io`.
+fn event_field(name: &str) -> Result<String> {
+    let renamed = match (name, name.strip_prefix("regarding.")) {
+        ("reportingController", _) => Some("reportingComponent".to_owned()),
+        ("reason" | "type" | "metadata.name" | "metadata.namespace", _) => Some(name.to_owned()),
+        (_, member) => member.map(|member| format!("involvedObject.{member}")),
+    };
+    let known = renamed.filter(|field| check_selectable("/events", "Event", field).is_ok());
+    known.ok_or_else(|| Status::bad_request(format!("field label not supported: {name}")))
+}
+
 /// Where the items of a list come from.
 enum Source {
     /// The cache
@@ -230,8 +253,7 @@ struct Page {
 
 impl Call {
     pub(super) async fn list(self: &Arc<Self>) -> Result<Answer> {
-        let options = ListOptions::read(&self.request.query, false)?;
-        self.check_fields(&options.selector)?;
+        let options = self.list_options(false)?;
         let (source, revision) = self.source(&options).await?;
         if let (Source::View(all), 0, None, true) =
             (&source, options.limit, &options.next, self.sends_stored())
@@ -244,21 +266,30 @@ impl Call {
             ));
         }
         let page = self.page(&source, &options, revision);
-        self.written(200, self.list_of(&page.metadata, &page.objects).await?)
+        self.answer_list(&page.metadata, &page.objects).await
     }
 
     /// The answer of a list, with its objects.
     pub(super) async fn collect(&self) -> Result<(Answer, Vec<Arc<Object>>)> {
-        let options = ListOptions::read(&self.request.query, false)?;
-        self.check_fields(&options.selector)?;
+        let options = self.list_options(false)?;
         let (source, revision) = self.source(&options).await?;
         let page = self.page(&source, &options, revision);
-        let answer = self.written(200, self.list_of(&page.metadata, &page.objects).await?)?;
+        let answer = self.answer_list(&page.metadata, &page.objects).await?;
         Ok((answer, page.objects))
     }
 
+    /// Reads the parameters of a list or watch, with fields named as the store has them.
+    pub(super) fn list_options(&self, watch: bool) -> Result<ListOptions> {
+        let mut options = ListOptions::read(&self.request.query, watch)?;
+        if self.kind.group == "events.k8s.io" && !self.kind.custom {
+            options.selector.rename_fields(event_field)?;
+        }
+        self.check_fields(&options.selector)?;
+        Ok(options)
+    }
+
     /// Refuses selectors over fields that the kind does not offer.
-    pub(super) fn check_fields(&self, selector: &Selector) -> Result<()> {
+    fn check_fields(&self, selector: &Selector) -> Result<()> {
         for field in selector.fields() {
             let checked = match self.kind.custom {
                 true => self.check_custom_field(field),
@@ -297,6 +328,11 @@ impl Call {
             return Ok(latest(self.server.fresh().await?));
         };
         let view = self.server.reached(revision).await?;
+        let issued = options.next.as_ref().and_then(|token| token.issued);
+        let age = issued.map_or(0, |issued| self.unix_seconds().saturating_sub(issued));
+        if age > TOKEN_LIFE_SECONDS && view.revision() > revision {
+            return Err(self.too_old(options));
+        }
         let all = view.collection(&self.resource);
         if all.changed() <= revision {
             return Ok((Source::View(all.clone()), revision));
@@ -338,6 +374,10 @@ impl Call {
         }
     }
 
+    fn unix_seconds(&self) -> u64 {
+        self.server.env.wall().0 / 1_000_000_000
+    }
+
     fn too_old(&self, options: &ListOptions) -> Status {
         let Some(token) = &options.next else {
             let version = options.version.unwrap_or(0);
@@ -351,6 +391,7 @@ impl Call {
         let again = Token {
             revision: None,
             start: token.start.clone(),
+            issued: None,
         };
         Status::new(410, "Expired", message).with_continue(again.write())
     }
@@ -383,9 +424,11 @@ impl Call {
             metadata += r#","continue":"""#; // as upstream writes lists of custom resources
         }
         if let (Some(_), Some(last)) = (all.peek(), objects.last()) {
+            let first_page = options.next.as_ref().and_then(|token| token.issued);
             let token = Token {
                 revision: Some(revision),
                 start: format!("{}\0", &last.key()[prefix.len()..]),
+                issued: first_page.or_else(|| Some(self.unix_seconds())),
             };
             metadata += &format!(r#","continue":"{}""#, token.write());
             if options.selector.is_empty() {
@@ -512,6 +555,7 @@ mod tests {
         let token = Token {
             revision: Some(7),
             start: "a\0".into(),
+            issued: Some(9),
         };
         assert_eq!(Token::read(&token.write()).unwrap(), token);
         assert_eq!(

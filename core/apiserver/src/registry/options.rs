@@ -1,7 +1,6 @@
 //! Parameters of writes.
 
 use crate::{
-    kinds::Table,
     request::Query,
     status::{FieldError, FieldErrorKind, Result, Shown, Status, go_quote},
     tree::Tree,
@@ -163,7 +162,7 @@ fn from_query(query: &Query) -> Result<Tree> {
 
 fn from_body(body: &Bytes) -> Result<Tree> {
     let tree = match wire::is_protobuf(body) {
-        true => from_protobuf(body)?,
+        true => wire::protobuf::delete_options(body).map_err(Status::bad_request)?,
         false => Tree::parse(body.clone()).map_err(|e| {
             Status::bad_request(format!("couldn't get version/kind; json parse error: {e}"))
         })?,
@@ -179,15 +178,6 @@ fn from_body(body: &Bytes) -> Result<Tree> {
         )));
     }
     Ok(tree)
-}
-
-fn from_protobuf(body: &[u8]) -> Result<Tree> {
-    const NAME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
-    let kinds = Table::builtin();
-    let mut schemas = kinds.iter().map(|kind| &kind.schema);
-    let found = schemas.find_map(|schema| Some((schema, schema.named(NAME)?)));
-    let (schema, id) = found.ok_or_else(|| Status::internal(format!("no type {NAME}")))?;
-    wire::from_protobuf(schema, id, body).map_err(Status::bad_request)
 }
 
 /// A number among the parameters.

@@ -4,10 +4,11 @@ use super::Call;
 use crate::{
     cache::Object,
     hooks,
-    http::{Answer, Body, Shape},
+    http::{Answer, Body, Media, Shape},
     preparation::TEMPLATE_GENERATION,
-    status::Result,
+    status::{Result, Status},
     tree::{Tree, quote},
+    wire::protobuf,
 };
 use std::sync::Arc;
 
@@ -16,6 +17,10 @@ const META: &str = "meta.k8s.io/v1";
 impl Call {
     /// Answers with one object of the kind that was asked for.
     pub(crate) fn answer(&self, code: u16, object: Tree) -> Result<Answer> {
+        if (self.format.media, self.format.shape) == (Media::Protobuf, Shape::Whole) {
+            let bytes = protobuf::any(&self.kind, &object)?;
+            return Ok(Answer::new(code, Media::Protobuf.name(), Body::full(bytes)));
+        }
         let json = match self.format.shape {
             Shape::Whole => object.bytes(),
             Shape::Metadata => self.partial(&object),
@@ -27,6 +32,44 @@ impl Call {
             }
         };
         self.written(code, json)
+    }
+
+    /// Answers with a Status of success, which has only one shape.
+    pub(super) fn succeeded(&self, status: Status) -> Result<Answer> {
+        self.written(status.code, status.to_json().to_string().into_bytes())
+    }
+
+    /// Answers an action such as a binding or an eviction.
+    pub(super) fn created(&self) -> Result<Answer> {
+        self.succeeded(Status::new(201, "", ""))
+    }
+
+    /// Answers with a list. `metadata` is its ListMeta in JSON.
+    pub(super) async fn answer_list(
+        &self,
+        metadata: &[u8],
+        objects: &[Arc<Object>],
+    ) -> Result<Answer> {
+        if self.format.media != Media::Protobuf {
+            return self.written(200, self.list_of(metadata, objects).await?);
+        }
+        let metadata = Tree::parse(metadata.to_vec().into()).map_err(Status::internal)?;
+        let mut list = protobuf::List::new(&metadata, Some(metadata.root()));
+        let whole = self.format.shape == Shape::Whole;
+        for object in objects {
+            let mut tree = self.tree(object).await?;
+            if whole {
+                list.push(&self.kind, &tree);
+            } else {
+                remove_generation(&mut tree);
+                list.push_metadata(&tree, tree.root());
+            }
+        }
+        let bytes = match whole {
+            true => list.finish(&self.kind.api_version(), &self.kind.list_kind),
+            false => list.finish(META, "PartialObjectMetadataList"),
+        };
+        Ok(Answer::new(200, Media::Protobuf.name(), Body::full(bytes)))
     }
 
     /// Answers with JSON, written as the client wants it.
@@ -45,7 +88,8 @@ impl Call {
         self.format.is_plain() && Arc::ptr_eq(&self.kind, &self.stored)
     }
 
-    /// One object as a watch sends it: shaped, in its own version. `columns` as in [`table`](Self::table).
+    /// Encodes the object of a watch event in the requested version, shape and media type.
+    /// `columns` as in [`table`](Self::table).
     pub(super) async fn shaped(
         &self,
         object: &Object,
@@ -55,22 +99,21 @@ impl Call {
         let mut tree = self.tree(object).await?;
         let at = super::create::metadata(&mut tree);
         tree.set(at, "resourceVersion", &revision.to_string());
-        Ok(match self.format.shape {
+        let media = self.format.media;
+        let json = match self.format.shape {
+            Shape::Whole if media == Media::Protobuf => return protobuf::any(&self.kind, &tree),
             Shape::Whole => tree.bytes(),
             Shape::Metadata => self.partial(&tree),
             Shape::Table => {
                 let metadata = format!(r#"{{"resourceVersion":"{revision}"}}"#);
                 self.table(metadata.as_bytes(), &[tree], columns)
             }
-        })
+        };
+        hooks::encode(&self.server, media, &self.kind, json)
     }
 
     /// A whole list from its `metadata` and items.
-    pub(super) async fn list_of(
-        &self,
-        metadata: &[u8],
-        objects: &[Arc<Object>],
-    ) -> Result<Vec<u8>> {
+    async fn list_of(&self, metadata: &[u8], objects: &[Arc<Object>]) -> Result<Vec<u8>> {
         let mut trees = Vec::with_capacity(objects.len());
         for object in objects {
             trees.push(self.tree(object).await?);
@@ -189,6 +232,11 @@ pub(super) fn open_list(out: &mut Vec<u8>, kind: &str, version: &str, metadata: 
 
 fn without_generation(object: &Tree) -> Tree {
     let mut object = object.clone();
+    remove_generation(&mut object);
+    object
+}
+
+fn remove_generation(object: &mut Tree) {
     if let Some(metadata) = object.path(&["metadata"])
         && let Some(annotations) = object.get(metadata, "annotations")
     {
@@ -197,7 +245,6 @@ fn without_generation(object: &Tree) -> Tree {
             object.remove(metadata, "annotations");
         }
     }
-    object
 }
 
 /// The `conditions` of a row whose pod has ended.

@@ -102,6 +102,17 @@ impl Selector {
         self.fields.iter().map(|(name, ..)| name.as_str())
     }
 
+    /// Replaces the name of each field.
+    pub(crate) fn rename_fields(
+        &mut self,
+        rename: impl Fn(&str) -> Result<String, Status>,
+    ) -> Result<(), Status> {
+        for (name, ..) in &mut self.fields {
+            *name = rename(name)?;
+        }
+        Ok(())
+    }
+
     /// The one value that a field must have, if it says so.
     pub fn only(&self, field: &str) -> Option<&str> {
         let found = self

@@ -33,9 +33,11 @@ impl Call {
             ("/pods", "eviction") => self.evict(body).await?,
             ("/serviceaccounts", "token") => self.token(body).await?,
             (_, "scale") => self.scale(method, body).await?,
-            ("/pods", "log" | "exec" | "attach" | "portforward" | "proxy")
-            | ("/nodes" | "/services", "proxy") => self.forward(method, body).await?,
-            ("/componentstatuses", _) => self.component_status(),
+            ("/pods", "log" | "exec" | "attach" | "portforward") => {
+                self.forward(method, body).await?
+            }
+            ("/pods" | "/nodes" | "/services", "proxy") => self.proxy(method, body).await?,
+            ("/componentstatuses", _) => self.component_status()?,
             (_, "") if self.kind.storage_hash.is_empty() && !self.kind.custom => {
                 self.review(body).await?
             }
@@ -232,19 +234,17 @@ impl Call {
             Ok(())
         })
         .await?;
-        Ok(Answer::status(Status::new(201, "", "")))
+        self.created()
     }
 
-    fn component_status(&self) -> Answer {
+    fn component_status(&self) -> Result<Answer> {
         self.request
             .warn("v1 ComponentStatus is deprecated in v1.19+");
+        let none = r#"{"kind":"ComponentStatusList","apiVersion":"v1","metadata":{},"items":[]}"#;
         match self.name() {
-            "" => Answer::json(
-                200,
-                r#"{"kind":"ComponentStatusList","apiVersion":"v1","metadata":{},"items":[]}"#,
-            ),
+            "" => self.written(200, none.into()),
             // named by its kind, as upstream does here alone
-            name => Answer::status(Status::not_found("", "componentstatus", name)),
+            name => Err(Status::not_found("", "componentstatus", name)),
         }
     }
 }

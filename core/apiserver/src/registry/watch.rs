@@ -1,14 +1,18 @@
 //! Watches: what is there, if asked for, then every change as it comes.
 
-use super::{Call, Selector, list::ListOptions};
+use super::{Call, Selector, events};
 use crate::{
     cache::{Change, Collection, Lagged, Object, Scope, Watcher},
-    http::{Answer, Body, Shape},
+    hooks,
+    http::{
+        Answer, Body, Media, Shape,
+        websocket::{self, Handshake},
+    },
     status::{Result, Status},
     tree::Tree,
 };
 use bytes::Bytes;
-use futures::stream;
+use futures::{StreamExt, stream};
 use luthier_env::Mono;
 use std::{sync::Arc, time::Duration};
 
@@ -46,8 +50,12 @@ enum Phase {
 
 impl Call {
     pub(super) async fn watch(self: &Arc<Self>) -> Result<Answer> {
-        let options = ListOptions::read(&self.request.query, true)?;
-        self.check_fields(&options.selector)?;
+        let options = self.list_options(true)?;
+        let headers = &self.request.headers;
+        let protocol = websocket::protocols(headers).next();
+        let handshake = websocket::is_requested(headers)
+            .then(|| Handshake::new(headers, self.upgrade.clone(), protocol))
+            .transpose()?;
         let scope = self.scope(&options.selector);
         let env = &self.server.env;
         let life = options.timeout.unwrap_or_else(|| {
@@ -90,8 +98,14 @@ impl Call {
             let piece = watch.next().await?;
             Some((piece, watch))
         });
-        let media = match self.format.media {
-            crate::http::Media::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
+        let media = self.format.media;
+        if let Some(handshake) = handshake {
+            let messages =
+                pieces.flat_map(move |piece| stream::iter(events::messages(media, &piece)));
+            return Ok(handshake.send(env, self.closing.clone(), messages));
+        }
+        let media = match media {
+            Media::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
             media => media.name(),
         };
         Ok(Answer::new(200, media, Body::stream(pieces)))
@@ -131,10 +145,7 @@ impl Watch {
             let phase = std::mem::replace(&mut self.phase, Phase::Over);
             let (piece, phase) = match phase {
                 Phase::Over => return None,
-                Phase::Failed(status) => {
-                    let event = event("ERROR", status.to_json().to_string().as_bytes());
-                    (event, Phase::Over)
-                }
+                Phase::Failed(status) => (self.error(&status), Phase::Over),
                 Phase::Initial(all, start, revision, watcher) => {
                     self.initial(all, start, revision, watcher).await
                 }
@@ -168,8 +179,7 @@ impl Watch {
             }
         }
         for object in chosen {
-            self.write("ADDED", &object, object.revision(), &mut piece)
-                .await;
+            self.write("ADDED", &object, None, &mut piece).await;
         }
         match next {
             Some(next) => (piece, Phase::Initial(all, next, revision, watcher)),
@@ -240,10 +250,19 @@ impl Watch {
             (Some(_), Some(new)) => ("MODIFIED", new),
             (Some(old), None) => ("DELETED", old),
         };
-        self.write(kind, &object, change.revision, piece).await;
+        self.write(kind, &object, Some(change.revision), piece)
+            .await;
     }
 
-    async fn write(&mut self, kind: &str, object: &Object, revision: u64, piece: &mut Vec<u8>) {
+    /// Appends an event. `changed` is the revision of the change; an initial event has none.
+    async fn write(
+        &mut self,
+        kind: &str,
+        object: &Object,
+        changed: Option<u64>,
+        piece: &mut Vec<u8>,
+    ) {
+        let revision = changed.unwrap_or(object.revision());
         if self.call.sends_stored() && !self.call.is_older(object) {
             piece.extend_from_slice(br#"{"type":""#);
             piece.extend_from_slice(kind.as_bytes());
@@ -253,10 +272,33 @@ impl Watch {
             return;
         }
         let columns = !std::mem::replace(&mut self.columns_sent, true);
-        match self.call.shaped(object, revision, columns).await {
-            Ok(json) => piece.extend(event(kind, &json)),
-            Err(status) => piece.extend(event("ERROR", status.to_json().to_string().as_bytes())),
+        // a Table depends on the time and on the watcher's parameters
+        let encoded = match changed.is_some() && self.call.format.shape != Shape::Table {
+            true => self.call.shared_encoding(object, revision).await,
+            false => self
+                .call
+                .shaped(object, revision, columns)
+                .await
+                .map(Bytes::from),
+        };
+        match encoded {
+            Ok(object) => events::append(self.call.format.media, kind, &object, piece),
+            Err(status) => piece.extend(self.error(&status)),
         }
+    }
+
+    fn error(&self, status: &Status) -> Vec<u8> {
+        self.event("ERROR", status.to_json().to_string().into_bytes())
+    }
+
+    /// An event with an object that is given in JSON.
+    fn event(&self, kind: &str, json: Vec<u8>) -> Vec<u8> {
+        let (call, mut out) = (&self.call, Vec::new());
+        match hooks::encode(&call.server, call.format.media, &call.kind, json) {
+            Ok(object) => events::append(call.format.media, kind, &object, &mut out),
+            Err(error) => tracing::warn!(%error, kind, "cannot encode a watch event"),
+        }
+        out
     }
 
     /// Says up to which revision everything was sent.
@@ -281,9 +323,9 @@ impl Watch {
         }
         if self.call.format.shape == Shape::Whole && !self.call.kind.custom {
             // fields that are always written are written here too
-            let _ = crate::hooks::normalise(&self.call.server, kind, &mut tree);
+            let _ = hooks::normalise(&self.call.server, kind, &mut tree);
         }
-        event("BOOKMARK", &tree.bytes())
+        self.event("BOOKMARK", tree.bytes())
     }
 }
 
@@ -304,16 +346,6 @@ impl Watch {
         let table = self
             .call
             .table(metadata.as_bytes(), &[tree], !self.columns_sent);
-        event("BOOKMARK", &table)
+        self.event("BOOKMARK", table)
     }
-}
-
-fn event(kind: &str, object: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(object.len() + 40);
-    out.extend_from_slice(br#"{"type":""#);
-    out.extend_from_slice(kind.as_bytes());
-    out.extend_from_slice(br#"","object":"#);
-    out.extend_from_slice(object);
-    out.extend_from_slice(b"}\n");
-    out
 }

@@ -4,6 +4,10 @@
 //! on what that does: unknown fields go, `null` and empty optional values go, fields that are always written appear, and
 //! a value of a wrong type is refused in words that name Go types. [`decode`] does the same in one walk over the tree.
 
+use base64::engine::GeneralPurpose;
+use base64::engine::general_purpose::{PAD, STANDARD};
+use base64::{Engine, alphabet};
+
 use super::{Field, Schema, Shape, TypeId, quantity, time};
 use crate::tree::{At, Kind as Form, Tree};
 
@@ -31,15 +35,20 @@ pub fn decode_at(
         .duplicates()
         .iter()
         .map(|path| format!("duplicate field \"{path}\""));
+    let offsets = tree.duplicate_offsets().iter().copied();
     let mut walk = Walk {
         schema,
         words: Words::Json,
-        problems: duplicates.collect(),
+        problems: offsets.zip(duplicates).collect(),
         path: Vec::new(),
         unknown: Vec::new(),
     };
     walk.value(tree, at, of, None)?;
-    Ok(walk.problems)
+    if !tree.duplicates().is_empty() {
+        // Go's decoder reports both kinds in the order of the text
+        walk.problems.sort_by_key(|(offset, _)| *offset);
+    }
+    Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
 }
 
 /// [`decode`], with the errors of the other of upstream's two decoders.
@@ -58,7 +67,7 @@ pub(crate) fn decode_in(
     };
     let at = tree.root();
     walk.value(tree, at, root, None)?;
-    Ok(walk.problems)
+    Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
 }
 
 /// In whose words a wrong type is refused.
@@ -98,7 +107,8 @@ fn zero_field(schema: &Schema, tree: &mut Tree, parent: At, field: &Field) {
 struct Walk<'a> {
     schema: &'a Schema,
     words: Words,
-    problems: Vec<String>,
+    /// Each with the offset of its key in the text
+    problems: Vec<(u32, String)>,
     path: Vec<Step<'a>>,
     /// Fields to be removed, kept for its memory.
     unknown: Vec<At>,
@@ -177,7 +187,12 @@ impl<'a> Walk<'a> {
                 tree.replace(at, &*normal);
                 Ok(())
             }
-            (Shape::Bytes, Form::String) => base64(&tree.str(at).unwrap_or_default()),
+            (Shape::Bytes, Form::String) => {
+                if let Some(normal) = normal_base64(&tree.str(at).unwrap_or_default())? {
+                    tree.replace(at, &normal);
+                }
+                Ok(())
+            }
             (Shape::Either { object }, Form::Object) => self.value(tree, at, *object, None),
             (Shape::Either { object }, Form::Array) => {
                 let items: Vec<_> = tree
@@ -193,6 +208,9 @@ impl<'a> Walk<'a> {
             (Shape::Map { value, .. }, Form::Object) => {
                 let mut next = tree.first(at);
                 while let Some(child) = next {
+                    if tree.is_null(child) && *self.schema.shape(*value) == Shape::Bytes {
+                        tree.replace(child, "");
+                    }
                     self.path.push(Step::Key(child));
                     self.value(tree, child, *value, None)?;
                     self.path.pop();
@@ -223,8 +241,8 @@ impl<'a> Walk<'a> {
             next = tree.next(child);
             let Some(field) = schema.field_hashed(of, tree.key_hash(child), tree.key(child)) else {
                 self.path.push(Step::Key(child));
-                self.problems
-                    .push(format!("unknown field \"{}\"", self.path_text(tree)));
+                let problem = format!("unknown field \"{}\"", self.path_text(tree));
+                self.problems.push((tree.key_place(child).0, problem));
                 self.path.pop();
                 self.unknown.push(child);
                 continue;
@@ -371,6 +389,25 @@ fn number(tree: &Tree, at: At) -> String {
     }
 }
 
+/// Decodes base64 as Go does: line breaks are skipped, and unused bits may be set.
+pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &alphabet::STANDARD,
+        PAD.with_decode_allow_trailing_bits(true),
+    );
+    LENIENT.decode(text.replace(['\n', '\r'], "")).ok()
+}
+
+/// The base64 that Go would write for the same bytes; none if the text is that already.
+fn normal_base64(text: &str) -> Result<Option<String>, String> {
+    base64(text)?;
+    let last = &text.as_bytes()[text.len().saturating_sub(4)..];
+    if !text.contains(['\n', '\r']) && STANDARD.decode(last).is_ok() {
+        return Ok(None);
+    }
+    Ok(decode_base64(text).map(|bytes| STANDARD.encode(bytes)))
+}
+
 /// Whether the text is base64 as Go reads it, which skips line ends.
 fn base64(text: &str) -> Result<(), String> {
     let letters = text
@@ -380,7 +417,7 @@ fn base64(text: &str) -> Result<(), String> {
     let (mut count, mut padding) = (0, 0);
     for (at, letter) in letters {
         let fits = match letter {
-            b'=' => count % 4 >= 2 || padding > 0,
+            b'=' => count % 4 >= 2,
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => padding == 0,
             _ => false,
         };

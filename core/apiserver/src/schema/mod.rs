@@ -22,7 +22,7 @@ pub(crate) mod quantity;
 pub(crate) mod time;
 
 pub use arena::Builder;
-pub(crate) use decode::{Words, decode_in, word, zero};
+pub(crate) use decode::{Words, decode_base64, decode_in, word, zero};
 pub use decode::{decode, decode_at};
 pub use defaults::fill;
 pub(crate) use defaults::{Condition, Rule, Value};
@@ -163,7 +163,8 @@ pub struct Field {
     pub values: Box<[Name]>,
     /// Protobuf number; 0 for custom resources
     pub number: u16,
-    /// Protobuf number of the message that the field is in, where JSON shows it flat; 0 if there is none
+    /// Protobuf number of the message that the field is in, where JSON shows it flat; 0 if there is none.
+    /// If that takes two messages, the low byte is the outer one and the high byte the inner one.
     pub within: u16,
 }
 

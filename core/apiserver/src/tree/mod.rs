@@ -39,6 +39,7 @@ pub struct Tree {
     added: Vec<u8>,
     nodes: Vec<Node>,
     duplicates: Vec<String>,
+    duplicate_offsets: Vec<u32>,
 }
 
 /// The address of a node in its [`Tree`].
@@ -155,6 +156,7 @@ impl Tree {
             added: Vec::new(),
             nodes: vec![Node::new(Form::Object, NONE, NONE)],
             duplicates: Vec::new(),
+            duplicate_offsets: Vec::new(),
         }
     }
 
@@ -177,6 +179,11 @@ impl Tree {
     /// Paths that were there twice, such as `metadata.labels.a` or `spec.ports[0].port`.
     pub fn duplicates(&self) -> &[String] {
         &self.duplicates
+    }
+
+    /// The offset in the text of the second key of each of [`duplicates`](Self::duplicates).
+    pub(crate) fn duplicate_offsets(&self) -> &[u32] {
+        &self.duplicate_offsets
     }
 
     /// The whole document.

@@ -34,6 +34,7 @@ pub(super) fn document(text: Bytes) -> Result<Tree, SyntaxError> {
         added: Vec::new(),
         nodes: Vec::with_capacity(text.len() / 20 + 4),
         duplicates: Vec::new(),
+        duplicate_offsets: Vec::new(),
         text: Bytes::new(),
     };
     let mut parser = Parser::new(&text, 0, text.len(), &mut tree);
@@ -273,6 +274,8 @@ impl<'a> Parser<'a> {
                 kept[earlier] = None;
                 if !twice.contains(&n) {
                     twice.push(n);
+                    let offset = self.tree.nodes[i as usize].key;
+                    self.tree.duplicate_offsets.push(offset);
                 }
             }
             kept.push(Some(i));

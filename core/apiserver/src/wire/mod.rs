@@ -1,6 +1,6 @@
 //! Other forms of objects than JSON: YAML, and the protobuf of built-in kinds.
 
-mod protobuf;
+pub(crate) mod protobuf;
 mod yaml;
 
 pub use protobuf::{

@@ -80,3 +80,91 @@ fn protobuf_gives_back_what_was_written() {
     let pods = table.resource("", "v1", "pods").unwrap();
     assert!(from_protobuf(&pods.schema, pods.root, b"k8s\0\x12\x05ab").is_err());
 }
+
+/// Checks both directions against bytes written out from the type's `generated.proto`.
+fn check_message(name: &str, json: &str, raw: &[u8]) {
+    let table = Table::builtin();
+    let schema = &table.resource("", "v1", "pods").unwrap().schema;
+    let (of, _) = schema
+        .types()
+        .find(|(_, of)| of.name.ends_with(name))
+        .unwrap();
+    let (tree, message) = (
+        Tree::parse(json.to_owned().into()).unwrap(),
+        protobuf::envelope("", "", raw),
+    );
+    assert_eq!(
+        to_protobuf(schema, of, &tree, tree.root()),
+        message,
+        "{json}"
+    );
+    let back = from_protobuf(schema, of, &message).unwrap();
+    assert!(back.equal(back.root(), &tree, tree.root()), "{back}");
+}
+
+#[test]
+fn inline_and_wrapped_fields_are_messages_of_their_own() {
+    let rule = r#"{"resourceNames":["n"],"operations":["*"],"apiGroups":["g"]}"#;
+    check_message(
+        "v1.NamedRuleWithOperations",
+        rule,
+        b"\x0a\x01n\x12\x08\x0a\x01*\x12\x03\x0a\x01g",
+    );
+    check_message(
+        "v1.APIResource",
+        r#"{"verbs":["get"]}"#,
+        b"\x22\x05\x0a\x03get",
+    );
+    check_message(
+        "v1.UserInfo",
+        r#"{"extra":{"k":["v"]}}"#,
+        b"\x22\x08\x0a\x01k\x12\x03\x0a\x01v",
+    );
+}
+
+#[test]
+fn unions_of_a_json_schema_have_a_field_for_each_form() {
+    for (json, raw) in [
+        (
+            r#"{"items":{"type":"t"}}"#,
+            &b"\xc2\x01\x05\x0a\x03\x2a\x01t"[..],
+        ),
+        (r#"{"items":[{},{}]}"#, b"\xc2\x01\x04\x12\0\x12\0"),
+        (r#"{"additionalProperties":false}"#, b"\xf2\x01\x02\x08\0"),
+        (
+            r#"{"additionalProperties":{}}"#,
+            b"\xf2\x01\x04\x08\x01\x12\0",
+        ),
+        (
+            r#"{"dependencies":{"a":["b"]}}"#,
+            b"\x82\x02\x08\x0a\x01a\x12\x03\x12\x01b",
+        ),
+        (r#"{"enum":[null,1]}"#, b"\xa2\x01\0\xa2\x01\x03\x0a\x011"),
+    ] {
+        check_message("v1.JSONSchemaProps", json, raw);
+    }
+}
+
+#[test]
+fn schema_nested_without_end_is_rejected() {
+    let table = Table::builtin();
+    let schema = &table.resource("", "v1", "pods").unwrap().schema;
+    let (of, _) = schema
+        .types()
+        .find(|(_, of)| of.name.ends_with("v1.JSONSchemaProps"))
+        .unwrap();
+    // through `not`, `items` and `properties`
+    for path in [&[28][..], &[1, 24], &[2, 29]] {
+        let raw = path
+            .iter()
+            .cycle()
+            .take(4000)
+            .fold(Vec::new(), |inner, number| {
+                let mut outer = Vec::new();
+                protobuf::field::bytes(*number, &inner, &mut outer);
+                outer
+            });
+        let decoded = from_protobuf(schema, of, &protobuf::envelope("", "", &raw));
+        assert_eq!(decoded.unwrap_err(), "exceeded max depth");
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds the address behind a proxy.
+
+use super::Call;
+use crate::{
+    nodes::NodeAddress,
+    status::{Result, Status, go_quote},
+    tree::{At, Tree},
+};
+use std::net::{IpAddr, SocketAddr};
+
+/// The other end of a proxy.
+pub(super) enum Target {
+    /// The agent of a node, through the server's dialer
+    Agent(NodeAddress),
+    /// An application
+    Socket { address: SocketAddr, tls: bool },
+}
+
+impl Call {
+    pub(super) async fn proxy_target(&self) -> Result<Target> {
+        let invalid = || {
+            let (what, id) = (&self.kind.singular, go_quote(self.name()));
+            Status::bad_request(format!(
+                "invalid {what} request {id}: expected [http:|https:]NAME[:PORT]"
+            ))
+        };
+        let (scheme, name, port) = split_name(self.name()).ok_or_else(invalid)?;
+        let tls = scheme == "https";
+        let number = || match port {
+            "" => Ok(None),
+            port => port.parse::<u16>().map(Some).map_err(|_| invalid()),
+        };
+        let address = match self.resource.as_str() {
+            "/services" => self.service_address(name, port)?,
+            "/nodes" => {
+                let node = self.node_address(name)?;
+                let Some(port) = number()?.filter(|port| *port != node.port) else {
+                    return Ok(Target::Agent(node));
+                };
+                let ip = node.hosts.iter().find_map(|host| host.parse().ok());
+                (
+                    ip.filter(|ip| is_global(*ip)).ok_or_else(not_allowed)?,
+                    port,
+                )
+                    .into()
+            }
+            _ => {
+                let found = self
+                    .server
+                    .read(&self.stored, self.namespace(), name)
+                    .await?;
+                let pod = found.ok_or_else(|| self.not_found(name))?.tree();
+                let ip = pod.text(pod.root(), &["status", "podIP"]).parse().ok();
+                let ip = ip
+                    .filter(|ip| self.may_dial(&pod, *ip))
+                    .ok_or_else(not_allowed)?;
+                let mut declared = items(&pod, pod.root(), &["spec", "containers"])
+                    .flat_map(|container| items(&pod, container, &["ports"]));
+                let first = declared.find_map(|at| port_number(&pod, at, "containerPort"));
+                (
+                    ip,
+                    number()?.or(first).unwrap_or(if tls { 443 } else { 80 }),
+                )
+                    .into()
+            }
+        };
+        Ok(Target::Socket { address, tls })
+    }
+
+    /// Whether the server connects to this address of a pod. A loopback address is allowed only in
+    /// a cluster on loopback, for a pod that has the address of its node.
+    fn may_dial(&self, pod: &Tree, ip: IpAddr) -> bool {
+        let is_of_node = || {
+            let node = self.node_address(&pod.text(pod.root(), &["spec", "nodeName"]));
+            node.is_ok_and(|node| node.hosts.contains(&ip.to_string()))
+        };
+        is_global(ip) || self.server.loopback && ip.is_loopback() && is_of_node()
+    }
+
+    /// Draws one of the ready pods of a service. `port` is the name or number of a service port.
+    fn service_address(&self, name: &str, port: &str) -> Result<SocketAddr> {
+        let unavailable = |why| Status::new(503, "ServiceUnavailable", why);
+        let (view, namespace) = (self.server.view(), self.namespace());
+        let service = view.get("", "services", namespace, name);
+        let service = service.ok_or_else(|| self.not_found(name))?.tree();
+        let meant = items(&service, service.root(), &["spec", "ports"]).find(|at| {
+            let number = port_number(&service, *at, "port");
+            port.is_empty() || service.text(*at, &["name"]) == port || number == port.parse().ok()
+        });
+        let Some(meant) = meant else {
+            let name = go_quote(name);
+            return Err(unavailable(format!(
+                "no service port {port} found for service {name}"
+            )));
+        };
+        let port_name = service.text(meant, &["name"]);
+        let mut candidates = Vec::new();
+        let slices = view
+            .resource("discovery.k8s.io", "endpointslices")
+            .namespace(namespace);
+        for slice in slices.filter(|s| s.label("kubernetes.io/service-name") == Some(name)) {
+            let slice = slice.tree();
+            let mut ports = items(&slice, slice.root(), &["ports"]);
+            let found = ports.find(|at| slice.text(*at, &["name"]) == port_name);
+            let Some(number) = found.and_then(|at| port_number(&slice, at, "port")) else {
+                continue;
+            };
+            for endpoint in items(&slice, slice.root(), &["endpoints"]) {
+                let ready = slice.path_from(endpoint, &["conditions", "ready"]);
+                let target = |field| slice.text(endpoint, &["targetRef", field]);
+                let first = items(&slice, endpoint, &["addresses"]).next();
+                if let Some(ip) = first.and_then(|at| slice.str(at)?.parse::<IpAddr>().ok())
+                    && ready.and_then(|at| slice.bool(at)) != Some(false)
+                    && target("namespace") == namespace
+                {
+                    candidates.push((target("name").into_owned(), SocketAddr::new(ip, number)));
+                }
+            }
+        }
+        // Whoever edits a namespace can write endpoints, so only the addresses of its pods count.
+        let is_pod = |(name, address): &(String, SocketAddr)| {
+            view.get("", "pods", namespace, name).is_some_and(|pod| {
+                let pod = pod.tree();
+                let is_it = |text: &str| text.parse() == Ok(address.ip());
+                let mut all = items(&pod, pod.root(), &["status", "podIPs"]);
+                let has = is_it(&pod.text(pod.root(), &["status", "podIP"]))
+                    || all.any(|at| is_it(&pod.text(at, &["ip"])));
+                has && self.may_dial(&pod, address.ip())
+            })
+        };
+        if !candidates.is_empty() {
+            let first = self.server.draw(candidates.len() as u64);
+            candidates.rotate_left(first as usize);
+        }
+        let found = candidates
+            .into_iter()
+            .find(is_pod)
+            .map(|(_, address)| address);
+        found.ok_or_else(|| {
+            unavailable(format!(
+                "no endpoints available for service {}",
+                go_quote(self.name())
+            ))
+        })
+    }
+}
+
+fn not_allowed() -> Status {
+    Status::bad_request("address not allowed")
+}
+
+/// Whether an address is global unicast as Go defines it, which includes private ranges.
+fn is_global(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    let is_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !(is_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+}
+
+fn items<'a>(tree: &'a Tree, at: At, path: &[&str]) -> impl Iterator<Item = At> + use<'a> {
+    let list = tree.path_from(at, path);
+    list.into_iter().flat_map(|list| tree.items(list))
+}
+
+fn port_number(tree: &Tree, at: At, field: &str) -> Option<u16> {
+    u16::try_from(tree.i64(tree.get(at, field)?)?).ok()
+}
+
+/// Splits `[SCHEME:]NAME[:PORT]`; a scheme needs both colons.
+fn split_name(text: &str) -> Option<(&str, &str, &str)> {
+    let split = match text.split(':').collect::<Vec<_>>()[..] {
+        [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
+        [name, port] => ("", name, port),
+        [name] => ("", name, ""),
+        _ => return None,
+    };
+    (!split.1.is_empty()).then_some(split)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_name_has_an_optional_scheme_and_port() {
+        assert_eq!(split_name("https:web:443"), Some(("https", "web", "443")));
+        assert_eq!(split_name("http:web:"), Some(("http", "web", "")));
+        assert_eq!(split_name("web:80"), Some(("", "web", "80")));
+        assert_eq!(split_name("web"), Some(("", "web", "")));
+        for invalid in ["ftp:web:21", ":80", "a:b:c:d"] {
+            assert_eq!(split_name(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn only_global_unicast_addresses_are_proxy_targets() {
+        for ip in ["10.42.0.7", "192.0.2.1", "fd00::1"] {
+            assert!(is_global(ip.parse().unwrap()), "{ip}");
+        }
+        for ip in [
+            "127.0.0.2",
+            "::1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+            "169.254.0.1",
+            "fe80::1",
+            "224.0.0.1",
+        ] {
+            assert!(!is_global(ip.parse().unwrap()), "{ip}");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The ServiceCIDR `kubernetes`, which shows the range that services get their addresses from.
+
+use super::{begin, definitions::write, update::Given};
+use crate::{initial::Initial, server::Server, status::Result, tree::New};
+use serde_json::json;
+use std::sync::Arc;
+
+const RESOURCE: (&str, &str, &str) = ("networking.k8s.io", "v1", "servicecidrs");
+const NAME: &str = "kubernetes";
+
+/// Creates the object if it is missing, and marks it Ready if nobody has judged it yet.
+pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
+    let (group, version, resource) = RESOURCE;
+    let range = server.ranges.addresses.trunc().to_string();
+    let new = Initial {
+        group,
+        version,
+        resource,
+        namespace: String::new(),
+        object: json!({"metadata": {"name": NAME}, "spec": {"cidrs": [range]}}),
+    };
+    begin::ensure(server, &new).await?;
+    let Some(mut cidr) = server
+        .view()
+        .get(group, resource, "", NAME)
+        .map(|o| o.tree())
+    else {
+        return Ok(()); // the group is not served, or another server is creating it
+    };
+    let ranges = cidr.path(&["spec", "cidrs"]);
+    let first = ranges
+        .and_then(|all| cidr.str(cidr.first(all)?))
+        .unwrap_or_default();
+    if first != range {
+        tracing::warn!(stored = %first, configured = %range, "the ServiceCIDR kubernetes differs from this server's service range");
+        return Ok(());
+    }
+    let status = cidr.object_at(cidr.root(), "status");
+    let conditions = cidr.array_at(status, "conditions");
+    if cidr
+        .items(conditions)
+        .any(|at| cidr.text(at, &["type"]) == "Ready")
+    {
+        return Ok(());
+    }
+    let ready = cidr.push(conditions, New::Object);
+    for (field, value) in [
+        ("type", "Ready"),
+        ("status", "True"),
+        ("lastTransitionTime", &server.time()),
+        ("reason", ""),
+        ("message", "Kubernetes default Service CIDR is ready"),
+    ] {
+        cidr.set(ready, field, value);
+    }
+    match write(server, RESOURCE, NAME, "status", &Given::new(cidr, false)).await {
+        // another server was faster
+        Err(error) if matches!(error.code, 404 | 409) => Ok(()),
+        done => done.map(drop),
+    }
+}
