@@ -159,7 +159,7 @@ impl Content {
             new.size = 0;
             for layer in &image.layers {
                 walk(&self.layer(layer), |_, file| {
-                    new.size += file.blocks() * 512
+                    new.size += file.blocks() * 512;
                 })?;
             }
         }

@@ -45,6 +45,8 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 /// The memory for the directories and whiteouts of one layer, which are finished last.
 const MAX_DEFERRED_BYTES: usize = 128 << 20;
+/// The deepest directory. Removal recurses, with a descriptor for each level.
+const MAX_DEPTH: usize = 256;
 
 /// Unpacks a plain or compressed layer into the empty directory `root`, and verifies `diff_id`.
 /// `lower` has the unpacked layers below it, lowest first.
@@ -77,7 +79,7 @@ pub(crate) fn unpack(
 pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
     let parts = (path.components()).filter(|part| matches!(part, Component::Normal(_)));
     let path: PathBuf = parts.collect();
-    make_directories(&File::open(root)?.into(), &path, |_| Ok(())).map(drop)
+    make_directories(&File::open(root)?.into(), &path, |_, _| Ok(())).map(drop)
 }
 
 struct Unpacking<'a> {
@@ -148,7 +150,10 @@ impl Unpacking<'_> {
         let target = || (entry.link_name()?).ok_or_else(|| invalid("the link has no target"));
         match kind {
             EntryType::Directory if merges => {}
-            EntryType::Directory => mkdirat(&parent, name, private)?,
+            EntryType::Directory => {
+                self.check_depth(&parent)?;
+                mkdirat(&parent, name, private)?;
+            }
             EntryType::Symlink => symlinkat(&*target()?, &parent, name)?,
             // Its owner, mode and attributes are the target's
             EntryType::Link => return self.link(&relative(&target()?)?, &parent, name),
@@ -183,10 +188,25 @@ impl Unpacking<'_> {
 
     /// Opens an entry's directory, and creates it if the archive had no entry for it.
     fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
-        make_directories(&self.root, path, |made| {
-            self.directories.insert(made.to_owned(), None);
-            defer(&mut self.deferred_bytes, made)
-        })
+        let mut made = Vec::new();
+        let directory = make_directories(&self.root, path, |above, path| {
+            made.push(path.to_owned());
+            self.check_depth(above)
+        })?;
+        for path in made {
+            defer(&mut self.deferred_bytes, &path)?;
+            self.directories.insert(path, None);
+        }
+        Ok(directory)
+    }
+
+    /// Measures the real path, which symbolic links can make much longer than an entry's.
+    fn check_depth(&self, parent: &OwnedFd) -> io::Result<()> {
+        let real = fs::read_link(format!("/proc/self/fd/{}", parent.as_raw_fd()))?;
+        match real.iter().count() >= self.root_path.iter().count() + MAX_DEPTH {
+            true => Err(invalid("directories are nested too deeply")),
+            false => Ok(()),
+        }
     }
 
     /// Creates a hard link to a file of this layer or, failing that, of a lower one.
@@ -322,11 +342,12 @@ fn relative(path: &Path) -> io::Result<PathBuf> {
     Ok(clean)
 }
 
-/// Opens a directory. Creates it and its parents where they are missing, and reports each.
+/// Opens a directory. Creates it and its parents where they are missing, and reports each
+/// with its parent.
 fn make_directories(
     root: &OwnedFd,
     path: &Path,
-    mut made: impl FnMut(&Path) -> io::Result<()>,
+    mut made: impl FnMut(&OwnedFd, &Path) -> io::Result<()>,
 ) -> io::Result<OwnedFd> {
     match open_directory(root, path) {
         Err(e) if e.kind() == ErrorKind::NotFound => {}
@@ -337,7 +358,7 @@ fn make_directories(
         let above = open_directory(root, &at)?;
         at.push(part);
         match mkdirat(&above, part, Mode::from_bits_truncate(0o755)) {
-            Ok(()) => made(&at)?,
+            Ok(()) => made(&above, &at)?,
             Err(Errno::EEXIST) => {}
             Err(e) => return Err(e.into()),
         }

@@ -49,7 +49,7 @@
 //! | manifest, index, configuration | 8 MiB |
 //! | token response; tar header | 1 MiB |
 //! | blob | the size in the manifest |
-//! | redirects; nested indexes; layers | 10; 4; 256 |
+//! | redirects; nested indexes; layers; nested directories | 10; 4; 256; 256 |
 //! | zstd window | 128 MiB |
 //! | free disk space, checked every 32 MiB written | at least 128 MiB |
 

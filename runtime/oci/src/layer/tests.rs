@@ -211,6 +211,23 @@ fn attribute_with_a_newline_in_its_value_is_kept() {
 }
 
 #[test]
+fn nesting_through_symbolic_links_is_bounded() {
+    let Some(mut stack) = Stack::new() else {
+        return;
+    };
+    let steps = (0..8).map(|i| (format!("{i}/{}", "d/".repeat(40)), (i + 1).to_string()));
+    let steps: Vec<_> = steps.collect();
+    let entries = steps.iter().flat_map(|(deep, link)| {
+        [
+            (deep.as_str(), DIRECTORY, ""),
+            (link.as_str(), LINK, deep.as_str()),
+        ]
+    });
+    let refused = stack.push(&Vec::from_iter(entries)).unwrap_err();
+    assert!(refused.to_string().contains("too deeply"), "{refused}");
+}
+
+#[test]
 fn oversized_header_is_refused() {
     let huge = "x".repeat(2 << 20);
     let tar = archive(&[("p", PAX, &huge), ("b", FILE, "")]);
