@@ -59,6 +59,11 @@ async fn affinity_survives_other_endpoints_and_restarts_but_not_its_endpoint() {
         let only = |pod| BTreeSet::from([server(pod)]);
         set(&[pods[2]]).await;
         assert_eq!(lab.reached(pods[0], web, 1).await, only(pods[2]));
+        let listing = lab.nft.run("list ruleset").await.unwrap();
+        assert!(
+            listing.contains("update @affinity"),
+            "nft can list the rule"
+        );
         set(&pods).await;
         assert_eq!(lab.reached(pods[0], web, 30).await, only(pods[2]));
         lab.reopen().await;
