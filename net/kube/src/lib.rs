@@ -3,6 +3,9 @@
 //! [`Services`] is a control loop that tells any [`luthier_net::ServiceDataplane`] where Services lead, from the Services and EndpointSlices of the API.
 //! [`DnsRecords`] fills a [`luthier_net_dns::Zone`] from the same objects.
 //!
+//! [`Ranges`] hands a [`luthier_net::NetworkPlugin`] the node's podCIDRs and the service ranges, and
+//! [`Routes`] hands a [`luthier_net::Overlay`] the other nodes.
+//!
 //! ```no_run
 //! use luthier_core::{Options, Runner};
 //! use luthier_env::{Cancel, Env};

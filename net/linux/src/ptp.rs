@@ -259,7 +259,7 @@ impl NetworkPlugin for Ptp {
                 if let Some((old, new)) = saved.pod_range.zip(range).filter(|(a, b)| a != b) {
                     tracing::warn!(
                         "the node's pod range changed from {old} to {new}: other nodes cannot \
-                         reach the pods that have an old address; delete them"
+                         reach a running pod until it is attached again, with a new address"
                     );
                 }
                 (saved.ranges, saved.pod_range) = (next, range.or(saved.pod_range));

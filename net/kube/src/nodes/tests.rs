@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 struct Recorder {
     ranges: Mutex<Vec<NodeRanges>>,
+    consumed: Mutex<Vec<NodeRanges>>,
     peers: Mutex<Vec<Vec<NodeRoute>>>,
 }
 
@@ -63,6 +64,11 @@ impl World {
         let (env, seen) = (Env::simulated(1), Arc::<Recorder>::default());
         let mut runner = Runner::new(env.clone());
         let ranges = Ranges::over(nodes.clone(), cidrs.clone(), "a", seen.clone());
+        let consumer = seen.clone();
+        let ranges = ranges.with_consumer(move |ranges| {
+            consumer.consumed.lock().unwrap().push(ranges);
+            ready(Ok(()))
+        });
         runner.add(ranges, Options::default());
         runner.add(
             Routes::over(nodes.clone(), "a", seen.clone()),
@@ -121,6 +127,7 @@ async fn ranges_are_handed_over_once_the_node_exists_and_again_only_when_they_ch
             .with_peers(vec![peer.clone()])
     });
     assert_eq!(*world.seen.ranges.lock().unwrap(), want);
+    assert_eq!(*world.seen.consumed.lock().unwrap(), want);
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,3 +61,35 @@ impl Saved {
         own.map(|(_, port)| port.clone()).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION_1: &str = r#"{"magic":"luthier-ptp","version":1,"features":[],"state":{
+        "ranges":{"pods":["10.42.0.0/24"],"services":["10.43.0.0/16"],
+            "peers":[{"node":"b","pods":["10.42.1.0/24"],"via":["192.0.2.2"]}]},
+        "pod_range":"10.42.0.0/24",
+        "host_ports":[[{"network":"pods","sandbox":"s","interface":"eth0"},
+            {"protocol":"Udp","host":5353,"workload":53,"address":null}]]}}"#;
+
+    #[test]
+    fn version_1_is_read_and_newer_files_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |text: &str| {
+            std::fs::write(dir.path().join("state"), text).unwrap();
+            Saved::read(&dir.path().join("state"))
+        };
+        let saved = read(VERSION_1).unwrap();
+        assert_eq!(saved.ranges.peers[0].node, "b");
+        let port = HostPort::new(luthier_net::Protocol::Udp, 5353, 53);
+        assert_eq!(saved.ports_of(&AttachKey::new("pods", "s", "eth0")), [port]);
+        for (old, new) in [(r#""version":1"#, r#""version":2"#), ("[],", r#"["x"],"#)] {
+            let refused = read(&VERSION_1.replace(old, new)).unwrap_err();
+            assert_eq!(
+                refused.kind,
+                ErrorKind::Corrupt("a newer version wrote it".into())
+            );
+        }
+    }
+}
