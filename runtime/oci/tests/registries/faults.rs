@@ -52,7 +52,7 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
     edit("chart", |m| m["config"]["mediaType"] = "helm+json".into());
     edit("fewer", |m| m["layers"] = serde_json::json!([]));
     edit("sealed", |m| {
-        m["layers"][1]["mediaType"] = "x+encrypted".into()
+        m["layers"][1]["mediaType"] = "x+encrypted".into();
     });
     let patient = node.images("");
     let hasty = node

@@ -1,0 +1,105 @@
+//! Images from a private registry and from `luthier image`, as pods see them.
+
+use crate::place::Place;
+use luthier_lab::{Daemon, Image, Registry, find_program};
+use std::process::Command;
+
+const PRIVATE: &str = "127.0.0.1:5001/app:1";
+/// The user `u` with the password `secret`.
+const HTPASSWD: &str = "u:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\n";
+
+fn place() -> Option<Place> {
+    let programs = ["busybox", "docker-registry"].map(find_program);
+    if !nix::unistd::geteuid().is_root() || programs.contains(&None) {
+        eprintln!("SKIPPED a test of images: it needs root, busybox and docker-registry");
+        return None;
+    }
+    Place::new()
+}
+
+/// Returns an archive of an image that prints `text`.
+fn archive(name: &str, text: &str) -> Vec<u8> {
+    let image = Image::busybox().unwrap().with_file("/text", text);
+    image.with_command(&["cat", "/text"]).archive(name).unwrap()
+}
+
+/// Runs a pod, and returns its log or the reason why its image cannot be used.
+fn outcome(place: &Place, pod: &str, image: &str, policy: &str, secrets: &[&str]) -> String {
+    let secrets: Vec<_> = secrets
+        .iter()
+        .map(|s| format!(r#"{{"name":"{s}"}}"#))
+        .collect();
+    let secrets = secrets.join(",");
+    let output = place.sh(&format!(
+        r#"kubectl wait --for=create serviceaccount/default >&2
+        kubectl run {pod} --image={image} --image-pull-policy={policy} --restart=Never \
+            --overrides='{{"spec":{{"imagePullSecrets":[{secrets}]}}}}' >&2
+        while sleep 0.1; do
+            state=$(kubectl get pod {pod} -o jsonpath='{{.status.containerStatuses[0].state}}')
+            case $state in
+                *Completed*) exec kubectl logs {pod} ;;
+                *Image*) exec echo "$state" ;;
+            esac
+        done"#
+    ));
+    output.trim_end().to_owned()
+}
+
+#[test]
+fn private_image_runs_only_in_pods_whose_secret_the_registry_accepts() {
+    let Some(place) = place() else { return };
+    let directory = place.path().join("registry");
+    let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
+    open.push(&archive(PRIVATE, "first")).unwrap();
+    place.file("htpasswd", HTPASSWD);
+    let mut command = Command::new(find_program("docker-registry").unwrap());
+    command.arg("serve").arg(directory.join("config.json"));
+    command.env("REGISTRY_HTTP_ADDR", "127.0.0.1:5001");
+    command.env("REGISTRY_AUTH_HTPASSWD_REALM", "test");
+    command.env("REGISTRY_AUTH_HTPASSWD_PATH", place.path().join("htpasswd"));
+    let _private = Daemon::start(command, &directory.join("private.log"), "listening on").unwrap();
+    let _cluster = place.up(&[]);
+    place.sh("for password in secret wrong; do
+        kubectl create secret docker-registry $password --docker-server=127.0.0.1:5001 \
+            --docker-username=u --docker-password=$password
+    done");
+    let run = |pod, policy, secrets| outcome(&place, pod, PRIVATE, policy, secrets);
+    assert_eq!(run("a", "IfNotPresent", &["wrong", "secret"]), "first");
+    let id = place.sh("kubectl get pod a -o jsonpath='{.status.containerStatuses[0].imageID}'");
+    assert!(id.starts_with("127.0.0.1:5001/app@sha256:"), "{id}");
+    assert_eq!(run("b", "Never", &["secret"]), "first");
+    for (pod, policy, secrets, reason) in [
+        ("c", "IfNotPresent", &[][..], "401 Unauthorized"),
+        ("d", "IfNotPresent", &["wrong"], "401 Unauthorized"),
+        ("e", "Never", &[], "ErrImageNeverPull"),
+    ] {
+        let state = run(pod, policy, secrets);
+        assert!(state.contains(reason), "{pod}: {state}");
+    }
+    open.push(&archive(PRIVATE, "second")).unwrap();
+    assert_eq!(run("f", "IfNotPresent", &["secret"]), "first");
+    assert_eq!(run("g", "Always", &["secret"]), "second");
+}
+
+#[test]
+fn image_command_works_before_and_while_the_node_runs() {
+    let Some(place) = place() else { return };
+    place.file("before.tar", archive("r.test/app:before", "before"));
+    place.file("while.tar", archive("r.test/app:while", "while"));
+    place.sh("luthier image import before.tar --data-dir data");
+    let _cluster = place.up(&[]);
+    place.sh("gzip -1 < while.tar | luthier image import - --data-dir data");
+    let run = |pod, tag| outcome(&place, pod, &format!("r.test/app:{tag}"), "Never", &[]);
+    assert_eq!(run("a", "before"), "before");
+    assert_eq!(run("b", "while"), "while");
+    place.sh("luthier image rm r.test/app:before --data-dir data");
+    assert!(run("c", "before").contains("ErrImageNeverPull"));
+    let list = place.sh("luthier image list --data-dir data");
+    let [_, name, id, ..] = Vec::from_iter(list.split_whitespace().skip(2))[..] else {
+        panic!("{list}");
+    };
+    assert_eq!((name, list.lines().count()), ("r.test/app:while", 2));
+    let remove = format!("luthier image rm {id} --data-dir data");
+    place.sh(&remove);
+    assert!(place.fails(&remove).contains("no image"));
+}
