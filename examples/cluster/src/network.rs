@@ -18,7 +18,7 @@ use luthier::{
     kubelet::Builder,
     net_kube::{DnsRecords, Ranges, Routes, Services},
 };
-use luthier_net::{NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
+use luthier_net::{ErrorKind, NetworkPlugin, NodeRanges, ServiceDataplane, UserspaceProxy};
 use luthier_net_dns::Zone;
 use luthier_net_linux::{HostGateway, Nft, NftServices, NodeId, Ptp, PtpOptions};
 use std::{
@@ -41,13 +41,13 @@ pub(crate) struct NetworkArgs {
     /// The network of pods. By default `ptp` as root with the `oci` runtime, and `none` otherwise
     #[arg(long, value_enum, env = "LUTHIER_NETWORK")]
     network: Option<NetworkKind>,
-    /// The address at which pods find the cluster's DNS; the tenth of the service range if not given
+    /// The address of the cluster's DNS; the tenth of the service range if not given
     #[arg(long, value_name = "IP", value_parser = dns_address)]
     cluster_dns: Option<IpAddr>,
     /// The domain of the cluster's names
     #[arg(long, value_name = "NAME", default_value = "cluster.local", value_parser = domain)]
     cluster_domain: String,
-    /// The resolv.conf with the name servers for names outside the cluster [default: /etc/resolv.conf]
+    /// The name servers for names outside the cluster; those of /etc/resolv.conf if not given
     #[arg(long, value_name = "FILE", value_parser = readable)]
     resolv_conf: Option<PathBuf>,
 }
@@ -251,7 +251,7 @@ async fn open(cx: &Context<'_>) -> Outcome<Option<PodNetwork>> {
             let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
             match open_ptp(cx, id, inherited).await {
                 Ok(pods) => return Ok(Some(pods)),
-                Err(e) if inherited => {
+                Err(e) if inherited || matches!(e.kind, ErrorKind::Corrupt(_)) => {
                     return Err(format!("{e}; `luthier down` removes the network"));
                 }
                 Err(e) if asked.is_none() => Some(e.to_string()),
@@ -292,15 +292,11 @@ fn obstacle(cx: &Context<'_>) -> Option<String> {
         Some("a pod network needs root".to_owned())
     } else if !cx.oci {
         Some("a pod network needs --runtime oci".to_owned())
-    } else if let Some(ipv6) = ipv6
-        .map(|r| r.to_string())
-        .or(address.map(|a| a.to_string()))
-    {
-        Some(format!(
-            "{ipv6} is IPv6, and the pod network serves IPv4 only"
-        ))
     } else {
-        None
+        let ipv6 = ipv6
+            .map(|r| r.to_string())
+            .or(address.map(|a| a.to_string()));
+        ipv6.map(|ipv6| format!("{ipv6} is IPv6, and the pod network serves IPv4 only"))
     }
 }
 
