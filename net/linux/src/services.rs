@@ -47,7 +47,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 /// # Bounds
 /// A frontend uses its first 16,384 endpoints. Session affinity remembers 65,535 pairs of client
 /// and frontend in each family; further clients are balanced without it. In a user namespace, a
-/// transaction larger than `net.core.wmem_max` (some thousand services) is sent in parts.
+/// transaction larger than `net.core.wmem_max` is sent in parts.
 #[derive(Debug)]
 pub struct NftServices {
     env: Env,
@@ -105,6 +105,21 @@ impl NftServices {
         nft.delete_table("inet", &table_name(id)).await
     }
 
+    async fn load_rules(&self, table: &Table) -> Result<()> {
+        match self.nft.run(table.script()).await {
+            // Some kernels refuse rules that write to packets in a user namespace.
+            Err(error) if matches!(error.kind, ErrorKind::Denied(_)) => {
+                self.nft.run(&table.script_without_rewrites()).await?;
+                tracing::warn!(
+                    "node ports on 127.0.0.1 reach only endpoints on this node, because the \
+                     kernel does not let nftables rewrite packets in this user namespace"
+                );
+                Ok(())
+            }
+            loaded => loaded.map(drop),
+        }
+    }
+
     async fn lock(&self) -> OwnedMutexGuard<Table> {
         self.table.clone().lock_owned().await
     }
@@ -141,7 +156,7 @@ impl ServiceDataplane for NftServices {
         let inspect = move || table.inspect().map(|found| (table, found));
         let (mut table, found) = self.blocking(inspect).await?;
         if !found.rules_intact {
-            self.nft.run(table.script()).await?;
+            self.load_rules(&table).await?;
         }
         let full = full.clone();
         self.blocking(move || table.load(full, &found)).await

@@ -17,7 +17,7 @@ const MAX_AFFINITY_ENTRIES: usize = 65_535;
 const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
 /// Returns the script that replaces the table `name` with one whose sets are empty.
-pub(super) fn script(name: &str, node: &NodeAddresses) -> String {
+pub(super) fn script(name: &str, node: &NodeAddresses, rewrite_loopback: bool) -> String {
     let refuse = ["meta l4proto tcp reject with tcp reset", "reject"];
     let mut body = chain("refuse", refuse.map(str::to_owned));
     for family in FAMILIES {
@@ -27,7 +27,9 @@ pub(super) fn script(name: &str, node: &NodeAddresses) -> String {
         body += &words.source_chains(node);
     }
     body += &base_chains();
-    body += &loopback_chains(node);
+    if rewrite_loopback {
+        body += &loopback_chains(node);
+    }
     format!("add table inet {name}\ndelete table inet {name}\ntable inet {name} {{\n{body}}}\n")
 }
 

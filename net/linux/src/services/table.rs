@@ -58,7 +58,7 @@ impl Table {
         Ok(Self {
             name: name.to_owned(),
             connection,
-            script: rules::script(name, &node),
+            script: rules::script(name, &node, true),
             node,
             pod_ranges: vec![],
             service_ranges: vec![],
@@ -74,6 +74,10 @@ impl Table {
 
     pub(super) fn script(&self) -> &str {
         &self.script
+    }
+
+    pub(super) fn script_without_rewrites(&self) -> String {
+        rules::script(&self.name, &self.node, false)
     }
 
     /// Marks the kernel's table as unknown, so that everything but a resync fails.
