@@ -117,18 +117,25 @@ impl ControlLoop for StatefulSets {
         };
         let plan = plan::plan(&set, &pods, names, at);
 
-        for pod in &plan.delete {
-            let number = ordinal(pod, &key.name).unwrap_or(-1);
+        // The policy may have changed since a claim was created, so every pod's claims are checked.
+        if set.metadata.deletion_timestamp.is_none() {
+            self.claims.ready().await;
             let start = spec.ordinals.as_ref().and_then(|o| o.start).unwrap_or(0);
-            let leaves = !(start..start + spec.replicas.unwrap_or(1)).contains(&number);
-            if leaves {
-                self.keep_claims(&set, number, Some(pod)).await?;
+            let wanted = start..start + spec.replicas.unwrap_or(1);
+            for pod in &pods {
+                let number = ordinal(pod, &key.name).unwrap_or(-1);
+                let leaving = (!wanted.contains(&number)).then_some(&**pod);
+                for claim in storage::claims(&set, number) {
+                    if let Some(claim) = self.claims.get(&luthier_kube::key_of(&claim)) {
+                        self.apply_retention(&set, &claim, leaving).await?;
+                    }
+                }
             }
         }
         self.pods.delete(&parent, &plan.delete).await?;
         let mut new = vec![];
         for n in &plan.create {
-            self.keep_claims(&set, n.ordinal, None).await?;
+            self.keep_claims(&set, n.ordinal).await?;
             let (revision, old) = if n.updated {
                 (&update, None)
             } else {
@@ -168,40 +175,48 @@ impl ControlLoop for StatefulSets {
 
 impl StatefulSets {
     /// Makes the claims of a pod that are missing, and gives them the owners that the retention policy asks for.
-    async fn keep_claims(
-        &self,
-        set: &StatefulSet,
-        ordinal: i32,
-        leaving: Option<&Pod>,
-    ) -> Result<()> {
+    async fn keep_claims(&self, set: &StatefulSet, ordinal: i32) -> Result<()> {
         self.claims.ready().await;
-        for wanted in storage::claims(set, ordinal) {
-            let there = self.claims.get(&luthier_kube::key_of(&wanted));
-            let Some(claim) = there else {
-                if leaving.is_none() {
-                    let mut new = wanted;
-                    new.metadata.owner_references = storage::owners(set, &new, None);
-                    match self.writer.create(&new).await {
-                        Err(e) if !e.has_code(409) => return Err(e),
-                        _ => {}
-                    }
+        for mut wanted in storage::claims(set, ordinal) {
+            let Some(claim) = self.claims.get(&luthier_kube::key_of(&wanted)) else {
+                wanted.metadata.owner_references = storage::owners(set, &wanted, None);
+                match self.writer.create(&wanted).await {
+                    Err(e) if !e.has_code(409) => return Err(e),
+                    _ => continue,
                 }
-                continue;
             };
-            if leaving.is_none() && claim.metadata.deletion_timestamp.is_some() {
+            if claim.metadata.deletion_timestamp.is_some() {
                 return Err(Error::invalid(
                     "use",
                     claim.name_any(),
                     "the claim is being deleted",
                 ));
             }
-            if let Some(owners) = storage::owners(set, &claim, leaving) {
-                let changed = self.writer.amend(&*claim, |c| {
-                    c.metadata.owner_references = Some(owners.clone());
-                    true
-                });
-                changed.await?;
+            self.apply_retention(set, &claim, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives a claim the owners that the retention policy asks for.
+    async fn apply_retention(
+        &self,
+        set: &StatefulSet,
+        claim: &PersistentVolumeClaim,
+        leaving: Option<&Pod>,
+    ) -> Result<()> {
+        if storage::owners(set, claim, leaving).is_none() {
+            return Ok(());
+        }
+        let changed = self.writer.amend(claim, |claim| {
+            if let Some(owners) = storage::owners(set, claim, leaving) {
+                claim.metadata.owner_references = Some(owners);
             }
+            true
+        });
+        match changed.await {
+            Ok(written) => self.claims.observed(version_of(&written)).await,
+            Err(e) if e.has_code(404) || e.is_gone() => {}
+            Err(e) => return Err(e),
         }
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! Volumes and quotas.
 
 use crate::{
-    workloads::deployment,
+    workloads::{deployment, template},
     world::{World, from},
 };
 use k8s_openapi::api::{
-    apps::v1::Deployment,
+    apps::v1::{Deployment, StatefulSet},
     core::v1::{PersistentVolume, PersistentVolumeClaim, ResourceQuota},
 };
 use kube::{
@@ -13,6 +13,7 @@ use kube::{
     api::{DeleteParams, PostParams},
 };
 use serde_json::json;
+use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_bound_to_the_volume_that_suits_and_releases_it() {
@@ -75,4 +76,32 @@ async fn a_quota_says_what_is_used() {
             .is_some_and(|s| serde_json::to_value(&s.used).unwrap() == used)
     };
     w.until::<ResourceQuota>("counted", says).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn changed_retention_policy_applies_to_existing_claims() {
+    let w = World::start(1).await;
+    let resources = json!({ "requests": { "storage": "1Gi" } });
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
+    let policy = |when| json!({ "whenDeleted": when });
+    for (name, first, then) in [("goes", "Retain", "Delete"), ("stays", "Delete", "Retain")] {
+        let set = json!({
+            "selector": { "matchLabels": { "app": name } },
+            "template": template(name, "one"),
+            "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": spec }],
+            "persistentVolumeClaimRetentionPolicy": policy(first),
+        });
+        w.create::<StatefulSet>(json!({ "metadata": { "name": name }, "spec": set }))
+            .await;
+        w.env.sleep(Duration::from_secs(1)).await;
+        let change = json!({ "spec": { "persistentVolumeClaimRetentionPolicy": policy(then) } });
+        w.patch::<StatefulSet>(name, change).await;
+        w.env.sleep(Duration::from_secs(1)).await;
+        let sets = w.api::<StatefulSet>();
+        sets.delete(name, &DeleteParams::default()).await.unwrap();
+    }
+    w.env.sleep(Duration::from_secs(60)).await;
+    let claims = w.list::<PersistentVolumeClaim>().await;
+    let names = Vec::from_iter(claims.into_iter().filter_map(|claim| claim.metadata.name));
+    assert_eq!(names, ["data-stays-0"]);
 }
