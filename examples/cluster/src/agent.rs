@@ -5,6 +5,7 @@ use crate::{
     args::{Agent, JoinToken},
     data_dir::{DataDir, explain},
     machine::asked_to_end,
+    network::KnownRanges,
     progress::Progress,
     worker::{Access, Identity, Worker},
 };
@@ -39,6 +40,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         authority_pem: joined.authority_pem.clone(),
         serving: shown.clone(),
         api: resolve(&server),
+        ranges: KnownRanges::default(),
     };
     let asked = asked_to_end(&env);
     let worker = Worker::start(&env, &args.node, &identity, access, &data, &progress).await?;

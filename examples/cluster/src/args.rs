@@ -23,7 +23,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Start a cluster of one node and show how to use it. Ctrl-C ends it and tidies up
     Up(Up),
-    /// Remove what a cluster left on this machine: containers, mounts, run files. Its data stay
+    /// Remove what a cluster left on this machine: containers, mounts, interfaces, rules, run files. Its data stay
     Down(Down),
     /// Run a master, which is a worker too unless told otherwise
     Server(Server),
@@ -52,6 +52,9 @@ pub(crate) enum Command {
     Snapshot(Snapshot),
     /// Read the store of a master that does not run, and say whether it is whole
     Check(Check),
+    /// Import, list and remove the container images of a node
+    #[command(subcommand)]
+    Image(crate::image::Command),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -89,6 +92,9 @@ pub(crate) struct Server {
     /// The address to listen on
     #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
     pub(crate) bind_address: IpAddr,
+    /// The address at which pods reach this server; --bind-address if that is one, or else the node's
+    #[arg(long, value_name = "IP")]
+    pub(crate) advertise_address: Option<IpAddr>,
     /// The API's port; 0 takes a free one
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub(crate) https_listen_port: u16,
@@ -118,6 +124,9 @@ pub(crate) struct Server {
     /// Write the administrator's kubeconfig there too
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
+    /// Optional parts to leave out, separated by commas
+    #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
+    pub(crate) disable: Vec<crate::storage::Component>,
     /// No worker in this process
     #[arg(long)]
     pub(crate) disable_agent: bool,
@@ -231,6 +240,12 @@ pub(crate) struct Node {
     /// What runs containers. By default `oci` as root, beside host programs, and `process` otherwise
     #[arg(long, value_enum)]
     pub(crate) runtime: Option<RuntimeKind>,
+    #[command(flatten)]
+    pub(crate) network: crate::network::NetworkArgs,
+    #[command(flatten)]
+    pub(crate) storage: crate::storage::StorageArgs,
+    #[command(flatten)]
+    pub(crate) registry: crate::registry::RegistryArgs,
 }
 
 #[derive(Args, Debug)]

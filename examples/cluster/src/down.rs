@@ -2,7 +2,8 @@
 
 use crate::{Outcome, data_dir::DataDir};
 use luthier::env::Env;
-use luthier_runtime::{ProcessOptions, ProcessRuntime};
+use luthier_runtime::ProcessOptions;
+use luthier_runtime_oci::Options;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -46,8 +47,13 @@ pub(crate) async fn run(path: &Path) -> Outcome {
 /// Ends every container and removes its traces.
 pub(crate) async fn purge(env: &Env, data: &DataDir) -> Outcome {
     let run_dir = data.run_dir()?;
-    let purged = ProcessRuntime::purge(env, &ProcessOptions::new(&run_dir)).await;
+    let options = Options::new(data.join("containers"), ProcessOptions::new(&run_dir));
+    let purged = luthier_runtime_oci::purge(env, &options).await;
+    let volumes = luthier::kubelet::unmount_volumes(&data.join("agent"));
+    let network = crate::network::purge(env, data).await;
     purged.map_err(|e| format!("something is left: {e}"))?;
+    volumes.map_err(|e| format!("something is left: {e}"))?;
+    network?;
     if let Err(e) = std::fs::remove_dir(&run_dir)
         && e.kind() != std::io::ErrorKind::NotFound
     {

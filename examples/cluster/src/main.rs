@@ -8,14 +8,18 @@ mod data_dir;
 mod datastore;
 mod down;
 mod etcd;
+mod image;
 mod machine;
 mod master;
 mod member;
 mod monitoring;
+mod network;
 mod parts;
 mod peers;
 mod progress;
+mod registry;
 mod snapshot;
+mod storage;
 mod token;
 mod up;
 mod worker;
@@ -28,7 +32,7 @@ use std::process::ExitCode;
 type Outcome<T = ()> = Result<T, String>;
 
 /// Unless `LUTHIER_LOG` says otherwise. A client whose certificate is refused is told little of why.
-const LOGGED: &str = "error,luthier_store_etcd::server=warn";
+const LOGGED: &str = "error,luthier_store_etcd::server=warn,luthier_net=warn,luthier::network=warn";
 
 fn main() -> ExitCode {
     // Pods are held by this program too, started anew as a shim for each.
@@ -80,6 +84,7 @@ async fn run(cli: Cli) -> Outcome {
         Some(Command::Token(command)) => token::run(command).await,
         Some(Command::Member(command)) => member::run(command).await,
         Some(Command::Snapshot(command)) => snapshot::run(command).await,
+        Some(Command::Image(command)) => image::run(command),
         Some(Command::Check(args)) => member::check(&args.dir).await,
         Some(Command::Down(args)) => down::run(&args.data.data_dir).await,
     }

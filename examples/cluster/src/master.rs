@@ -58,7 +58,10 @@ impl Master {
     pub(crate) async fn start(env: &Env, args: &Server, data: &DataDir) -> Outcome<Self> {
         let services = cidrs("--service-cidr", &args.service_cidr)?;
         let ports = ports(&args.service_node_port_range)?;
-        let controllers = controllers(&args.loops)?;
+        let local_storage = !args
+            .disable
+            .contains(&crate::storage::Component::LocalStorage);
+        let controllers = controllers(&args.loops)?.with_local_storage(local_storage);
         let (_, profiles) = parts::scheduler_config(args.scheduler_config.as_deref())?;
         let pod_groups = args.enable_pod_groups;
         let listener = listen(args.bind_address, args.https_listen_port).await?;
@@ -102,6 +105,7 @@ impl Master {
             args.default_not_ready_toleration_seconds,
             args.default_unreachable_toleration_seconds,
         );
+        let advertised = SocketAddr::new(advertise_address(args, node_ip), port);
         let mut builder = ControlPlane::builder(env.clone())
             .with_store(store)
             .with_scheduler(profiles.with_pod_groups(pod_groups))
@@ -116,6 +120,7 @@ impl Master {
                     .with_service_ranges(service_range, ports)
                     .with_dialer(dialer)
                     .with_port(port)
+                    .with_advertise_address(advertised)
             })
             .with_controllers(controllers.with_root_ca(pki.authority().certificate_pem()))
             .with_authority(pki.authority().clone())
@@ -173,6 +178,7 @@ impl Master {
 
     /// Ends the loops, then answers what is under way, then closes the store.
     pub(crate) async fn stop(self) {
+        self.cluster.api().withdraw().await;
         let report = self.cluster.stop().await;
         if !report.stragglers.is_empty() {
             tracing::warn!("these did not end in time: {:?}", report.stragglers);
@@ -254,6 +260,19 @@ async fn listen(address: IpAddr, port: u16) -> Outcome<TcpListener> {
         })
 }
 
+/// Returns the endpoint address of the Service `kubernetes`.
+fn advertise_address(args: &Server, node_ip: IpAddr) -> IpAddr {
+    let bound = Some(args.bind_address).filter(|address| !address.is_unspecified());
+    let address = args.advertise_address.or(bound).unwrap_or(node_ip);
+    if address.is_loopback() && !node_ip.is_loopback() && !args.disable_agent {
+        tracing::warn!(
+            "pods cannot reach the API at {address}: listen on the node's address too, or pass \
+             --node-ip {address}"
+        );
+    }
+    address
+}
+
 /// Every name under which someone may call this server.
 fn names(args: &Server, node: &str, node_ip: IpAddr, services: &[IpNet]) -> Vec<String> {
     let mut names: Vec<String> = ["localhost", "127.0.0.1", "::1", node]
@@ -276,6 +295,7 @@ fn names(args: &Server, node: &str, node_ip: IpAddr, services: &[IpNet]) -> Vec<
     if !args.bind_address.is_unspecified() {
         names.push(args.bind_address.to_string());
     }
+    names.extend(args.advertise_address.map(|address| address.to_string()));
     names.extend(args.tls_san.iter().cloned());
     names.sort_unstable();
     names.dedup();

@@ -7,6 +7,7 @@ use crate::{
     down,
     machine::asked_to_end,
     master::Master,
+    network::KnownRanges,
     progress::Progress,
     worker::{Access, Identity, Worker},
 };
@@ -116,6 +117,7 @@ async fn start(
         authority_pem: master.pki.authority().certificate_pem().to_owned(),
         serving: serving.map_err(|e| e.to_string())?,
         api: Some(master.address),
+        ranges: KnownRanges::of(&args.service_cidr, &args.loops.cluster_cidr),
     };
     let worker = match Worker::start(env, &args.node, &identity, access, data, &progress).await {
         Ok(worker) => worker,

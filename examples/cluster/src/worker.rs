@@ -1,25 +1,25 @@
-//! A worker: what runs containers, the node agent over it, and the service proxy.
+//! A worker: what runs containers, the node agent over it, and its network.
 
 use crate::{
     Outcome,
     args::{Node, RuntimeKind},
     data_dir::DataDir,
     machine,
+    network::{self, KnownRanges, Network},
     progress::Progress,
+    storage::LocalStorage,
 };
 use k8s_openapi::api::core::v1::Taint;
 use kube::Client;
 use luthier::{
-    core::{Options, Runner},
-    env::{Cancel, Env, Task},
+    env::Env,
     kube::Informers,
     kubelet::Kubelet,
-    net_kube::Services,
     pki::{self, ServerIdentity},
     runtime::ContainerRuntime,
 };
-use luthier_net::UserspaceProxy;
 use luthier_runtime::{ProcessOptions, ProcessRuntime};
+use luthier_runtime_oci::Registries;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -54,13 +54,14 @@ pub(crate) struct Access {
     pub(crate) serving: ServerIdentity,
     /// Where pods without a service network find the API.
     pub(crate) api: Option<SocketAddr>,
+    pub(crate) ranges: KnownRanges,
 }
 
 #[derive(Debug)]
 pub(crate) struct Worker {
     kubelet: Kubelet,
-    stop: Cancel,
-    proxy: Task<luthier::core::Report>,
+    network: Network,
+    _storage: LocalStorage,
 }
 
 impl Worker {
@@ -72,46 +73,54 @@ impl Worker {
         data: &DataDir,
         progress: &Progress,
     ) -> Outcome<Self> {
-        let runtime = runtime(env, args.runtime, data, progress).await?;
-        let any: IpAddr = if identity.address.is_ipv4() {
-            [0, 0, 0, 0].into()
-        } else {
-            [0; 16].into()
+        let (labels, taints) = (labels(&args.node_label)?, taints(&args.node_taint)?);
+        let registries = args.registry.load(data)?;
+        let informers = Informers::new(env.clone(), access.client.clone());
+        let storage = LocalStorage::start(env, &args.storage, &identity.name, &informers, data)?;
+        let network = Network::start(network::Context {
+            env,
+            args: &args.network,
+            oci: !matches!(args.runtime, Some(RuntimeKind::Process)),
+            identity,
+            access: &access,
+            informers: &informers,
+            data,
+            progress,
+        });
+        let network = network.await?;
+        let kubelet = async {
+            let runtime = runtime(env, args.runtime, registries, &network, data, progress).await?;
+            let any: IpAddr = if identity.address.is_ipv4() {
+                [0, 0, 0, 0].into()
+            } else {
+                [0; 16].into()
+            };
+            let listener = TcpListener::bind((any, 0))
+                .await
+                .map_err(|e| format!("the node's server cannot listen: {e}"))?;
+            let tls = pki::server_config(env, &access.serving, &access.authority_pem)
+                .map_err(|e| e.to_string())?;
+            let builder = Kubelet::builder(env.clone(), access.client.clone(), runtime)
+                .node_name(&identity.name)
+                .addresses([identity.address])
+                .root_dir(data.join("agent"))
+                .labels(labels)
+                .taints(taints)
+                .serve(listener, tls);
+            let builder = network.configure(builder);
+            builder.start().await.map_err(|e| e.to_string())
         };
-        let listener = TcpListener::bind((any, 0))
-            .await
-            .map_err(|e| format!("the node's server cannot listen: {e}"))?;
-        let tls = pki::server_config(env, &access.serving, &access.authority_pem)
-            .map_err(|e| e.to_string())?;
-        let mut builder = Kubelet::builder(env.clone(), access.client.clone(), runtime)
-            .node_name(&identity.name)
-            .addresses([identity.address])
-            .root_dir(data.join("agent"))
-            .labels(labels(&args.node_label)?)
-            .taints(taints(&args.node_taint)?)
-            .serve(listener, tls);
-        if let Some(api) = access.api {
-            builder = builder.api_address(api);
-        }
-        let kubelet = builder.start().await.map_err(|e| e.to_string())?;
-
-        let mut addresses = vec![identity.address];
-        if !identity.address.is_loopback() {
-            addresses.push([127, 0, 0, 1].into());
-        }
-        let dataplane = Arc::new(UserspaceProxy::new(env, addresses.clone()));
-        let services = Services::new(
-            &Informers::new(env.clone(), access.client),
-            dataplane,
-            addresses,
-        );
-        let (stop, mut runner) = (Cancel::new(), Runner::new(env.clone()));
-        runner.add(services, Options::default());
-        let proxy = env.spawn("service proxy", runner.run(stop.clone()));
+        let kubelet = match kubelet.await {
+            Ok(kubelet) => kubelet,
+            Err(why) => {
+                network.abandon(env, data).await;
+                return Err(why);
+            }
+        };
         Ok(Self {
             kubelet,
-            stop,
-            proxy,
+            network,
+            _storage: storage,
         })
     }
 
@@ -122,19 +131,20 @@ impl Worker {
         } else {
             self.kubelet.stop().await;
         }
-        self.stop.cancel();
-        let _ = self.proxy.await;
+        self.network.stop(pods).await;
     }
 }
 
 async fn runtime(
     env: &Env,
     kind: Option<RuntimeKind>,
+    registries: Registries,
+    network: &Network,
     data: &DataDir,
     progress: &Progress,
 ) -> Outcome<Arc<dyn ContainerRuntime>> {
     let root = nix::unistd::geteuid().is_root();
-    let process = ProcessOptions::new(data.run_dir()?);
+    let process = ProcessOptions::new(data.run_dir()?).with_pod_network(network.attaches_pods());
     let failed = |e: luthier_runtime::Error| format!("containers cannot be run: {e}");
     let kind = kind.unwrap_or(if root {
         RuntimeKind::Oci
@@ -147,6 +157,7 @@ async fn runtime(
             .map_err(failed)?,
         RuntimeKind::Oci => {
             let options = luthier_runtime_oci::Options::new(data.join("containers"), process)
+                .with_registries(registries)
                 .with_archives(data.join("images"));
             luthier_runtime_oci::open(env.clone(), options)
                 .await

@@ -3,6 +3,7 @@
 mod availability;
 mod figures;
 mod inprocess;
+mod net;
 mod nodes;
 mod objects;
 mod process;
@@ -63,6 +64,11 @@ const BENCHES: &[Bench] = &[
     ),
 ];
 
+const NET: (&str, &str) = (
+    "net",
+    "pod start, Services beside kube-proxy, DNS beside CoreDNS (needs root)",
+);
+
 /// Figures of this machine. LUTHIER names another build of `luthier` to measure.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench")]
@@ -70,7 +76,7 @@ struct Args {
     /// What to run; without a name, all that need no root
     #[arg(value_parser = names())]
     names: Vec<String>,
-    /// Only this workload of the scheduler
+    /// Only this workload of the scheduler, or this part of `net`
     #[arg(long, value_name = "NAME")]
     workload: Option<String>,
     /// Write the figures there too
@@ -83,6 +89,7 @@ struct Args {
 fn names() -> Vec<PossibleValue> {
     let scenarios = SCENARIOS.iter().map(|s| (s.0, s.1));
     let all = BENCHES.iter().map(|b| (b.0, b.1)).chain(scenarios);
+    let all = all.chain([NET]);
     all.map(|(name, about)| PossibleValue::new(name).help(about))
         .collect()
 }
@@ -115,6 +122,10 @@ fn main() -> ExitCode {
                 runtime.block_on(run(&mut figures, args.workload.as_deref())),
             );
         }
+    }
+    if named(NET.0) {
+        eprintln!("{}: {} ...", NET.0, NET.1);
+        ended(NET.0, net::run(&mut figures, args.workload.as_deref()));
     }
     for scenario @ Scenario(name, about, _) in SCENARIOS {
         if named(name) {

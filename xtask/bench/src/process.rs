@@ -71,8 +71,21 @@ impl Up {
         env.timeout(LIMIT, answers).await?
     }
 
+    pub(crate) fn kubeconfig(&self) -> PathBuf {
+        self.dir.path().join("data/kubeconfig")
+    }
+
+    /// Imports an image archive into the node's store.
+    pub(crate) fn import(&self, archive: &[u8]) -> Outcome {
+        let file = self.dir.path().join("image.tar");
+        fs::write(&file, archive)?;
+        let mut import = Command::new(program()?);
+        import.args(["image", "import"]).arg(file).arg("--data-dir");
+        luthier_lab::output(import.arg(self.dir.path().join("data"))).map(drop)
+    }
+
     fn try_client(&self) -> Outcome<Client> {
-        let file = Kubeconfig::read_from(self.dir.path().join("data/kubeconfig"))?;
+        let file = Kubeconfig::read_from(self.kubeconfig())?;
         Ok(Client::try_from(file)?)
     }
 

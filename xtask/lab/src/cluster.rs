@@ -67,9 +67,13 @@ impl Cluster {
     /// When it exits while starting.
     pub fn start(&mut self, host: usize, flags: &[&str]) -> Outcome {
         let (mut command, ready) = if host == 0 {
-            (self.luthier(0, &["server"]), "administrator")
+            // The kubeconfig then names this address and not loopback.
+            let bind = format!("--bind-address={}", Network::address(0));
+            (self.luthier(0, &["server", &bind]), "administrator")
         } else {
-            let token = output(&mut self.luthier(0, &["token", "create"]))?;
+            let mut create = Command::new(&self.luthier);
+            create.args(["token", "create", "--kubeconfig"]);
+            let token = output(create.arg(self.kubeconfig()))?;
             let server = format!("https://{}:6443", Network::address(0));
             let join = ["agent", "--server", &server, "--token", token.trim()];
             (self.luthier(host, &join), "pods can run here")

@@ -1,0 +1,62 @@
+//! Clusters with a pod network: nodes on hosts of their own, and a registry.
+
+use crate::place::Place;
+use luthier_lab::{Cluster, Image, find_program};
+use std::{ops::Deref, os::unix::fs::symlink, path::Path};
+
+/// A cluster, and a shell on its switch. The registry has `busybox:latest`.
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+    place: Place,
+}
+
+impl Site {
+    /// Starts no node. Returns `None`, and reports the skip, without root or one of `programs`.
+    pub(crate) fn new(hosts: usize, programs: &[&str]) -> Option<Self> {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("SKIPPED tests of pod networks: they need root");
+            return None;
+        }
+        let mut programs = ["busybox", "docker-registry", "nft"].iter().chain(programs);
+        if let Some(missing) = programs.find(|name| find_program(name).is_none()) {
+            eprintln!("SKIPPED a test of pod networks: {missing} is not installed");
+            return None;
+        }
+        let place = Place::new()?;
+        let luthier = Path::new(env!("CARGO_BIN_EXE_luthier"));
+        let cluster = Cluster::new(luthier, place.path(), hosts).unwrap();
+        symlink(cluster.data_dir(0), place.data()).unwrap();
+        let site = Self { cluster, place };
+        site.push("busybox:latest", &Image::busybox().unwrap());
+        Some(site)
+    }
+
+    /// Makes an image available as `docker.io/library/NAME`.
+    pub(crate) fn push(&self, name: &str, image: &Image) {
+        let archive = image.archive(&format!("docker.io/library/{name}"));
+        self.cluster.registry.push(&archive.unwrap()).unwrap();
+    }
+
+    pub(crate) fn apply(&self, manifest: &str) {
+        self.file("manifest.yaml", manifest);
+        self.sh("kubectl apply -f manifest.yaml");
+    }
+
+    /// Runs a script in a host's network namespace.
+    pub(crate) fn on_host(&self, host: usize, script: &str) -> String {
+        self.file("host.sh", script);
+        let namespace = self.cluster.network.path(host);
+        self.sh(&format!(
+            "PATH=$PATH:/usr/sbin nsenter --net={namespace} bash -euo pipefail host.sh"
+        ))
+    }
+}
+
+impl Deref for Site {
+    type Target = Place;
+
+    fn deref(&self) -> &Place {
+        &self.place
+    }
+}
