@@ -48,8 +48,8 @@
 //!   back-offs go on, and ready pods stay ready.
 //! - A pod leaves the API only once all its containers have ended.
 //! - A slow pod holds up no other. An idle node writes its lease every 10 s and its status every 5 min, and nothing else.
-//! - No kill of the agent leaks or changes a pod's address. The plugin's `gc` runs at start and every
-//!   minute, never beside an `attach`, and an attachment that fails `check` is made again.
+//! - No kill of the agent leaks or changes a pod's address. The plugin's `gc` runs at start and
+//!   every minute, never beside an `attach`, and an attachment that fails `check` is made again.
 //! - Volumes whose files come from the API are read-only in containers, and follow a change as soon
 //!   as a watch reports it. A container restarts without the API.
 //! - A pod that asks for a user or shared PID namespace that the runtime lacks stays Pending, with
