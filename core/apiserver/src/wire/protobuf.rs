@@ -71,6 +71,12 @@ impl Union {
     }
 }
 
+/// Whether a type is the message without fields, `{}` in JSON. The table of kinds does not tell it
+/// from embedded JSON.
+fn is_empty_message(schema: &Schema, id: TypeId) -> bool {
+    schema.get(id).name.strip_prefix(EXTENSIONS) == Some("CustomResourceSubresourceStatus")
+}
+
 /// Whether a list is a message of its own, with the items in field 1.
 fn is_wrapped(field: &Field) -> bool {
     field.go.as_deref() == Some("v1.Verbs")

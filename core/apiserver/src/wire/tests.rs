@@ -104,6 +104,11 @@ fn check_message(name: &str, json: &str, raw: &[u8]) {
 
 #[test]
 fn inline_and_wrapped_fields_are_messages_of_their_own() {
+    check_message(
+        "v1.CustomResourceSubresources",
+        r#"{"status":{}}"#,
+        b"\x0a\0",
+    );
     let rule = r#"{"resourceNames":["n"],"operations":["*"],"apiGroups":["g"]}"#;
     check_message(
         "v1.NamedRuleWithOperations",

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::field::{Part, Parts};
-use super::{MAGIC, TYPES, Union, is_wrapped, nested_in};
+use super::{MAGIC, TYPES, Union, is_empty_message, is_wrapped, nested_in};
 use crate::schema::{self, Field, Schema, Shape, TypeId};
 use crate::tree::{At, MAX_DEPTH, New, Tree};
 
@@ -207,6 +207,7 @@ impl Reader<'_> {
             }
             (shape, Part::Bytes(inner)) => match Union::of(self.schema, of) {
                 Some(union) => self.either(union, inner, at)?,
+                None if is_empty_message(self.schema, of) => tree.replace(at, New::Object),
                 None => scalar(shape, inner, tree, at)?,
             },
         }

@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::field::{bytes, double, integer};
-use super::{TYPES, Union, is_wrapped, nested_in};
+use super::{TYPES, Union, is_empty_message, is_wrapped, nested_in};
 use crate::schema::{self, Field, Schema, Shape, TypeId};
 use crate::tree::{At, Kind as Form, Tree};
 
@@ -97,7 +97,7 @@ pub(super) fn value(
         }
         Shape::Any | Shape::Raw | Shape::Either { .. } => match Union::of(schema, of) {
             Some(union) => either(union, tree, at, &mut inner),
-            None if tree.is_null(at) => {}
+            None if tree.is_null(at) || is_empty_message(schema, of) => {}
             None => bytes(1, &tree.bytes_at(at), &mut inner),
         },
         Shape::Struct { .. } => message(schema, of, tree, at, &mut inner),
