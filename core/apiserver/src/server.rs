@@ -49,6 +49,7 @@ pub struct Server {
     /// Of other parts of this process
     pub(crate) other_metrics: Vec<Box<dyn Figures>>,
     pub(crate) encodings: crate::registry::Encodings,
+    pub(crate) openapi_v2: crate::openapi::RenderedV2,
     kinds: RwLock<Arc<Table>>,
     uids: Mutex<Rng>,
     suffixes: Mutex<Rng>,
@@ -90,6 +91,7 @@ impl Server {
             computed: vec![],
             other_metrics: vec![],
             encodings: Default::default(),
+            openapi_v2: Default::default(),
             dialer,
             draws: Mutex::new(env.rng("apiserver/allocation")),
             kinds: RwLock::new(Arc::new(kinds)),

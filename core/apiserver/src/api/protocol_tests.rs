@@ -191,6 +191,10 @@ async fn definition_sent_in_protobuf_is_stored_as_its_json() {
     assert_eq!(unwrapped(created.body()).0, "CustomResourceDefinition");
     let stored = get(&api, &format!("{DEFINITIONS}/foos.example.com")).await;
     assert_eq!(
+        stored["spec"]["versions"][0]["subresources"],
+        json!({"status": {}})
+    );
+    assert_eq!(
         stored["spec"]["versions"][0]["schema"]["openAPIV3Schema"],
         schema
     );
@@ -322,7 +326,14 @@ async fn openapi_v2_follows_a_definition_in_json_and_protobuf() {
         "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     )];
     let binary = send(&api, "GET /openapi/v2", &accept, "").await.into_body();
-    let definitions = all(field(&binary, &[9]), 1);
+    let definitions: Vec<_> = all(&binary, 9)
+        .into_iter()
+        .flat_map(|part| all(part, 1))
+        .collect();
+    assert_eq!(
+        definitions.len(),
+        document["definitions"].as_object().unwrap().len()
+    );
     let foo = definitions
         .iter()
         .find(|pair| text(pair, &[1]) == NAME)

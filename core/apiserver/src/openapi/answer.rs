@@ -2,7 +2,7 @@
 
 use http::{HeaderValue, header};
 
-use super::{Source, index, protobuf, v2, v3};
+use super::{RenderedV2, Source, index, v3};
 use crate::http::{Answer, Body, choices, header_items};
 use crate::request::Request;
 use crate::server::Server;
@@ -25,14 +25,14 @@ pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
     };
     let path = request.info.path.trim_end_matches('/');
     match path.strip_prefix("/openapi/") {
-        Some("v2") => document_v2(source, request),
+        Some("v2") => document_v2(&server.openapi_v2, source, request),
         Some("v3") => Answer::text(200, index(source).to_string()),
         Some(path) if path.starts_with("v3/") => document(source, request, &path[3..]),
         _ => Answer::text(404, "404 page not found\n"),
     }
 }
 
-fn document_v2(source: Source<'_>, request: &Request) -> Answer {
+fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> Answer {
     let accept = request.header(header::ACCEPT).filter(|a| !a.is_empty());
     let offered = choices(accept.unwrap_or("*/*"))
         .into_iter()
@@ -60,8 +60,8 @@ fn document_v2(source: Source<'_>, request: &Request) -> Answer {
         _ if header_items(&request.headers, header::IF_NONE_MATCH).any(|known| known == tag) => {
             Answer::new(304, "", Body::full(""))
         }
-        V2_PROTOBUF => Answer::new(200, media, Body::full(protobuf::document(&v2(source)))),
-        _ => Answer::json(200, v2(source).to_string()),
+        V2_PROTOBUF => Answer::new(200, media, Body::full(rendered.protobuf(source))),
+        _ => Answer::json(200, rendered.json(source)),
     };
     answer
         .headers

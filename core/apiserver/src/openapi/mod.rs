@@ -1,16 +1,18 @@
 //! OpenAPI documents, for `kubectl explain`, validation on the client's side, and clients that are generated.
 //!
-//! They are made when somebody asks and not kept: only the index, which clients ask for often, tells them apart by a hash of
-//! what they are made from.
+//! They are rendered on request, and only the built-in part of the v2 document is kept. Hashes
+//! and ETags are computed from the inputs, so they cost no rendering.
 
 mod answer;
 mod custom;
 mod operations;
 mod protobuf;
+mod rendered;
 mod schemas;
 mod v2;
 
 pub(crate) use answer::answer;
+pub(crate) use rendered::RenderedV2;
 pub use v2::v2;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,13 +4,21 @@ use serde_json::{Map, Value, json};
 
 use super::schemas::Schemas;
 use super::{Source, operations};
+use crate::kinds::Kind;
 
 /// `/openapi/v2`
 pub fn v2(source: Source<'_>) -> Value {
+    part(source, |_| true)
+}
+
+/// The document for the kinds that `wanted` selects.
+pub(super) fn part(source: Source<'_>, wanted: impl Fn(&Kind) -> bool) -> Value {
     let mut schemas = Schemas::new(source).in_v2();
-    schemas.describe_all();
+    if source.kinds.iter().any(|kind| !kind.custom && wanted(kind)) {
+        schemas.describe_all();
+    }
     let mut paths = Map::new();
-    for kind in source.kinds.iter() {
+    for kind in source.kinds.iter().filter(|kind| wanted(kind)) {
         operations::of_kind(&mut schemas, kind, &mut paths);
     }
     paths.values_mut().for_each(path);
