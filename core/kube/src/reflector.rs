@@ -13,7 +13,7 @@ use kube::{
 use luthier_core::{Cache, Shared};
 use luthier_env::{Env, Task};
 use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 use std::{
     collections::BTreeSet,
     io::ErrorKind,
@@ -26,10 +26,10 @@ use std::{
 
 const PAGE_OBJECTS: u32 = 500;
 
-/// A cache, as the reflector writes it. `put` and `remove` return the object's key and version.
+/// A cache, as the reflector writes it. `put` returns the object's key and version.
 pub(crate) trait Sink: Send + Sync {
     fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
-    fn remove(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
+    fn remove(&self, key: &ObjectKey);
     /// Drops every object but `keys`, and marks the cache as synced.
     fn complete(&self, keys: &BTreeSet<ObjectKey>);
     fn advance(&self, version: u64);
@@ -48,11 +48,8 @@ impl<K: Kept> Sink for Shared<ObjectKey, K> {
         Ok((key, version))
     }
 
-    fn remove(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
-        let object: K = serde_json::from_str(json)?;
-        let key = key_of(&object);
-        Shared::remove(self, &key);
-        Ok((key, version_of(&object)))
+    fn remove(&self, key: &ObjectKey) {
+        Shared::remove(self, key);
     }
 
     fn complete(&self, keys: &BTreeSet<ObjectKey>) {
@@ -299,14 +296,15 @@ impl Reflector {
         let json = event.object.get();
         match event.r#type {
             EventType::Added | EventType::Modified => {
-                let (key, version) = self.cache.put(json)?;
+                let (key, version) = self.put(json)?;
                 if let Some(keys) = initial_keys {
                     keys.insert(key);
                 }
                 Ok(version)
             }
             EventType::Deleted => {
-                let (key, version) = self.cache.remove(json)?;
+                let (key, version) = identify(json)?;
+                self.cache.remove(&key);
                 if let Some(keys) = initial_keys {
                     keys.remove(&key);
                 }
@@ -325,6 +323,21 @@ impl Reflector {
         }
     }
 
+    /// Stores an object. One that cannot be decoded must not stop the watch for all others: the
+    /// cache keeps its previous version, if there is one.
+    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
+        let stored = self.cache.put(json);
+        let stored = stored.or_else(|_| self.cache.put(&with_transition_times(json)?));
+        stored.or_else(|error| {
+            let (key, version) = identify(json)?;
+            tracing::warn!(
+                watch = self.name,
+                "skipped {key}: cannot decode it: {error}"
+            );
+            Ok((key, version))
+        })
+    }
+
     /// Fills the cache from a list, and returns its version.
     async fn list(&self) -> Result<String, Error> {
         let mut keys = BTreeSet::new();
@@ -334,7 +347,7 @@ impl Reflector {
             let text = self.client.request_text(request).await?;
             let page: Page = serde_json::from_str(&text).map_err(Error::SerdeError)?;
             for item in page.items.into_iter().flatten() {
-                keys.insert(self.cache.put(item.get()).map_err(Error::SerdeError)?.0);
+                keys.insert(self.put(item.get()).map_err(Error::SerdeError)?.0);
             }
             continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if continue_token.is_none() {
@@ -344,5 +357,93 @@ impl Reflector {
                 return Ok(listed);
             }
         }
+    }
+}
+
+/// Returns an object's key and version, without decoding anything else of it.
+fn identify(json: &str) -> serde_json::Result<(ObjectKey, u64)> {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct Metadata {
+        namespace: String,
+        name: String,
+        resource_version: String,
+    }
+    let metadata = serde_json::from_str::<Object>(json)?.metadata;
+    let version = metadata.resource_version.parse().unwrap_or(0);
+    Ok((ObjectKey::new(metadata.namespace, metadata.name), version))
+}
+
+/// Gives Go's zero time to status conditions without a `lastTransitionTime`. Kubernetes stores such
+/// conditions, and k8s-openapi's `Condition` requires the field.
+fn with_transition_times(json: &str) -> serde_json::Result<String> {
+    let mut object: Value = serde_json::from_str(json)?;
+    let conditions = object.pointer_mut("/status/conditions");
+    for condition in conditions
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
+        if condition.is_object() && condition["lastTransitionTime"].is_null() {
+            condition["lastTransitionTime"] = "0001-01-01T00:00:00Z".into();
+        }
+    }
+    Ok(object.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Informers, ObjectKey};
+    use k8s_openapi::api::core::v1::Service;
+    use luthier_env::Env;
+    use serde_json::{Value, json};
+    use std::{convert::Infallible, time::Duration};
+
+    fn event(kind: &str, name: &str, version: u64, mut object: Value) -> String {
+        let version = version.to_string();
+        object["metadata"] = json!({ "namespace": "a", "name": name, "resourceVersion": version });
+        format!("{}\n", json!({ "type": kind, "object": object }))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn undecodable_object_does_not_stop_the_watch() {
+        let broken = || json!({ "spec": { "ports": "none" } });
+        let condition = json!({ "type": "A", "status": "True", "lastTransitionTime": null });
+        let end = json!({ "resourceVersion": "3", "annotations": { "k8s.io/initial-events-end": "true" } });
+        let end = json!({ "apiVersion": "v1", "kind": "Service", "metadata": end });
+        let events = [
+            event("ADDED", "kept", 1, json!({})),
+            event("ADDED", "deleted", 2, json!({})),
+            event("ADDED", "never", 3, broken()),
+            format!("{}\n", json!({ "type": "BOOKMARK", "object": end })),
+            event("MODIFIED", "kept", 4, broken()),
+            event("DELETED", "deleted", 5, broken()),
+            event(
+                "ADDED",
+                "no-time",
+                6,
+                json!({ "status": { "conditions": [condition] } }),
+            ),
+        ]
+        .concat();
+        let server = tower::service_fn(move |_| {
+            let body = kube::client::Body::from(events.clone().into_bytes());
+            async { Ok::<_, Infallible>(http::Response::new(body)) }
+        });
+        let env = Env::simulated(1);
+        let informers = Informers::new(env.clone(), kube::Client::new(server, "a"));
+        let services = informers.all::<Service>();
+        env.sleep(Duration::from_millis(10)).await;
+
+        let version = |name| {
+            let service = services.get(&ObjectKey::new("a", name))?;
+            Some(crate::version_of(&*service))
+        };
+        let versions = ["kept", "deleted", "never", "no-time"].map(version);
+        assert_eq!(versions, [Some(1), None, None, Some(6)]);
     }
 }

@@ -49,16 +49,22 @@ impl Image {
     /// When it is not installed.
     pub fn with_program(mut self, name: &str) -> Outcome<Self> {
         let program = find_program(name).ok_or_else(|| format!("{name} is not installed"))?;
-        // ldd fails on a static program, and prints no library then.
+        let content = fs::read(&program)?;
+        // ldd fails on a static program, and omits the loader of one without libraries.
         let libraries = Command::new("ldd").arg(&program).output()?.stdout;
         let libraries = String::from_utf8(libraries)?;
-        for library in libraries.split_whitespace().filter(|w| w.starts_with('/')) {
+        let headers = String::from_utf8_lossy(&content[..content.len().min(4096)]).into_owned();
+        let loader = headers
+            .split('\0')
+            .find(|s| s.starts_with("/lib") && s.contains("/ld-"));
+        let libraries = libraries.split_whitespace().filter(|w| w.starts_with('/'));
+        for library in libraries.chain(loader) {
             let content = fs::read(library)?;
             // A library found through the program's own directory moves with the program.
             let beside = library.split_once("/../").map(|(_, relative)| relative);
             self.add(beside.unwrap_or(library), Entry::File(content));
         }
-        Ok(self.with_file(&format!("/bin/{name}"), fs::read(program)?))
+        Ok(self.with_file(&format!("/bin/{name}"), content))
     }
 
     /// Adds a file with mode 0755.
