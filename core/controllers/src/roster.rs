@@ -459,6 +459,7 @@ const ROSTER: &[(&str, Start)] = &[
                 claims: i.all(),
                 informers: i.clone(),
                 writer: p.writer(),
+                reservations: Default::default(),
             },
         );
     }),

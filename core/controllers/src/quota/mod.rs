@@ -1,5 +1,6 @@
 //! ResourceQuotas: how much of what is allowed is used.
 
+mod reservations;
 mod usage;
 
 use crate::{
@@ -17,10 +18,11 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Amount, Informers, KubeSources, ObjectKey, Objects, key_of};
+use reservations::Reservations;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How often objects other than pods are counted again.
-const AGAIN: Duration = Duration::from_secs(60);
+/// The interval between counts of the kinds that this loop does not watch.
+const AGAIN: Duration = Duration::from_secs(15);
 
 /// Counts what is used.
 #[derive(Debug)]
@@ -31,6 +33,7 @@ pub(crate) struct Quotas {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) informers: Informers,
     pub(crate) writer: Writer,
+    pub(crate) reservations: Reservations,
 }
 
 #[async_trait]
@@ -43,17 +46,18 @@ impl ControlLoop for Quotas {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        let quotas = self.quotas.clone();
-        s.objects(&self.quotas).watch(&*self.pods, move |p: &Pod| {
-            let near = quotas.by_index("namespace", &p.namespace().unwrap_or_default());
-            near.iter().map(|q| key_of(&**q)).collect()
-        });
+        s.objects(&self.quotas)
+            .watch(&*self.pods, self.in_same_namespace())
+            .watch(&*self.services, self.in_same_namespace())
+            .watch(&*self.claims, self.in_same_namespace());
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(quota) = self.quotas.get(key) else {
+            self.reservations.forget(key);
             return Ok(Next::Done);
         };
+        let reserved_for = self.reservations.remaining(&quota, cx.env.now());
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
         let mut pods = self.pods.by_index("namespace", &key.namespace);
@@ -69,6 +73,13 @@ impl ControlLoop for Quotas {
             used.insert(name.clone(), usage::quantity(amount, name));
         }
         let old = quota.status.clone().unwrap_or_default();
+        let lowers = old.used.iter().flatten().any(|(name, was)| {
+            used.get(name)
+                .is_some_and(|is| Amount::of(is) < Amount::of(was))
+        });
+        if lowers && old.hard.as_ref() == Some(&hard) && !reserved_for.is_zero() {
+            return Ok(Next::After(reserved_for));
+        }
         if old.hard.as_ref() != Some(&hard) || !same(old.used.as_ref(), &used) {
             // Admission counts new objects in: what was computed from an older copy would undo that.
             let version = quota.metadata.resource_version.clone();
@@ -119,6 +130,15 @@ fn of_pods(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<Amount> {
 }
 
 impl Quotas {
+    /// Returns a function from an object to the quotas of its namespace.
+    fn in_same_namespace<K: ResourceExt>(&self) -> impl Fn(&K) -> Vec<ObjectKey> + use<K> {
+        let quotas = self.quotas.clone();
+        move |object| {
+            let near = quotas.by_index("namespace", &object.namespace().unwrap_or_default());
+            near.iter().map(|q| key_of(&**q)).collect()
+        }
+    }
+
     async fn of_others(
         &self,
         key: &ObjectKey,
@@ -127,7 +147,6 @@ impl Quotas {
     ) -> Result<Amount> {
         let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
         if let Some(of) = name.strip_prefix("services.") {
-            self.services.ready().await;
             let all = self.services.by_index("namespace", &key.namespace);
             return Ok(all.iter().map(|s| number(ports(s, of))).sum());
         }
@@ -135,7 +154,6 @@ impl Quotas {
             .split_once(".storageclass.storage.k8s.io/")
             .map_or((None, name), |(c, w)| (Some(c), w));
         if what == "requests.storage" || class.is_some() {
-            self.claims.ready().await;
             let mut all = self.claims.by_index("namespace", &key.namespace);
             let class_of = |c: &PersistentVolumeClaim| {
                 c.spec.as_ref().and_then(|s| s.storage_class_name.clone())

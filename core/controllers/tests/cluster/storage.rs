@@ -79,6 +79,22 @@ async fn a_quota_says_what_is_used() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn quota_reserved_by_admission_is_kept_until_its_object_can_appear() {
+    let w = World::start(1).await;
+    let quota = json!({ "metadata": { "name": "all" }, "spec": { "hard": { "pods": "1" } } });
+    w.create::<ResourceQuota>(quota).await;
+    w.env.sleep(Duration::from_secs(10)).await;
+    let (quotas, params) = (w.api::<ResourceQuota>(), Default::default());
+    let reserve = kube::api::Patch::Merge(json!({ "status": { "used": { "pods": "1" } } }));
+    quotas.patch_status("all", &params, &reserve).await.unwrap();
+    for (wait, expected) in [(500, "1"), (5000, "0")] {
+        w.env.sleep(Duration::from_millis(wait)).await;
+        let status = quotas.get("all").await.unwrap().status.unwrap();
+        assert_eq!(status.used.unwrap()["pods"].0, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn changed_retention_policy_applies_to_existing_claims() {
     let w = World::start(1).await;
     let resources = json!({ "requests": { "storage": "1Gi" } });
