@@ -25,6 +25,9 @@ use std::{
 };
 
 const PAGE_OBJECTS: u32 = 500;
+/// With the back-off, the first warning comes after about 5 s, and the next ones every 5 minutes.
+const FIRST_WARNING_FAILURES: u32 = 5;
+const FAILURES_PER_WARNING: u32 = 25;
 
 /// A cache, as the reflector writes it. `put` returns the object's key and version.
 pub(crate) trait Sink: Send + Sync {
@@ -200,13 +203,16 @@ impl Reflector {
                 Ok(End::Expired) => version = None,
                 Ok(End::NoInitialEvents) => streaming = false,
                 Err(e) => {
-                    tracing::debug!(watch = self.name, "watch failed: {e}");
+                    failures = failures.wrapping_add(1);
                     if self.optional.load(Relaxed) && self.is_unserved().await {
                         version = None;
                         self.cache.complete(&BTreeSet::new());
+                    } else if failures % FAILURES_PER_WARNING == FIRST_WARNING_FAILURES {
+                        tracing::warn!(watch = self.name, failures, "watch keeps failing: {e}");
+                    } else {
+                        tracing::debug!(watch = self.name, failures, "watch failed: {e}");
                     }
-                    failures = (failures + 1).min(6);
-                    let longest = Duration::from_millis(250 << failures);
+                    let longest = Duration::from_millis(250 << failures.min(6));
                     let wait = longest.mul_f64(0.5 + rng.unit() / 2.0);
                     self.env.sleep(wait).await;
                 }
