@@ -19,6 +19,15 @@ use luthier::{
 };
 use std::{path::Path, time::Duration};
 
+const SERVICE_EXAMPLE: &str = "  kubectl create deployment web --image=nginx
+  kubectl expose deployment web --port 80
+  kubectl rollout status deployment/web
+  curl $(kubectl get service web -o 'jsonpath={.spec.clusterIP}')
+";
+const HOST_EXAMPLE: &str = "  kubectl create deployment hello --image=host:/bin/sh -- /bin/sh -c 'while echo hello; do sleep 5; done'
+  kubectl logs -f deployment/hello
+";
+
 impl Cli {
     /// The arguments of `up`, of a command line that has it.
     pub(crate) fn up(self) -> Up {
@@ -39,9 +48,13 @@ pub(crate) async fn run(args: Up) -> Outcome {
     println!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     );
-    println!(
-        "  kubectl create deployment hello --image=host:/bin/sh -- /bin/sh -c 'while echo hello; do sleep 5; done'\n  kubectl logs -f deployment/hello\n"
-    );
+    let pod_network = running.1.as_ref().is_some_and(Worker::has_pod_network);
+    let example = if pod_network {
+        SERVICE_EXAMPLE
+    } else {
+        HOST_EXAMPLE
+    };
+    println!("{example}");
     println!(
         "Ctrl-C ends it{}.",
         if args.keep {

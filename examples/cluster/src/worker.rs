@@ -124,6 +124,10 @@ impl Worker {
         })
     }
 
+    pub(crate) fn has_pod_network(&self) -> bool {
+        self.network.attaches_pods()
+    }
+
     /// Ends the agent; with `pods` also what it runs.
     pub(crate) async fn stop(self, pods: bool) {
         if pods {
@@ -165,7 +169,7 @@ async fn runtime(
         }
     };
     if !root {
-        progress.note("not root: pods run programs of this machine (image: host:/path), limits are per process");
+        progress.note("not root: container images cannot run. Pods run programs of this machine (image: host:/path), and limits are per process");
     }
     Ok(Arc::new(opened))
 }

@@ -3,7 +3,7 @@
 use crate::{Outcome, find_program, output};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{collections::BTreeMap, ffi::CStr, fs, path::Path, process::Command};
 use tar::{Builder, EntryType, Header};
 
 /// An image that is being put together.
@@ -53,12 +53,8 @@ impl Image {
         // ldd fails on a static program, and omits the loader of one without libraries.
         let libraries = Command::new("ldd").arg(&program).output()?.stdout;
         let libraries = String::from_utf8(libraries)?;
-        let headers = String::from_utf8_lossy(&content[..content.len().min(4096)]).into_owned();
-        let loader = headers
-            .split('\0')
-            .find(|s| s.starts_with("/lib") && s.contains("/ld-"));
         let libraries = libraries.split_whitespace().filter(|w| w.starts_with('/'));
-        for library in libraries.chain(loader) {
+        for library in libraries.chain(loader(&content)) {
             let content = fs::read(library)?;
             // A library found through the program's own directory moves with the program.
             let beside = library.split_once("/../").map(|(_, relative)| relative);
@@ -132,6 +128,20 @@ impl Image {
         }
         self.entries.insert(path.to_owned(), entry);
     }
+}
+
+/// Returns the path in the `PT_INTERP` segment of a 64-bit little-endian ELF file.
+fn loader(elf: &[u8]) -> Option<&str> {
+    const PT_INTERP: usize = 3;
+    let number = |at: usize, bytes: usize| {
+        let bytes = elf.get(at..at + bytes)?.iter().rev();
+        Some(bytes.fold(0, |number, &byte| number << 8 | usize::from(byte)))
+    };
+    let (table, size, count) = (number(0x20, 8)?, number(0x36, 2)?, number(0x38, 2)?);
+    let mut headers = (0..count).map(|n| table + n * size);
+    let header = headers.find(|&header| number(header, 4) == Some(PT_INTERP))?;
+    let path = CStr::from_bytes_until_nul(elf.get(number(header + 8, 8)?..)?);
+    path.ok()?.to_str().ok()
 }
 
 fn tar(entries: &BTreeMap<String, Entry>) -> Outcome<Vec<u8>> {

@@ -18,6 +18,22 @@ fn nginx(page: &str) -> Image {
 }
 
 #[test]
+fn first_commands_of_the_readme_get_an_answer_from_nginx() {
+    let Some(mut site) = Site::new(1, &["nginx", "curl"]) else {
+        return;
+    };
+    site.push("nginx:latest", &nginx("Welcome"));
+    site.cluster.start_all(&[]).unwrap();
+    let mut blocks = include_str!("../../../../README.md").split("```");
+    let commands = blocks
+        .find(|block| block.contains("--image=nginx"))
+        .unwrap();
+    let commands = commands.strip_prefix("sh").unwrap();
+    let script = format!("ln -s data luthier-data; export no_proxy='*'{commands}");
+    assert!(site.on_host(0, &script).ends_with("Welcome"));
+}
+
+#[test]
 fn helm_starter_chart_installs_tests_upgrades_and_rolls_back() {
     let Some(mut site) = Site::new(1, &["nginx"]) else {
         return;
