@@ -61,15 +61,23 @@ pub struct Ptp(Arc<Node>);
 
 impl Ptp {
     /// Reads the saved state, creates or repairs the node's device and table, and enables IPv4
-    /// forwarding.
+    /// forwarding. Saved ranges that are taken meanwhile are forgotten, unless a pod is attached.
     ///
     /// # Errors
-    /// [`ErrorKind::Taken`] if another cluster or interface in this network namespace uses one of
-    /// the ranges. [`ErrorKind::Corrupt`] for damaged or newer state. [`ErrorKind::NotReady`] if
-    /// another process has the directory. [`ErrorKind::Denied`] without the capabilities.
+    /// [`ErrorKind::Taken`] if another cluster, an interface or the default gateway of this network
+    /// namespace uses one of the ranges or the DNS address. [`ErrorKind::Corrupt`] for damaged or
+    /// newer state. [`ErrorKind::NotReady`] if another process has the directory.
+    /// [`ErrorKind::Denied`] without the capabilities.
     pub async fn open(env: &Env, options: PtpOptions) -> Result<Self> {
         let ptp = Self(Arc::new(Node::open(env, options).await?));
-        ptp.resync().await?;
+        match ptp.resync().await {
+            // The ranges may have changed since they were saved, and no pod depends on them.
+            Err(e) if matches!(e.kind, ErrorKind::Taken(_)) && ptp.0.ipam.leases().is_empty() => {
+                ptp.0.forget_ranges().await?;
+                ptp.resync().await?;
+            }
+            result => result?,
+        }
         Ok(ptp)
     }
 
@@ -96,8 +104,8 @@ impl Ptp {
         node::purge(env, options, None).await
     }
 
-    /// Calls [`resync`](Self::resync) every 10 seconds until `stop`, and warns of firewalls that
-    /// drop pod traffic.
+    /// Repairs the device, forwarding, the table and the routes to pods every 10 seconds until
+    /// `stop`, and warns of firewalls that drop pod traffic.
     pub async fn run(&self, stop: Cancel) {
         let rounds = async {
             let mut reported = None;
@@ -125,11 +133,9 @@ impl Ptp {
         }
     }
 
-    /// Repairs what other programs changed: the device, forwarding, the table, the routes to pods.
-    ///
-    /// # Errors
-    /// As for [`open`](Self::open); the plugin is not ready until a later call succeeds.
-    pub async fn resync(&self) -> Result<()> {
+    /// Repairs what other programs changed. After an error the plugin is not ready until a later
+    /// call succeeds.
+    async fn resync(&self) -> Result<()> {
         self.verb("resync", |node| async move {
             node.converge(&mut *node.shared.lock().await).await
         })

@@ -8,7 +8,7 @@ mod table;
 mod tests;
 mod transaction;
 
-use crate::{Nft, NodeId};
+use crate::{Nft, NodeId, netlink::Netlink};
 use async_trait::async_trait;
 use elements::NodeAddresses;
 use ipnet::IpNet;
@@ -83,7 +83,8 @@ impl NftServices {
     ///
     /// Until a pod's range is known, the pod counts as a client outside the cluster. Packets to an
     /// unallocated address of `services` are dropped, so that a client that is faster than its
-    /// Service gets through when it retransmits.
+    /// Service gets through when it retransmits. A range that contains an address of this machine
+    /// is exempt, because that would cut the machine off from its own network.
     ///
     /// # Errors
     /// If the table cannot be written. The ranges are kept, and the next resync writes them.
@@ -92,9 +93,16 @@ impl NftServices {
         pods: impl IntoIterator<Item = IpNet>,
         services: impl IntoIterator<Item = IpNet>,
     ) -> Result<()> {
-        let (pods, services) = (Vec::from_iter(pods), Vec::from_iter(services));
-        self.locked(move |table| table.set_ranges(&pods, &services))
-            .await
+        let (pods, mut services) = (Vec::from_iter(pods), Vec::from_iter(services));
+        let error = |source| Error::io("list", "addresses", source);
+        // Opened here, because a pool thread may be in another network namespace.
+        let netlink = Netlink::open().map_err(error)?;
+        self.locked(move |table| {
+            let own = netlink.addresses().map_err(error)?;
+            services.retain(|range| !own.iter().any(|(_, a)| range.contains(&a.addr())));
+            table.set_ranges(&pods, &services)
+        })
+        .await
     }
 
     /// Deletes the table of the node `id`. Succeeds if there is none.

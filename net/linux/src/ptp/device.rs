@@ -37,6 +37,7 @@ pub(super) struct Device {
     pub(super) mtu: u32,
     /// The gateway address, with the prefix length of the node's pod range.
     pub(super) gateway: Option<Ipv4Net>,
+    /// The service ranges, and the DNS address if it lies outside them.
     pub(super) services: Vec<IpNet>,
     /// Whether service addresses are delivered to sockets of the node rather than translated.
     pub(super) local_services: bool,
@@ -98,7 +99,7 @@ impl Device {
                 && let Some(range) = self.services.iter().find(overlaps)
             {
                 let name = &link.name;
-                let what = format!("the service range {range} (by another cluster's {name})");
+                let what = format!("{} (by another cluster's {name})", describe(range));
                 return Ok(Some(ErrorKind::Taken(what)));
             }
         }
@@ -110,6 +111,25 @@ impl Device {
                 let what = format!("the pod range {range} (by {address} on {})", link.name);
                 return Ok(Some(ErrorKind::Taken(what)));
             }
+            // Loopback has every address of its networks. A /32 has no network to hide, and
+            // programs such as a node-local DNS cache hold service addresses that way.
+            let covers = |range: &&IpNet, link: &Link| {
+                let inside =
+                    range.contains(&address.addr()) || (link.loopback && address.contains(*range));
+                inside && address.prefix_len() < address.max_prefix_len()
+            };
+            if let Some(link) = foreign(index)
+                && let Some(range) = self.services.iter().find(|range| covers(range, link))
+            {
+                let what = format!("{} (by {address} on {})", describe(range), link.name);
+                return Ok(Some(ErrorKind::Taken(what)));
+            }
+        }
+        if let Some(router) = default_route(netlink)?.and_then(|route| route.gateway)
+            && let Some(range) = self.services.iter().find(|range| range.contains(&router))
+        {
+            let what = format!("{} (by the default gateway {router})", describe(range));
+            return Ok(Some(ErrorKind::Taken(what)));
         }
         Ok(None)
     }
@@ -197,13 +217,25 @@ pub(super) fn remove(
 pub(super) fn link_mtu(netlink: &Netlink, address: IpAddr) -> io::Result<u32> {
     let addresses = netlink.addresses()?;
     let holder = addresses.iter().find(|(_, a)| a.addr() == address);
-    // An address for documentation, which only a default route covers. Nothing is sent.
-    let default = netlink.route_to(Ipv4Addr::new(203, 0, 113, 1).into())?;
+    let default = default_route(netlink)?;
     let candidates = [holder.map(|(index, _)| *index), default.map(|r| r.link)];
     let links = netlink.links()?;
     let link = |index| links.iter().find(|l| l.index == index && !l.loopback);
     let found = candidates.into_iter().flatten().find_map(link);
     Ok(found.map_or(ETHERNET_MTU_BYTES, |link| link.mtu))
+}
+
+fn default_route(netlink: &Netlink) -> io::Result<Option<Route>> {
+    // An address for documentation, which only a default route covers. Nothing is sent.
+    netlink.route_to(Ipv4Addr::new(203, 0, 113, 1).into())
+}
+
+/// Names an element of [`Device::services`].
+fn describe(range: &IpNet) -> String {
+    match range.prefix_len() == range.max_prefix_len() {
+        true => format!("the DNS address {}", range.addr()),
+        false => format!("the service range {range}"),
+    }
 }
 
 fn alias(link: &Link) -> Option<Alias> {

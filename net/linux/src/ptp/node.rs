@@ -172,6 +172,15 @@ impl Node {
         Ok(())
     }
 
+    /// Empties the saved state. Only the service ranges of the options stay in force.
+    pub(super) async fn forget_ranges(&self) -> Result<()> {
+        let mut shared = self.shared.lock().await;
+        self.save(&mut shared, |saved| *saved = Saved::default())
+            .await?;
+        self.view().saved.ranges.services = self.options.services.clone();
+        Ok(())
+    }
+
     /// Makes the device, the table and the host ends of all veths what the saved state says.
     pub(super) async fn converge(&self, shared: &mut Shared) -> Result<()> {
         let result = async {

@@ -210,6 +210,57 @@ fn last_node_to_leave_restores_the_machine_even_from_damaged_state() {
 }
 
 #[test]
+fn service_range_or_dns_address_in_use_on_the_machine_is_refused() {
+    isolated(async || {
+        let (dir, env, _router) = (tempfile::tempdir().unwrap(), Env::real(), Host::neighbour());
+        sh("ip route add default via 192.0.2.2");
+        let before = machine_state();
+        let range = |text| options(1, dir.path()).with_service_ranges(vec![net(text)]);
+        let dns = |address: [u8; 4]| range("10.43.0.0/16").with_dns_address(address.into());
+        for (options, why) in [
+            (
+                range("192.0.0.0/16"),
+                "range 192.0.0.0/16 (by 192.0.2.1/24 on uplink)",
+            ),
+            (
+                dns([192, 0, 2, 2]),
+                "DNS address 192.0.2.2 (by the default gateway",
+            ),
+            (
+                dns([127, 0, 0, 53]),
+                "DNS address 127.0.0.53 (by 127.0.0.1/8 on lo)",
+            ),
+        ] {
+            let refused = Ptp::open(&env, options).await.unwrap_err().to_string();
+            assert!(refused.contains(why), "{refused}");
+            assert_eq!(machine_state(), before);
+        }
+        // Neither a wider network around the range nor a /32 inside it is a conflict.
+        sh("ip address add 192.0.2.138/32 dev lo");
+        Ptp::open(&env, range("192.0.2.128/25")).await.unwrap();
+    });
+}
+
+#[test]
+fn saved_ranges_that_are_taken_are_forgotten_unless_a_pod_is_attached() {
+    isolated(async || {
+        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let ptp = node(dir.path()).await;
+        let _pod = Host::pod(&ptp, "a", &[]).await;
+        drop(ptp);
+        sh("ip link add hotspot type bridge; ip address add 10.43.0.9/24 dev hotspot");
+        let refused = Ptp::open(&env, options(1, dir.path())).await.unwrap_err();
+        assert!(matches!(refused.kind, ErrorKind::Taken(_)), "{refused}");
+
+        let services = vec![net("10.96.0.0/16")];
+        let moved = options(1, dir.path()).with_service_ranges(services.clone());
+        Ptp::purge(&env, &moved).await.unwrap();
+        let ptp = Ptp::open(&env, moved).await.unwrap();
+        assert_eq!(ptp.ranges(), NodeRanges::default().with_services(services));
+    });
+}
+
+#[test]
 fn parallel_attaches_get_distinct_addresses() {
     isolated(async || {
         let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());

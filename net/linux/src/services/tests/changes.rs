@@ -217,6 +217,18 @@ async fn new_pod_ranges_take_effect_at_once() {
 }
 
 #[tokio::test]
+async fn service_range_with_an_address_of_the_node_drops_nothing() {
+    let Some(lab) = Lab::start(NODE).await else {
+        return;
+    };
+    let ranges = ["10.43.0.0/16", "192.0.2.0/24"].map(|range| range.parse().unwrap());
+    lab.plane().set_ranges([], ranges).await.unwrap();
+    assert_eq!(lab.tcp(OUTSIDE, server(NODE)).await.1, ip(OUTSIDE));
+    assert_eq!(lab.tcp(NODE, server(OUTSIDE)).await.1, ip(NODE));
+    assert!(lab.is_dropped(PODS[0], at(CLUSTER_IP, 80)).await);
+}
+
+#[tokio::test]
 async fn thousands_of_services_load_and_purge_leaves_nothing() {
     let Some(lab) = Lab::start(NODE).await else {
         return;
