@@ -79,11 +79,6 @@ impl Zone {
         self.write().synced = true;
     }
 
-    /// Returns whether [`set_synced`](Self::set_synced) has been called.
-    pub fn is_synced(&self) -> bool {
-        self.read().synced
-    }
-
     fn replace(&self, namespace: &str, name: &str, new: Option<Entry>) {
         let (namespace, name) = (namespace.to_ascii_lowercase(), name.to_ascii_lowercase());
         let added = new.as_ref().map(Entry::pointers).unwrap_or_default();

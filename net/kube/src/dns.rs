@@ -40,7 +40,7 @@ impl DnsRecords {
     }
 
     /// Feeds `zone` from caches that the caller fills.
-    pub fn over(services: Objects<Service>, slices: Objects<EndpointSlice>, zone: Zone) -> Self {
+    fn over(services: Objects<Service>, slices: Objects<EndpointSlice>, zone: Zone) -> Self {
         Self {
             services,
             slices,

@@ -60,7 +60,7 @@ impl Ranges {
     }
 
     /// Creates the loop over caches that the caller fills.
-    pub fn over(
+    fn over(
         nodes: Objects<Node>,
         service_cidrs: Objects<ServiceCIDR>,
         node: impl Into<String>,
@@ -166,7 +166,7 @@ impl Routes {
     }
 
     /// Creates the loop over a cache that the caller fills.
-    pub fn over(nodes: Objects<Node>, node: impl Into<String>, overlay: Arc<dyn Overlay>) -> Self {
+    fn over(nodes: Objects<Node>, node: impl Into<String>, overlay: Arc<dyn Overlay>) -> Self {
         Self {
             node: node.into(),
             nodes,

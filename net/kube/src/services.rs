@@ -5,7 +5,7 @@ use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_env::Mono;
 use luthier_kube::{Informers, Objects};
-use luthier_net::{Error, ErrorKind, Frontend, ServiceDataplane};
+use luthier_net::{Error, ErrorKind, ServiceDataplane};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -29,8 +29,8 @@ pub struct Feed;
 /// [verify](ServiceDataplane::verify) its state, and gets a resync if something is lost; one that
 /// cannot verify gets a resync every 30 seconds.
 ///
-/// Of several claims to one frontend, a [fixed](Self::with_fixed) one wins, then a ClusterIP, a load
-/// balancer address and an externalIP, then the first Service by namespace and name.
+/// Of several claims to one frontend, a ClusterIP wins, then a load balancer address, then an
+/// externalIP; among equals, the first Service by namespace and name.
 #[derive(Debug)]
 pub struct Services {
     services: Objects<Service>,
@@ -94,16 +94,6 @@ impl Services {
             addresses: addresses.into_iter().collect(),
         };
         lock(&self.table).here = here;
-        self
-    }
-
-    /// Adds frontends that no Service describes, such as the cluster DNS address. They win over
-    /// Services that claim the same address, protocol and port.
-    pub fn with_fixed(
-        self,
-        frontends: impl IntoIterator<Item = (Frontend, luthier_net::Service)>,
-    ) -> Self {
-        lock(&self.table).fixed.extend(frontends);
         self
     }
 }

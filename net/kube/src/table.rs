@@ -12,8 +12,6 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     pub(crate) here: Here,
-    /// The embedder's frontends, which win over every claim.
-    pub(crate) fixed: BTreeMap<Frontend, Target>,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// By service, then by name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -80,10 +78,7 @@ impl Table {
         if !(self.services_known && self.slices_known) {
             return None;
         }
-        let mut touched = BTreeSet::<Frontend>::new();
-        if self.told.generation == 0 {
-            touched.extend(self.fixed.keys());
-        }
+        let mut touched = BTreeSet::new();
         for key in std::mem::take(&mut self.changed) {
             let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
             let service = self.services.get(&key);
@@ -110,10 +105,7 @@ impl Table {
                 claims.insert(key.clone(), target);
             }
         }
-        let holder = |f: &Frontend| {
-            let claims = self.claims.get(f).into_iter().flat_map(BTreeMap::values);
-            self.fixed.get(f).or(claims.min_by_key(|claim| claim.kind))
-        };
+        let holder = |f: &Frontend| self.claims.get(f)?.values().min_by_key(|claim| claim.kind);
         let news = touched.into_iter().map(|f| (f, holder(&f).cloned()));
         let news = news.filter(|(f, target)| self.told.services.get(f) != target.as_ref());
         let (from, set) = (self.told.generation, news.collect::<Vec<_>>());

@@ -4,6 +4,7 @@
 //! there, so these calls belong on a blocking thread. Of a response only the needed attributes are
 //! decoded: an attribute that a newer kernel adds or extends cannot fail a call.
 
+use crate::nfnetlink::{self, address as ip};
 use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_net::Error;
@@ -15,7 +16,6 @@ use rtnetlink::{
     packet_core::{
         NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL,
         NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage,
-        NlasIterator,
     },
     packet_route::{
         AddressFamily, RouteNetlinkMessage as Request,
@@ -463,21 +463,9 @@ fn parse_route(message: &[u8]) -> Option<Route> {
 }
 
 fn attributes(bytes: &[u8]) -> BTreeMap<u16, &[u8]> {
-    let valid = NlasIterator::new(bytes).map_while(Result::ok);
-    valid
-        .filter_map(|nla| {
-            let (kind, length) = (nla.kind(), usize::from(nla.length()));
-            Some((kind, nla.into_inner().get(4..length)?))
-        })
-        .collect()
+    nfnetlink::attributes(bytes).collect()
 }
 
 fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
-}
-
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-        .ok()
 }

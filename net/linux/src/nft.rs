@@ -39,19 +39,14 @@ impl Nft {
             .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
             .map(|directory| directory.join("nft"))
             .find(|program| is_executable(program))
-            .map(|program| Self::at(env, program))
+            .map(|program| Self {
+                env: env.clone(),
+                program,
+            })
             .ok_or_else(|| {
                 let why = "it is not on PATH or in /usr/sbin; install the nftables package";
                 Error::new(ErrorKind::Unsupported(why.into()), "find", "nft")
             })
-    }
-
-    /// Uses the program at `program`.
-    pub fn at(env: &Env, program: impl Into<PathBuf>) -> Self {
-        Self {
-            env: env.clone(),
-            program: program.into(),
-        }
     }
 
     /// Runs `script` as one transaction and returns what it printed.

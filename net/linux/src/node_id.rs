@@ -22,7 +22,7 @@ impl NodeId {
     }
 
     /// Returns the common prefix of the host ends of the node's veth pairs.
-    pub fn veth_prefix(self) -> String {
+    pub(crate) fn veth_prefix(self) -> String {
         format!("l{self}")
     }
 

@@ -21,13 +21,6 @@ const NODE: [u8; 4] = [192, 0, 2, 1];
 
 impl World {
     fn start(wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>) -> Self {
-        Self::with_fixed(wrap, vec![])
-    }
-
-    fn with_fixed(
-        wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>,
-        fixed: Vec<(Frontend, luthier_net::Service)>,
-    ) -> Self {
         let world = Self {
             env: Env::simulated(1),
             services: Arc::new(Shared::synced()),
@@ -36,7 +29,7 @@ impl World {
         };
         let plane = wrap(world.plane.clone());
         let (services, slices) = (world.services.clone(), world.slices.clone());
-        let looped = Services::over(services, slices, plane, [NODE.into()]).with_fixed(fixed);
+        let looped = Services::over(services, slices, plane, [NODE.into()]);
         let mut runner = Runner::new(world.env.clone());
         runner.add(looped, Options::default());
         world.env.spawn("loops", runner.run(Cancel::new())).detach();
@@ -180,20 +173,6 @@ async fn cluster_ip_wins_over_an_equal_external_ip() {
     w.services.remove(&ObjectKey::new("a", "web"));
     w.reached().await;
     assert_eq!(w.plane.state().services[&cluster_ip()].name, "a/aaa");
-}
-
-#[tokio::test(start_paused = true)]
-async fn fixed_frontend_wins_over_a_service_and_outlives_it() {
-    let fixed = luthier_net::Service::new("dns", [(NODE, 5353).into()]);
-    let w = World::with_fixed(|plane| plane, vec![(cluster_ip(), fixed.clone())]);
-    w.reached().await;
-    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
-    w.service(spec());
-    w.reached().await;
-    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
-    w.services.remove(&ObjectKey::new("a", "web"));
-    w.reached().await;
-    assert_eq!(w.plane.state().services[&cluster_ip()], fixed);
 }
 
 /// Counts resyncs, and fails to verify once it is empty.
