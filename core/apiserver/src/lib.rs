@@ -34,13 +34,14 @@
 //! |---|---|
 //! | JSON | everything |
 //! | YAML | everything but watches |
-//! | protobuf | built-in kinds, Scale, Status and discovery; the metadata of every kind; OpenAPI v2 |
+//! | protobuf | built-in kinds, Status and discovery; the metadata of every kind; OpenAPI v2 and v3 |
 //! | WebSocket | watches and logs; exec, attach and port-forward are passed to the node |
 //!
 //! The form of a response is chosen before anything is written, so a 406 leaves no change behind.
 //! A watch event is encoded once for all watchers that take the same form; Tables are the
 //! exception. A WebSocket may carry its bearer token as a subprotocol. Exec, attach and
-//! port-forward need the verb `create`, whatever the HTTP method.
+//! port-forward need the verb `create`, whatever the HTTP method. A watch of a custom resource ends
+//! when its definition is deleted or gets another spec; the client resumes it under the new one.
 //!
 //! # Proxies
 //! The proxy of a pod, service or node passes on method, path, query, status and body unchanged,
@@ -70,8 +71,7 @@
 //!
 //! # Not here yet
 //! Webhooks (admission, conversion, authentication), admission policies and the CEL rules of custom resources can be written down
-//! and are not obeyed. Aggregated APIs, audit, priority and fairness, and OpenAPI v3 in
-//! protobuf are missing.
+//! and are not obeyed. Aggregated APIs, audit, and priority and fairness are missing.
 
 pub mod admission;
 mod api;

@@ -187,7 +187,9 @@ impl Info {
                 term.strip_prefix("metadata.name=")
                     .map(|v| v.trim_start_matches('='))
             });
-            info.name = name.unwrap_or_default().to_owned();
+            if info.name.is_empty() {
+                name.unwrap_or_default().clone_into(&mut info.name);
+            }
             selector.clone_into(&mut info.fields);
         }
         info
@@ -363,6 +365,8 @@ mod tests {
                 "{uri}"
             );
         }
+        let one = "/api/v1/watch/namespaces/a?fieldSelector=status.phase%3DActive";
+        assert_eq!(info(Method::GET, one).name, "a");
         assert!(!info(Method::GET, "/apis/apps/v1").is_resource);
         assert_eq!(
             info(Method::GET, "/api/v1/nodes/n/proxy/logs/x").rest,

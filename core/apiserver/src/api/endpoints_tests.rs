@@ -102,6 +102,18 @@ async fn deleted_service_and_endpoints_are_restored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleted_service_cidr_is_restored() {
+    let api = master(&cluster(), "192.0.2.1:6443").await;
+    let path = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
+    let before = get(&api, path).await;
+    write(&api, &format!("DELETE {path}"), json!({})).await;
+    api.server().env.sleep(Duration::from_secs(3)).await;
+    let after = get(&api, path).await;
+    assert_eq!(after["spec"], before["spec"]);
+    assert_ne!(after["metadata"]["uid"], before["metadata"]["uid"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn loopback_address_is_accepted_from_the_server_alone() {
     let api = master(&cluster(), "127.0.0.1:6443").await;
     assert_eq!(published(&api).await, ["127.0.0.1:6443"]);

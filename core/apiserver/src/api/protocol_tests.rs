@@ -12,6 +12,7 @@ use crate::{
 };
 use http::Response;
 use http_body_util::BodyExt;
+use luthier_store::StoreExt;
 use serde_json::{Value, json};
 
 /// The length-delimited field that is reached by these numbers, each time the first of its number.
@@ -207,8 +208,20 @@ async fn json_is_chosen_where_there_is_no_protobuf() {
     let both = format!("{PROTOBUF}, application/json");
     let table = ";as=Table;g=meta.k8s.io;v=v1";
     let tables = format!("{PROTOBUF}{table}, application/json{table}");
+    let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
+    let mut scaled = definition(anything());
+    scaled["spec"]["versions"][0]["subresources"]["scale"] = scale;
+    write(
+        &api,
+        &format!("PATCH {DEFINITIONS}/foos.example.com"),
+        scaled,
+    )
+    .await;
+    let mut sized = foo("a");
+    sized["spec"] = json!({"size": 1});
     for (line, accept, body) in [
-        (format!("POST {FOOS}"), &both, foo("a").to_string()),
+        (format!("POST {FOOS}"), &both, sized.to_string()),
+        (format!("GET {FOOS}/a/scale"), &both, String::new()),
         (format!("GET {FOOS}"), &both, String::new()),
         (format!("GET {FOOS}?watch=1"), &both, String::new()),
         (format!("DELETE {FOOS}/a"), &both, String::new()),
@@ -385,4 +398,64 @@ async fn every_published_patch_type_is_accepted() {
             assert_eq!(response.status(), 200, "{media}: {response:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn openapi_v3_is_negotiated_and_has_the_same_schemas_in_protobuf() {
+    const LINE: &str = "GET /openapi/v3/apis/example.com/v1";
+    let api = simulated().await;
+    let size = json!({"type": "string", "default": "large", "enum": ["large"]});
+    define(
+        &api,
+        json!({"type": "object", "properties": {"size": size}}),
+    )
+    .await;
+    let json = send(&api, LINE, &[], "").await;
+    let known = ("if-none-match", json.headers()["etag"].to_str().unwrap());
+    assert_eq!(send(&api, LINE, &[known], "").await.status(), 304);
+    assert_eq!(
+        send(&api, LINE, &[("accept", "text/html")], "")
+            .await
+            .status(),
+        406
+    );
+
+    let media = "application/com.github.proto-openapi.spec.v3@v1.0+protobuf";
+    let binary = send(&api, LINE, &[("accept", media), known], "").await;
+    assert_eq!(binary.headers()["content-type"], media.replace('@', "."));
+    let (json, binary) = (json_of(&json), binary.into_body());
+    let count = |object: &Value| object.as_object().unwrap().len();
+    assert_eq!(all(field(&binary, &[4]), 1).len(), count(&json["paths"]));
+    let schemas = all(field(&binary, &[5, 1]), 1);
+    assert_eq!(schemas.len(), count(&json["components"]["schemas"]));
+    let named = |pairs: &[&[u8]], name: &str| {
+        let pair = pairs.iter().find(|pair| text(pair, &[1]) == name);
+        field(pair.unwrap(), &[2, 1]).to_vec()
+    };
+    let foo = named(&schemas, "com.example.v1.Foo");
+    let properties = all(field(&foo, &[31]), 1);
+    let size = named(&properties, "size");
+    assert_eq!(text(&size, &[25]), "string");
+    assert_eq!(text(&size, &[33, 3]), "large");
+    assert_eq!(text(&size, &[24, 2]), r#""large""#);
+    assert!(text(&named(&properties, "metadata"), &[26, 2, 1]).ends_with(".ObjectMeta"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn immutable_secret_of_the_first_release_is_served_normalised_and_can_be_labelled() {
+    const STORED: &str = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default","uid":"u","creationTimestamp":"2026-01-01T00:00:00Z"},"data":{"a":"YWJj\nZGVm\n","b":null},"immutable":true,"type":"Opaque"}"#;
+    let api = simulated().await;
+    let key = "/registry/core/secrets/default/s";
+    api.server().store.put(key, STORED).await.unwrap();
+    let secrets = "/api/v1/namespaces/default/secrets";
+    let (secret, data) = (format!("{secrets}/s"), json!({"a": "YWJjZGVm", "b": ""}));
+    assert_eq!(get(&api, &secret).await["data"], data);
+    assert_eq!(get(&api, secrets).await["items"][0]["data"], data);
+    let binary = send(&api, &format!("GET {secret}"), &[("accept", PROTOBUF)], "").await;
+    assert_eq!(text(&unwrapped(binary.body()).1, &[2, 2]), "abcdef");
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
+    assert_eq!(
+        write(&api, &format!("PATCH {secret}"), label).await["data"],
+        data
+    );
 }

@@ -1,7 +1,8 @@
 //! Details of requests that Kubernetes' clients rely on.
 
 use super::fixture::*;
-use serde_json::json;
+use http_body_util::BodyExt;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 const APPLY: [(&str, &str); 1] = [("content-type", "application/apply-patch+yaml")];
@@ -21,6 +22,11 @@ async fn apply_needs_a_name_only_to_create() {
     let applied = json_of(&send(&api, &line, &APPLY, body.to_string()).await);
     assert_eq!(applied["status"], json!({"ready": true}));
     assert_eq!(applied["metadata"]["name"], "a");
+    let bare = "apiVersion: example.com/v1\nkind: Foo\nmetadata:\nspec: {size: 1}";
+    let line = format!("PATCH {FOOS}/a?fieldManager=m");
+    let again = json_of(&send(&api, &line, &APPLY, bare).await);
+    assert_eq!(again["spec"]["size"], 1, "{again}");
+    assert_eq!(again["metadata"]["uid"], applied["metadata"]["uid"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,8 +74,9 @@ async fn unknown_and_duplicate_fields_are_reported_in_the_order_of_the_text() {
 #[tokio::test(start_paused = true)]
 async fn base64_is_stored_in_its_canonical_form() {
     let api = simulated().await;
-    let sent = json!({"wrapped": "YWJj\r\nZGVm\n", "null": null, "bits": "YR==", "break": "\n"});
-    let wanted = json!({"wrapped": "YWJjZGVm", "null": "", "bits": "YQ==", "break": ""});
+    let sent = json!({"wrapped": "YWJj\r\nZGVm\n", "null": null, "bits": "YR==", "break": "\n", "array": [1, 2]});
+    let wanted =
+        json!({"wrapped": "YWJjZGVm", "null": "", "bits": "YQ==", "break": "", "array": "AQI="});
     for (plural, field) in [("secrets", "data"), ("configmaps", "binaryData")] {
         let line = format!("POST /api/v1/namespaces/default/{plural}");
         let created = write(&api, &line, json!({"metadata": {"name": "a"}, field: sent})).await;
@@ -177,4 +184,48 @@ async fn oidc_discovery_over_http2_names_the_keys_at_the_same_host() {
     let keys = send(&api, "GET /openid/v1/jwks", &[("accept", media)], "").await;
     assert_eq!(keys.headers()["content-type"], media);
     assert_eq!(json_of(&keys)["keys"][0]["alg"], "ES256");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_ends_after_the_earlier_events_when_its_definition_changes_or_is_deleted() {
+    let api = simulated().await;
+    define(&api, anything()).await;
+    let definition = format!("{DEFINITIONS}/foos.example.com");
+    let watch = async || {
+        let since = api.server().view().revision();
+        open(
+            &api,
+            &format!("GET {FOOS}?watch=1&resourceVersion={since}"),
+            &[],
+            "",
+        )
+        .await
+    };
+    let events = async |watch: http::Response<crate::http::Body>| {
+        let all = api
+            .server()
+            .env
+            .timeout(Duration::from_secs(10), watch.collect());
+        let all = all.await.expect("the watch ends").unwrap().to_bytes();
+        let events = serde_json::Deserializer::from_slice(&all).into_iter::<Value>();
+        let brief = |event: Value| json!([event["type"], event["object"]["metadata"]["name"]]);
+        events.map(|event| brief(event.unwrap())).collect::<Value>()
+    };
+
+    let first = watch().await;
+    let labelled = json!({"metadata": {"labels": {"a": "b"}}});
+    write(&api, &format!("PATCH {definition}"), labelled).await;
+    write(&api, &format!("POST {FOOS}"), foo("a")).await;
+    let renamed = json!({"spec": {"names": {"shortNames": ["f"]}}});
+    write(&api, &format!("PATCH {definition}"), renamed).await;
+    write(&api, &format!("POST {FOOS}"), foo("b")).await;
+    assert_eq!(events(first).await, json!([["ADDED", "a"]]));
+
+    let line = format!("DELETE {definition}");
+    let delete = async {
+        settle(&api).await;
+        write(&api, &line, json!({})).await;
+    };
+    let (seen, ()) = futures::join!(events(watch().await), delete);
+    assert_eq!(seen, json!([["DELETED", "a"], ["DELETED", "b"]]));
 }

@@ -40,6 +40,10 @@ fn serve_echo(env: &Env, stream: NodeStream) {
         let response = match request.uri().path() {
             "/teapot" => Response::builder().status(418),
             "/moved" => Response::builder().status(302).header("location", "/there"),
+            "/length" => {
+                text = format!("{:?}", request.headers().get("content-length"));
+                Response::builder()
+            }
             "/page" => {
                 text = r#"<a href="/there">"#.into();
                 Response::builder().header("content-type", "text/html")
@@ -277,6 +281,8 @@ async fn proxies_pass_on_requests_and_responses_and_rewrite_links() {
             }
         }
         assert_eq!(ask("POST", "?a=b").await.into_body(), "POST /?a=b c=1");
+        let with_body = send(&api, &format!("GET {proxy}/length"), &[], "abc").await;
+        assert_eq!(with_body.into_body(), r#"Some("3")"#);
         assert_eq!(ask("HEAD", "/").await.status(), 200);
         let teapot = ask("GET", "/teapot").await;
         assert_eq!(

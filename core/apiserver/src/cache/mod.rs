@@ -5,6 +5,7 @@
 //! lags behind until its place is gone, and slows nobody.
 
 mod follow;
+mod legacy;
 mod log;
 mod object;
 mod view;

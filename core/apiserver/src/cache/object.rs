@@ -30,10 +30,11 @@ impl Object {
     /// # Errors
     /// If the text is no JSON object with metadata.
     pub fn new(resource: &str, key: &str, text: Bytes, revision: u64) -> Result<Self, String> {
-        let tree = Tree::parse(text.clone()).map_err(|e| e.to_string())?;
+        let mut tree = Tree::parse(text.clone()).map_err(|e| e.to_string())?;
+        let changed = super::legacy::normalise(resource, &mut tree);
         let start = text.windows(METADATA.len()).position(|w| w == METADATA);
-        let Some(body) = start.filter(|_| text.starts_with(br#"{"kind":""#)) else {
-            // written by something else than this server: put it in our order
+        let Some(body) = start.filter(|_| !changed && text.starts_with(br#"{"kind":""#)) else {
+            // written by an earlier release or another program: put it in the current form
             let text = encode(&tree).ok_or("no object with metadata")?;
             return Self::new(resource, key, text, revision);
         };

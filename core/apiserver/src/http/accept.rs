@@ -74,7 +74,7 @@ pub(crate) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterat
     items.map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// The alternatives, best first.
+/// The alternatives, best first: by quality, then those with fewer wildcards.
 pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
     let mut all: Vec<Choice<'_>> = accept
         .split(',')
@@ -94,7 +94,7 @@ pub(crate) fn choices(accept: &str) -> Vec<Choice<'_>> {
         })
         .filter(|c| !c.media.is_empty())
         .collect();
-    all.sort_by_key(|c| std::cmp::Reverse(c.quality));
+    all.sort_by_key(|c| (std::cmp::Reverse(c.quality), c.media.matches('*').count()));
     all
 }
 
@@ -217,6 +217,7 @@ mod tests {
                 .code,
             406
         );
+        assert_eq!(of("*/*, application/yaml").unwrap().0, Media::Yaml);
         assert!(of("text/html").unwrap_err().details.is_some());
     }
 }

@@ -117,7 +117,12 @@ where
     {
         call.request.warn(warning);
     }
-    let done = match read(method, body).await {
+    let has_body = !matches!(*method, Method::GET | Method::HEAD) || call.subresource() == "proxy";
+    let body = match has_body {
+        true => read(body).await,
+        false => Ok(Bytes::new()),
+    };
+    let done = match body {
         Ok(body) => call.run(method, body).await,
         Err(status) => Err(status),
     };
@@ -242,7 +247,7 @@ fn offer(kind: &Kind, info: &Info) -> Offer {
     let is_review = kind.storage_hash.is_empty() && !kind.custom && info.verb == "create";
     let is_action = matches!(&*info.subresource, "binding" | "eviction" | "token");
     Offer {
-        protobuf: !kind.custom || info.subresource == "scale",
+        protobuf: !kind.custom,
         yaml: info.verb != "watch",
         table: !is_review && !is_action,
     }
@@ -287,14 +292,11 @@ fn not_found() -> Answer {
     Answer::text(404, "404 page not found\n")
 }
 
-async fn read<B>(method: &Method, body: B) -> Result<Bytes>
+async fn read<B>(body: B) -> Result<Bytes>
 where
     B: http_body::Body<Data = Bytes> + Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if matches!(*method, Method::GET | Method::HEAD) {
-        return Ok(Bytes::new());
-    }
     let mut body = std::pin::pin!(body);
     let (mut all, mut size) = (Vec::new(), 0);
     while let Some(frame) = body.as_mut().frame().await {

@@ -2,15 +2,23 @@
 
 use http::{HeaderValue, header};
 
-use super::{RenderedV2, Source, index, v3};
+use super::{RenderedV2, Source, index, protobuf, v3};
 use crate::http::{Answer, Body, choices, header_items};
 use crate::request::Request;
 use crate::server::Server;
 use crate::tree::Tree;
 
-const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-/// Not a valid media type, but client-go asks for it.
-const V2_PROTOBUF_OLD: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
+const JSON: &str = "application/json";
+/// The media type of a version in protobuf, and an older name that is not valid but that client-go
+/// asks for.
+const V2_PROTOBUF: [&str; 2] = [
+    "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+    "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
+];
+const V3_PROTOBUF: [&str; 2] = [
+    "application/com.github.proto-openapi.spec.v3.v1.0+protobuf",
+    "application/com.github.proto-openapi.spec.v3@v1.0+protobuf",
+];
 
 /// Answers a request below `/openapi/`.
 pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
@@ -27,21 +35,13 @@ pub(crate) fn answer(server: &Server, request: &Request) -> Answer {
     match path.strip_prefix("/openapi/") {
         Some("v2") => document_v2(&server.openapi_v2, source, request),
         Some("v3") => Answer::text(200, index(source).to_string()),
-        Some(path) if path.starts_with("v3/") => document(source, request, &path[3..]),
+        Some(path) if path.starts_with("v3/") => document_v3(source, request, &path[3..]),
         _ => Answer::text(404, "404 page not found\n"),
     }
 }
 
 fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> Answer {
-    let accept = request.header(header::ACCEPT).filter(|a| !a.is_empty());
-    let offered = choices(accept.unwrap_or("*/*"))
-        .into_iter()
-        .find_map(|c| match c.media {
-            "application/json" | "application/*" | "*/*" => Some("application/json"),
-            V2_PROTOBUF | V2_PROTOBUF_OLD => Some(V2_PROTOBUF),
-            _ => None,
-        });
-    let Some(media) = offered else {
+    let Some(media) = negotiate(request, V2_PROTOBUF) else {
         return Answer::new(406, "", Body::full(""));
     };
     // The tag is a hash of the inputs, so a client that has the document costs no rendering.
@@ -55,24 +55,16 @@ fn document_v2(rendered: &RenderedV2, source: Source<'_>, request: &Request) -> 
         );
     }
     inputs.extend(source.definitions.iter().map(Tree::to_string));
-    let tag = format!("\"{}\"", super::hash(&inputs));
-    let mut answer = match media {
-        _ if header_items(&request.headers, header::IF_NONE_MATCH).any(|known| known == tag) => {
-            Answer::new(304, "", Body::full(""))
-        }
-        V2_PROTOBUF => Answer::new(200, media, Body::full(rendered.protobuf(source))),
-        _ => Answer::json(200, rendered.json(source)),
-    };
-    answer
-        .headers
-        .push((header::VARY, HeaderValue::from_static("Accept")));
-    answer
-        .headers
-        .extend(HeaderValue::from_str(&tag).map(|tag| (header::ETAG, tag)));
-    answer
+    tagged(request, media, &inputs, || match media {
+        JSON => rendered.json(source).into(),
+        _ => rendered.protobuf(source),
+    })
 }
 
-fn document(source: Source<'_>, request: &Request, path: &str) -> Answer {
+fn document_v3(source: Source<'_>, request: &Request, path: &str) -> Answer {
+    let Some(media) = negotiate(request, V3_PROTOBUF) else {
+        return Answer::new(406, "", Body::full(""));
+    };
     if let Some(hash) = request.query.some("hash") {
         // who asks by a hash may keep the answer for ever, so an old hash leads to the new one
         let index = index(source);
@@ -89,8 +81,44 @@ fn document(source: Source<'_>, request: &Request, path: &str) -> Answer {
             return answer;
         }
     }
-    match v3(source, path) {
-        Some(document) => Answer::json(200, document.to_string()),
-        None => Answer::new(404, "", Body::full("")),
-    }
+    let Some(document) = v3(source, path) else {
+        return Answer::new(404, "", Body::full(""));
+    };
+    let json = document.to_string();
+    tagged(request, media, &format!("{media} {json}"), || match media {
+        JSON => json.into(),
+        _ => protobuf::v3::document(&document),
+    })
+}
+
+/// The media type that the client prefers: JSON, or the first of the names in `protobuf`.
+fn negotiate(request: &Request, protobuf: [&'static str; 2]) -> Option<&'static str> {
+    let accept = request.header(header::ACCEPT).filter(|a| !a.is_empty());
+    let choices = choices(accept.unwrap_or("*/*"));
+    choices.iter().find_map(|choice| match choice.media {
+        JSON | "application/*" | "*/*" => Some(JSON),
+        media => protobuf.contains(&media).then_some(protobuf[0]),
+    })
+}
+
+/// Returns the rendered document with a hash of `inputs` as its ETag, or 304 if the client has it.
+fn tagged(
+    request: &Request,
+    media: &'static str,
+    inputs: &str,
+    render: impl FnOnce() -> Vec<u8>,
+) -> Answer {
+    let tag = format!("\"{}\"", super::hash(inputs));
+    let is_known = header_items(&request.headers, header::IF_NONE_MATCH).any(|known| known == tag);
+    let mut answer = match is_known {
+        true => Answer::new(304, "", Body::full("")),
+        false => Answer::new(200, media, Body::full(render())),
+    };
+    answer
+        .headers
+        .push((header::VARY, HeaderValue::from_static("Accept")));
+    answer
+        .headers
+        .extend(HeaderValue::from_str(&tag).map(|tag| (header::ETAG, tag)));
+    answer
 }

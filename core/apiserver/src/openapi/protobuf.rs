@@ -1,4 +1,7 @@
-//! The OpenAPI v2 document as gnostic's `openapi.v2.Document`, the only form that client-go reads.
+//! The OpenAPI v2 document as gnostic's `openapi.v2.Document`, the only form that client-go reads,
+//! and the encodings that it shares with v3.
+
+pub(super) mod v3;
 
 use serde_json::Value;
 

@@ -83,7 +83,7 @@ pub(crate) fn apply_config(
 /// for each duplicate key, in the words of Go's YAML decoder.
 pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     let fail = |why: &str| Status::bad_request(format!("error decoding YAML: {why}"));
-    let (config, duplicates) = match Tree::parse(body.clone()) {
+    let (mut config, duplicates) = match Tree::parse(body.clone()) {
         Ok(config) if config.duplicates().is_empty() => (config, Vec::new()),
         _ => {
             let (json, duplicates) = wire::from_yaml(&String::from_utf8_lossy(body))
@@ -93,7 +93,16 @@ pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
         }
     };
     match config.kind(config.root()) {
-        Form::Object => Ok((config, duplicates)),
+        Form::Object => {
+            // a bare `metadata:` names no field, and must not remove the object's identity
+            if config
+                .path(&["metadata"])
+                .is_some_and(|at| config.is_null(at))
+            {
+                config.remove(config.root(), "metadata");
+            }
+            Ok((config, duplicates))
+        }
         Form::Null => Ok((Tree::object(), duplicates)),
         form => {
             let why = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal";

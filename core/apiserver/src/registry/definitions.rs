@@ -8,7 +8,9 @@ use super::{
     update::{Change, Updated},
 };
 use crate::{
-    Identity, custom,
+    Identity,
+    cache::{self, Scope, Watcher},
+    custom,
     http::Format,
     request::{Info, Query, Request},
     server::Server,
@@ -72,6 +74,56 @@ async fn look(server: &Arc<Server>) -> Result<bool> {
 fn name_of(definition: &Tree) -> String {
     let name = definition.text(definition.root(), &["metadata", "name"]);
     name.into_owned()
+}
+
+/// Finds the revision at which the definition of a custom kind is deleted or gets another spec.
+/// A watch must end there, because it converts and prunes by the kind that it started with.
+#[derive(Debug)]
+pub(super) struct Redefinition {
+    watcher: Watcher,
+    revision: Option<u64>,
+}
+
+impl Redefinition {
+    /// Starts to follow the definition of `call`'s kind; none for a built-in kind.
+    pub(super) fn of(call: &Call) -> Option<Self> {
+        call.kind.custom.then(|| {
+            let resource = format!("{}/{}", DEFINITIONS.0, DEFINITIONS.2);
+            let scope = Scope::Object(call.kind.qualified().into());
+            Self {
+                watcher: call.server.cache.watch_from_now(&resource, scope).1,
+                revision: None,
+            }
+        })
+    }
+
+    /// The revision, once the cache has reached it; 0 if the changes were missed.
+    pub(super) fn revision(&mut self) -> Option<u64> {
+        if self.revision.is_none() {
+            self.revision = match self.watcher.take(usize::MAX) {
+                Ok((changes, _)) => changes
+                    .iter()
+                    .find(|change| !keeps_spec(change))
+                    .map(|change| change.revision),
+                Err(_) => Some(0),
+            };
+        }
+        self.revision
+    }
+
+    /// Waits until the definition may have changed.
+    pub(super) async fn wait(&self) {
+        self.watcher.wait().await;
+    }
+}
+
+fn keeps_spec(change: &cache::Change) -> bool {
+    let (Some(old), Some(new)) = (&change.old, &change.new) else {
+        return false;
+    };
+    let (old, new) = (old.tree(), new.tree());
+    let specs = old.path(&["spec"]).zip(new.path(&["spec"]));
+    specs.is_some_and(|(before, after)| old.equal(before, &new, after))
 }
 
 /// Marks a definition that is to be deleted.

@@ -8,6 +8,7 @@ use super::{
     Call, begin,
     definitions::{call, info},
     options::DeleteOptions,
+    service_cidr,
     update::Given,
 };
 use crate::{
@@ -115,7 +116,8 @@ impl Advertiser {
         let round = async {
             self.register(&mut state).await?;
             begin::ensure_service(&self.server, self.port).await?;
-            publish(&self.server).await
+            publish(&self.server).await?;
+            service_cidr::restore(&self.server).await
         };
         let env = &self.server.env;
         let done = env.timeout(LEASE_TTL / 2, round).await;

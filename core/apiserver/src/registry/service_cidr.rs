@@ -8,6 +8,15 @@ use std::sync::Arc;
 const RESOURCE: (&str, &str, &str) = ("networking.k8s.io", "v1", "servicecidrs");
 const NAME: &str = "kubernetes";
 
+/// Creates the object again if it was deleted.
+pub(super) async fn restore(server: &Arc<Server>) -> Result<()> {
+    let (group, _, resource) = RESOURCE;
+    if server.view().get(group, resource, "", NAME).is_some() {
+        return Ok(());
+    }
+    ensure(server).await
+}
+
 /// Creates the object if it is missing, and marks it Ready if nobody has judged it yet.
 pub(super) async fn ensure(server: &Arc<Server>) -> Result<()> {
     let (group, version, resource) = RESOURCE;

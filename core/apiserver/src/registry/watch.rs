@@ -1,6 +1,6 @@
 //! Watches: what is there, if asked for, then every change as it comes.
 
-use super::{Call, Selector, events};
+use super::{Call, Selector, definitions::Redefinition, events};
 use crate::{
     cache::{Change, Collection, Lagged, Object, Scope, Watcher},
     hooks,
@@ -37,6 +37,7 @@ struct Watch {
     columns_sent: bool,
     /// Changes up to here are not wanted.
     since: u64,
+    redefinition: Option<Redefinition>,
 }
 
 enum Phase {
@@ -63,6 +64,7 @@ impl Call {
             HALF_AN_HOUR + rng.below(HALF_AN_HOUR)
         });
         let cache = &self.server.cache;
+        let redefinition = Redefinition::of(self);
         let mut since = 0;
         let phase = match options.version {
             version if options.initial => {
@@ -93,6 +95,7 @@ impl Call {
             end_at: now + Duration::from_secs(life),
             columns_sent: false,
             since,
+            redefinition,
         };
         let pieces = stream::unfold(watch, |mut watch| async {
             let piece = watch.next().await?;
@@ -201,8 +204,16 @@ impl Watch {
             }
         };
         let mut piece = Vec::new();
-        for change in &changes {
+        // read after the changes, so that none of a later definition is sent
+        let end = self.redefinition.as_mut().and_then(Redefinition::revision);
+        let is_before_end = |revision| end.is_none_or(|end| revision < end);
+        for change in changes.iter().filter(|c| is_before_end(c.revision)) {
             self.change(change, &mut piece).await;
+        }
+        match end {
+            Some(_) if is_before_end(revision) => return (piece, Phase::Live(watcher)),
+            Some(_) => return (piece, Phase::Over),
+            None => {}
         }
         let env = self.call.server.env.clone();
         let now = env.now();
@@ -225,8 +236,16 @@ impl Watch {
         }
         let wake = self.bookmark_at.min(self.end_at);
         let closing = self.call.closing.cancelled();
+        let redefinition = self.redefinition.as_ref();
+        let redefined = async move {
+            match redefinition {
+                Some(redefinition) => redefinition.wait().await,
+                None => std::future::pending().await,
+            }
+        };
         luthier_env::select! {
             () = watcher.wait() => {}
+            () = redefined => {}
             () = closing => return (piece, Phase::Over),
             () = env.sleep_until(wake) => {}
         }

@@ -193,6 +193,13 @@ impl<'a> Walk<'a> {
                 }
                 Ok(())
             }
+            (Shape::Bytes, Form::Array) => {
+                let byte = |item| u8::try_from(tree.i64(item)?).ok();
+                let bytes: Option<Vec<u8>> = tree.items(at).map(byte).collect();
+                let bytes = bytes.ok_or_else(|| self.mismatch(word(form), of))?;
+                tree.replace(at, &STANDARD.encode(bytes));
+                Ok(())
+            }
             (Shape::Either { object }, Form::Object) => self.value(tree, at, *object, None),
             (Shape::Either { object }, Form::Array) => {
                 let items: Vec<_> = tree
@@ -399,7 +406,7 @@ pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
 }
 
 /// The base64 that Go would write for the same bytes; none if the text is that already.
-fn normal_base64(text: &str) -> Result<Option<String>, String> {
+pub(crate) fn normal_base64(text: &str) -> Result<Option<String>, String> {
     base64(text)?;
     let last = &text.as_bytes()[text.len().saturating_sub(4)..];
     if !text.contains(['\n', '\r']) && STANDARD.decode(last).is_ok() {

@@ -68,7 +68,7 @@ pub(super) fn value(
     match schema.shape(of) {
         Shape::String => return bytes(number, text().as_bytes(), out),
         Shape::Bytes => {
-            // objects stored by earlier versions can have line breaks in their base64
+            // a tree that was not normalised can have line breaks in its base64
             let decoded = BASE64.decode(text().as_bytes()).ok();
             let decoded = decoded.or_else(|| schema::decode_base64(&text()));
             return bytes(number, &decoded.unwrap_or_default(), out);
