@@ -1,7 +1,7 @@
 //! OpenAPI documents, for `kubectl explain`, validation on the client's side, and clients that are generated.
 //!
 //! They are rendered on request, and only the built-in part of the v2 document is kept. The
-//! hashes in the v3 index and the ETag of v2 are computed from the inputs, so they cost no rendering.
+//! hashes in the v3 index and the ETag of v2 are computed from the inputs, without rendering.
 
 mod answer;
 mod custom;
