@@ -3,6 +3,7 @@
 use crate::shim::wire::Limits;
 use std::{
     fs, io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
@@ -67,7 +68,11 @@ impl Group {
                 .iter()
                 .any(|c| tree.controls(c))
             {
-                fs::create_dir_all(tree.at.join(&self.name))?;
+                let mut dir = tree.at.clone();
+                for part in &self.name {
+                    dir.push(part);
+                    create_searchable(&dir)?;
+                }
             }
         }
         Ok(())
@@ -84,10 +89,7 @@ impl Group {
                 }
             }
             dir.push(part);
-            match fs::create_dir(&dir) {
-                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-                _ => {}
-            }
+            create_searchable(&dir)?;
         }
         Ok(())
     }
@@ -297,6 +299,16 @@ fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
+    }
+}
+
+/// Creates a cgroup if it is missing. Whatever the umask, every user may enter it: containers read
+/// their limits there, and the root of a user namespace mounts it.
+fn create_searchable(dir: &Path) -> io::Result<()> {
+    match fs::create_dir(dir) {
+        Ok(()) => fs::set_permissions(dir, fs::Permissions::from_mode(0o755)),
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(e) => Err(e),
     }
 }
 

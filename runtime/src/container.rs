@@ -19,6 +19,9 @@ options! {
         /// Which image, as the pod's spec says it. [`Capabilities::images`](crate::Capabilities) lists the forms a runtime takes.
         image: String,
     ) {
+        /// The [`Image::id`](crate::Image) that the caller has checked, unless empty. That image
+        /// runs even if the tag in `image` has moved since.
+        image_id / with_image_id: String,
         /// Counts the containers of one name, from 0.
         attempt / with_attempt: u32,
         /// Takes the place of the image's entry point, unless empty.

@@ -14,15 +14,20 @@ mod init;
 pub(crate) mod log;
 mod mounts;
 mod namespaces;
+mod pipes;
 mod supervisor;
 pub(crate) mod wire;
 
 pub(crate) use host::HostSpec;
 pub(crate) use mounts::HostMount;
 pub use namespaces::Namespaces;
+pub use pipes::{chown_pipes, is_pipe};
 
 use crate::{cgroup::Group, os};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::{
+    signal::{SigSet, Signal},
+    stat::{Mode, umask},
+};
 use std::{
     fmt::Debug,
     fs,
@@ -107,6 +112,8 @@ fn become_shim(
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     os::go_on_in_child()?;
     nix::unistd::setsid()?;
+    // Containers and their mount points must not depend on the agent's umask
+    umask(Mode::from_bits_truncate(0o022));
     // If the agent ignores it, the kernel would discard the containers' exit codes
     os::default_action(Signal::SIGCHLD as i32)?;
     nix::sys::prctl::set_child_subreaper(true)?;

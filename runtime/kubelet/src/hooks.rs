@@ -9,6 +9,11 @@ use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
 use luthier_runtime::ContainerId;
 use std::time::Duration;
 
+/// Returns the container's postStart hook.
+pub(crate) fn post_start<'a>(member: &'a Member<'_>) -> Option<&'a LifecycleHandler> {
+    member.container.lifecycle.as_ref()?.post_start.as_ref()
+}
+
 /// Runs a hook to its end.
 ///
 /// # Errors

@@ -122,14 +122,18 @@ pub(crate) async fn ensure(
         agent.say_of(pod, member, false, "Pulling", note);
     };
     match pull_with_progress(agent, images, name, &credentials, report).await {
-        Ok(image) => {
+        Ok(None) => {
+            let message = format!("image {name:?} was removed right after its pull");
+            Err(fails("ErrImagePull", message, true))
+        }
+        Ok(Some(image)) => {
             let took = agent.env.now() - began;
-            let size = image.as_ref().map_or(0, |i| i.size);
+            let size = image.size;
             let note = format!(
                 "Successfully pulled image {name:?} in {took:.3?} ({took:.3?} including waiting). Image size: {size} bytes."
             );
             agent.say_of(pod, member, false, "Pulled", note);
-            Ok(image)
+            Ok(Some(image))
         }
         Err(e) => {
             let message = format!("failed to pull image {name:?}: {}", e.kind);

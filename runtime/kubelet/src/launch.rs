@@ -24,7 +24,8 @@ pub(crate) struct Ground<'a> {
 }
 
 impl Ground<'_> {
-    /// Starts a container and runs its postStart hook. Whether the program then goes on is seen in the runtime's view.
+    /// Starts a container and runs its postStart hook. Returns whether both succeeded; if not, the
+    /// runtime's view shows the container's end.
     ///
     /// # Errors
     /// What the container's status is to say, and when to try again.
@@ -33,7 +34,7 @@ impl Ground<'_> {
         member: &Member<'_>,
         start: &Start,
         before: Option<&Failure>,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let Self { agent, pod, .. } = *self;
         let image = images::ensure(agent, pod, member, before).await?;
         let fails = |reason: &str, message: String| {
@@ -55,13 +56,12 @@ impl Ground<'_> {
             if matches!(e.kind, ErrorKind::CannotRun(_)) {
                 // The view shows it as ended: from there on it is a container that failed.
                 agent.say_of(pod, member, true, "Failed", format!("Error: {e}"));
-                return Ok(());
+                return Ok(false);
             }
             return Err(fails("RunContainerError", e.to_string()));
         }
         agent.say_of(pod, member, false, "Started", "Container started");
-        let hook = member.container.lifecycle.as_ref();
-        if let Some(hook) = hook.and_then(|l| l.post_start.as_ref()) {
+        if let Some(hook) = hooks::post_start(member) {
             // As long as it takes: it ends with the container.
             let limit = Duration::from_secs(24 * 3600);
             if let Err(why) = hooks::run(agent, pod, member, &id, hook, limit).await {
@@ -71,9 +71,10 @@ impl Ground<'_> {
                 if let Err(e) = agent.runtime.stop(&id, grace).await {
                     return Err(fails("PostStartHookError", e.to_string()));
                 }
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn config(
@@ -136,6 +137,7 @@ impl Ground<'_> {
         let on = |value: Option<bool>| value == Some(true);
         Ok(
             ContainerConfig::new(member.name(), c.image.clone().unwrap_or_default())
+                .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
                 .with_attempt(start.attempt)
                 .with_command(words(&c.command))
                 .with_args(words(&c.args))
@@ -223,7 +225,7 @@ fn user(
         let of_image = image.map(|i| i.user.split(':').next().unwrap_or_default());
         let why = match (uid, of_image) {
             (Some(0), _) => "container's runAsUser breaks non-root policy".to_owned(),
-            (None, Some("" | "0")) => {
+            (None, Some(name)) if name.is_empty() || name.parse::<u32>() == Ok(0) => {
                 "container has runAsNonRoot and image will run as root".to_owned()
             }
             (None, Some(name)) if name.parse::<u32>().is_err() => format!(
@@ -286,7 +288,9 @@ mod tests {
             run(json!({"runAsUser": 5}), json!({"runAsUser": 6}), ""),
             Ok(Some(6))
         );
-        assert!(run(strict.clone(), json!({}), "").is_err());
+        for root in ["", "0", "00", "+0:7", ":7"] {
+            assert!(run(strict.clone(), json!({}), root).is_err(), "{root}");
+        }
         assert!(run(strict.clone(), json!({}), "web").is_err());
         assert!(run(strict.clone(), json!({"runAsUser": 0}), "7").is_err());
         assert_eq!(run(strict.clone(), json!({}), "7:8"), Ok(None));

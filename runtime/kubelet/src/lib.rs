@@ -46,6 +46,7 @@
 //! # Guarantees
 //! - An agent that was killed at any moment goes on from what the runtime has: nothing is started twice, restart counts and
 //!   back-offs go on, and ready pods stay ready.
+//! - A container is neither probed nor reported as running before its postStart hook has succeeded.
 //! - A pod leaves the API only once all its containers have ended.
 //! - A slow pod holds up no other. An idle node writes its lease every 10 s and its status every 5 min, and nothing else.
 //! - No kill of the agent leaks or changes a pod's address. The plugin's `gc` runs at start and

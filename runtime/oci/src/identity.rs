@@ -31,7 +31,7 @@ impl Identity {
         group: &str,
     ) -> Result<Self, String> {
         let (user, its_group) = match image.split_once(':') {
-            Some((user, group)) => (user, Some(group)),
+            Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (image, None),
         };
         let users: Vec<Vec<&str>> = passwd.lines().map(|l| l.split(':').collect()).collect();
@@ -100,9 +100,10 @@ pub(crate) fn read(layers: &[PathBuf], path: &str) -> String {
             return String::new();
         }
         if let Ok(file) = openat2(&root, Path::new(path), how) {
-            let mut text = String::new();
-            let _ = File::from(file).take(1 << 20).read_to_string(&mut text);
-            return text;
+            let mut bytes = Vec::new();
+            let _ = File::from(file).take(1 << 20).read_to_end(&mut bytes);
+            // Full names may be in any encoding
+            return String::from_utf8_lossy(&bytes).into_owned();
         }
     }
     String::new()
@@ -127,6 +128,7 @@ mod tests {
         let web = (33, 34, vec![34, 50], "/var/www".to_owned());
         assert_eq!(find(&nobody, ""), Ok((0, 0, vec![0], "/root".into())));
         assert_eq!(find(&nobody, "web"), Ok(web.clone()));
+        assert_eq!(find(&nobody, "web:"), Ok(web.clone()));
         assert_eq!(find(&nobody, "33"), Ok(web));
         assert_eq!(
             find(&nobody, "1000:www"),
@@ -134,6 +136,15 @@ mod tests {
         );
         assert!(find(&nobody, "ghost").is_err());
         assert!(find(&nobody, "web:ghosts").is_err());
+    }
+
+    #[test]
+    fn passwd_that_is_not_utf_8_is_read() {
+        let layer = tempfile::tempdir().unwrap();
+        std::fs::write(layer.path().join("passwd"), b"web:x:33:34:Ren\xe9:/:\n").unwrap();
+        let passwd = read(&[layer.path().to_owned()], "passwd");
+        let found = Identity::find(&User::default(), "web", &passwd, "");
+        assert_eq!(found.map(|identity| identity.uid), Ok(33));
     }
 
     #[test]

@@ -168,8 +168,10 @@ impl Kind for Images {
 
     async fn prepare(&self, p: &Preparing<'_>) -> Result<Prepared> {
         let name = &p.container.image;
+        let id = &p.container.image_id;
+        let wanted = if id.is_empty() { name } else { id };
         // The lease keeps the layers until the container has listed them as its own
-        let Some((image, _lease)) = self.find(name, Content::find_leased).await? else {
+        let Some((image, _lease)) = self.find(wanted, Content::find_leased).await? else {
             return Err(self.missing(name).await);
         };
         let config = (image.parsed_config()).map_err(|e| e.into_error("create", name))?;

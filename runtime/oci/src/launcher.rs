@@ -12,7 +12,7 @@ use libcontainer::{
     oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Spec},
     syscall::syscall::SyscallType,
 };
-use luthier_runtime::shim::{Io, Launcher, Place, Started, set_oom_score};
+use luthier_runtime::shim::{Io, Launcher, Place, Started, chown_pipes, set_oom_score};
 use nix::sched::{CloneFlags, unshare};
 use rootfs::{Detour, SharedMemory};
 use serde::{Deserialize, Serialize};
@@ -165,7 +165,7 @@ fn create(place: &Place<'_>, io: Io, uid: u32) -> Result<(Container, Option<Cons
         .with_executor(program::Program);
     let (builder, console) = match io {
         Io::Pipes(pipes) => {
-            stdio::chown_pipes(&pipes, uid).context("chown the pipes")?;
+            chown_pipes(&pipes, uid).context("chown the pipes")?;
             let [stdin, stdout, stderr] = pipes;
             let builder = builder.with_stdin(stdin).with_stdout(stdout);
             (builder.with_stderr(stderr), None)

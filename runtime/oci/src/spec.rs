@@ -168,7 +168,10 @@ fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
     let own = &p.container.mounts;
     let is_given = |at: &str| own.iter().any(|m| m.container_path == Path::new(at));
     let shared = SHARED.iter().filter(|(_, at)| !is_given(at));
-    let shared = shared.map(|(name, at)| Mount::new(p.pod_dir.join(name), at));
+    let shared = shared.map(|(name, at)| {
+        let read_only = p.container.read_only_root && *name != "shm";
+        Mount::new(p.pod_dir.join(name), at).with_read_only(read_only)
+    });
     let mut volumes: Vec<_> = shared.chain(own.iter().cloned()).collect();
     // Parents first
     volumes.sort_by_key(|m| {

@@ -45,6 +45,9 @@ impl Kind for HostPrograms {
             false => c.command.clone(),
         };
         let mut mounts = c.mounts.clone();
+        if self.mounts {
+            mounts.extend(resolv_conf(p).map_err(|e| Error::failed("mount for", &c.name, e))?);
+        }
         // What lies in another one comes after it
         mounts.sort_by_key(|m| m.container_path.components().count());
         let mut env = environment(p);
@@ -84,6 +87,23 @@ impl Kind for HostPrograms {
     fn images(&self) -> Option<&dyn ImageService> {
         Some(self)
     }
+}
+
+/// Writes the sandbox's resolver configuration and returns its mount, unless the program is to see
+/// the node's file or a volume in its place.
+fn resolv_conf(p: &Preparing<'_>) -> io::Result<Option<Mount>> {
+    let at = Path::new("/etc/resolv.conf");
+    let mut mounts = p.container.mounts.iter();
+    // A mount point behind a dangling link would be created on the node
+    let is_dangling = at.is_symlink() && !at.exists();
+    let is_free = !is_dangling && !mounts.any(|m| at.starts_with(&m.container_path));
+    let Some(dns) = p.sandbox.dns.as_ref().filter(|_| is_free) else {
+        return Ok(None);
+    };
+    let file = p.dir.join("resolv.conf");
+    fs::write(&file, dns.render())?;
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
+    Ok(Some(Mount::new(file, at)))
 }
 
 fn environment(p: &Preparing<'_>) -> Vec<(String, String)> {
@@ -175,7 +195,9 @@ impl ImageService for HostPrograms {
     }
     async fn status(&self, image: &str) -> Result<Option<Image>> {
         let found = program(image).ok();
-        Ok(found.map(|_| Image::new(image).with_tags([image.to_owned()])))
+        let described = Image::new(image).with_tags([image.to_owned()]);
+        // Without a user of its own, a program runs as the agent
+        Ok(found.map(|_| described.with_user(geteuid().to_string())))
     }
     async fn list(&self) -> Result<Vec<Image>> {
         Ok(Vec::new())

@@ -1,4 +1,6 @@
-use super::{HostMount, Io, Launcher, Place, Started, fresh_signals, mounts, set_oom_score};
+use super::{
+    HostMount, Io, Launcher, Place, Started, chown_pipes, fresh_signals, mounts, set_oom_score,
+};
 use crate::{marked::MARK, os};
 use nix::{
     sched::{CloneFlags, setns},
@@ -8,7 +10,7 @@ use nix::{
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File},
-    os::fd::OwnedFd,
+    os::{fd::OwnedFd, unix::fs::fchown},
     path::PathBuf,
     process::{Command, Stdio},
 };
@@ -98,7 +100,7 @@ fn run(
     if on_terminal && !spec.env.iter().any(|(name, _)| name == "TERM") {
         new.env("TERM", "xterm");
     }
-    let [stdin, stdout, stderr] = match io {
+    let streams = match io {
         Io::Pipes(pipes) => pipes,
         Io::Terminal => {
             let (outer, inner) = open_terminal().map_err(|e| format!("no terminal: {e}"))?;
@@ -106,6 +108,14 @@ fn run(
             inner
         }
     };
+    if let Some(uid) = spec.uid.filter(|_| nix::unistd::geteuid().is_root()) {
+        let given = match on_terminal {
+            true => fchown(&streams[0], Some(uid), None),
+            false => chown_pipes(&streams, uid),
+        };
+        given.map_err(|e| format!("give the standard streams to user {uid}: {e}"))?;
+    }
+    let [stdin, stdout, stderr] = streams;
     new.stdin(Stdio::from(stdin)).stdout(stdout).stderr(stderr);
     let (group, oom, spec_) = (place.group.cloned(), place.oom_score_adj, spec.clone());
     let (why, scratch) = (place.dir.join("why"), place.dir.join("scratch"));

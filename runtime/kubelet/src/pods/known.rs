@@ -28,6 +28,8 @@ pub(super) struct Known {
     pub(super) deadline: Option<Mono>,
     /// Containers that were told to end, and by when.
     pub(super) stopping: BTreeMap<ContainerId, Mono>,
+    /// By container name, the attempt whose postStart hook has not succeeded.
+    pub(super) post_start_pending: BTreeMap<String, u32>,
     pub(super) asking: BTreeMap<(ContainerId, Question), Asking>,
     /// What ended containers said.
     pub(super) messages: BTreeMap<ContainerId, String>,

@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
 use luthier_env::{Mono, Wall};
 use luthier_kube::Objects;
-use luthier_runtime::{ContainerId, ContainerView, PodView};
+use luthier_runtime::{ContainerId, ContainerView, PodView, State};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
@@ -76,6 +76,7 @@ impl Look<'_> {
             self.start_work(&pod, &actions, now);
             self.follow_files(&pod);
         }
+        self.hide_until_post_start();
         probing::tend(&self, &pod, &memory, ends, wall);
 
         let around = Surroundings {
@@ -93,6 +94,19 @@ impl Look<'_> {
             Told::Yes | Told::Soon => {}
         }
         self.next(soon, ends, now)
+    }
+
+    /// Keeps a container from being probed or reported as running until its postStart hook has
+    /// succeeded.
+    fn hide_until_post_start(&mut self) {
+        let pending = &lock(&self.known).post_start_pending;
+        for container in &mut self.view.containers {
+            if container.state.is_running()
+                && pending.get(&container.name) == Some(&container.attempt)
+            {
+                container.state = State::Created;
+            }
+        }
     }
 
     /// For a pod that the API does not have. True once nothing of it is left.

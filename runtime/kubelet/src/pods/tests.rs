@@ -292,6 +292,31 @@ async fn hooks_come_before_ready_and_before_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn container_is_neither_running_nor_probed_until_its_post_start_hook_returns() {
+    let w = world();
+    let mut spec = one("slow");
+    spec["containers"][0]["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 30}}});
+    spec["containers"][0]["livenessProbe"] =
+        json!({"exec": {"command": ["x"]}, "periodSeconds": 1, "failureThreshold": 1});
+    w.add(pod("a", spec));
+    w.after(29.0).await;
+    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
+    w.after(3.0).await;
+    assert_eq!(w.told("a"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_whose_post_start_hook_failed_is_not_ready_while_it_stops() {
+    let w = world();
+    let mut spec = one("stubborn");
+    spec["containers"][0]["lifecycle"] = json!({"postStart": {"exec": {"command": ["exit", "1"]}}});
+    w.add(pod("a", spec));
+    w.after(1.8).await;
+    assert!(w.container("a", "c").await.state.is_running());
+    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_that_comes_up_at_once_costs_one_write() {
     let w = world();
     for i in 0..500 {

@@ -5,7 +5,8 @@ use super::{
     known::{Known, lock},
 };
 use crate::{
-    actions::Actions, agent::Agent, launch::Ground, members::member, network, sandbox, volumes,
+    actions::Actions, agent::Agent, hooks, launch::Ground, members::member, network, sandbox,
+    volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{PodView, SandboxView};
@@ -104,10 +105,18 @@ async fn steps(
             continue;
         };
         let before = lock(known).memory.failures.get(&start.name).cloned();
+        if hooks::post_start(&member).is_some() {
+            let pending = &mut lock(known).post_start_pending;
+            pending.insert(start.name.clone(), start.attempt);
+        }
         let done = ground.start(&member, start, before.as_ref()).await;
-        let failures = &mut lock(known).memory.failures;
+        let mut known = lock(known);
+        if done == Ok(true) {
+            known.post_start_pending.remove(&start.name);
+        }
+        let failures = &mut known.memory.failures;
         match done {
-            Ok(()) => drop(failures.remove(&start.name)),
+            Ok(_) => drop(failures.remove(&start.name)),
             Err(failure) => drop(failures.insert(start.name.clone(), failure)),
         }
     }

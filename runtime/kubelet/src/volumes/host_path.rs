@@ -1,7 +1,8 @@
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 use std::{
-    fs,
-    os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt},
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::{FileTypeExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -18,17 +19,12 @@ pub(super) fn check(source: &HostPathVolumeSource) -> Result<PathBuf, String> {
         ));
     }
     let kind = source.type_.as_deref().unwrap_or_default();
-    let told = |e: std::io::Error| format!("hostPath {}: {e}", source.path);
+    let told = |e: io::Error| format!("hostPath {}: {e}", source.path);
     match kind {
-        "DirectoryOrCreate" if !path.exists() => fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o755)
-            .create(path)
-            .map_err(told)?,
+        "DirectoryOrCreate" if !path.exists() => create_directory(path).map_err(told)?,
         "FileOrCreate" if !path.exists() => {
-            let mut options = fs::OpenOptions::new();
-            let options = options.write(true).create_new(true).mode(0o644);
-            options.open(path).map(drop).map_err(told)?;
+            let file = fs::File::create_new(path).map_err(told)?;
+            (file.set_permissions(Permissions::from_mode(0o644))).map_err(told)?;
         }
         _ => {}
     }
@@ -51,9 +47,34 @@ pub(super) fn check(source: &HostPathVolumeSource) -> Result<PathBuf, String> {
     }
 }
 
+/// Creates a directory and its missing parents with the mode 0755, whatever the umask.
+pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+    let missing: Vec<_> = path.ancestors().take_while(|p| !p.exists()).collect();
+    fs::create_dir_all(path)?;
+    let mut created = missing.into_iter();
+    created.try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn created_paths_are_readable_by_every_user_under_a_strict_umask() {
+        use nix::sys::stat::{Mode, umask};
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(&dir, Permissions::from_mode(0o700)).unwrap();
+        let before = umask(Mode::from_bits_truncate(0o077));
+        for (name, type_) in [("a/b", "DirectoryOrCreate"), ("file", "FileOrCreate")] {
+            let path = dir.path().join(name).display().to_string();
+            let type_ = Some(type_.to_owned());
+            check(&HostPathVolumeSource { path, type_ }).unwrap();
+        }
+        umask(before);
+        let mode = |name| fs::metadata(dir.path().join(name)).unwrap().permissions();
+        let modes = [".", "a", "a/b", "file"].map(|name| mode(name).mode() & 0o777);
+        assert_eq!(modes, [0o700, 0o755, 0o755, 0o644]);
+    }
 
     #[test]
     fn each_type_takes_what_it_names() {

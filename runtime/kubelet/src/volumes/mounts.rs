@@ -1,6 +1,6 @@
 //! The mounts of one container.
 
-use super::{atomic, sub_path};
+use super::{atomic, host_path, sub_path};
 use crate::{
     agent::Agent,
     environment::{ConfigError, expand},
@@ -12,7 +12,7 @@ use luthier_runtime::{Mount, Propagation};
 use std::{
     cell::RefCell,
     fs, io,
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Component, Path, PathBuf},
 };
 
@@ -195,14 +195,9 @@ impl Place {
             && !target.exists()
         {
             // A hostPath without a type. Like containerd, take what is missing for a directory.
-            let mut builder = fs::DirBuilder::new();
-            builder
-                .recursive(true)
-                .mode(0o755)
-                .create(&target)
-                .map_err(|e| {
-                    io::Error::new(e.kind(), format!("cannot create {}: {e}", target.display()))
-                })?;
+            host_path::create_directory(&target).map_err(|e| {
+                io::Error::new(e.kind(), format!("cannot create {}: {e}", target.display()))
+            })?;
         }
         let volume = fs::canonicalize(volume)?;
         let Some(path) = &wanted.sub_path else {

@@ -10,7 +10,9 @@ use libcontainer::{
     syscall::syscall::create_syscall,
     tty::setup_console,
 };
-use luthier_runtime::shim::{Io, Place, Started, fresh_signals, set_oom_score};
+use luthier_runtime::shim::{
+    Io, Place, Started, chown_pipes, fresh_signals, is_pipe, set_oom_score,
+};
 use nix::{
     libc,
     sched::{CloneFlags, setns},
@@ -60,7 +62,7 @@ pub(super) fn run(
     let process = spec.process().as_ref().ok_or("its spec has no process")?;
     let (streams, console) = match io {
         Io::Pipes(pipes) => {
-            stdio::chown_pipes(&pipes, host_uid(place, &spec)).context("chown the pipes")?;
+            chown_pipes(&pipes, host_uid(place, &spec)).context("chown the pipes")?;
             (Streams::Pipes(pipes), None)
         }
         Io::Terminal => {
@@ -168,7 +170,7 @@ fn become_program(
             // The container gets its own /dev/null, whose mode it may change, not the node's
             let mut null = File::options();
             null.read(true).custom_flags(libc::O_NONBLOCK);
-            let stdin = match stdio::is_pipe(&stdin) {
+            let stdin = match is_pipe(&stdin) {
                 true => stdin,
                 false => null.open("/dev/null").context("open /dev/null")?.into(),
             };

@@ -1,18 +1,15 @@
-//! A container's standard streams. They must belong to its user, or it cannot open `/dev/stdout`.
+//! A container's terminal. It must belong to its user, or that cannot open `/dev/stdout`.
 #![allow(unsafe_code, reason = "the kernel returns descriptors as numbers")]
 
 use nix::{
     errno::Errno,
     libc,
-    sys::{
-        socket::{ControlMessageOwned, MsgFlags, recvmsg},
-        stat::{SFlag, fstat},
-    },
+    sys::socket::{ControlMessageOwned, MsgFlags, recvmsg},
 };
 use std::{
     fs, io,
     os::{
-        fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+        fd::{AsRawFd, FromRawFd, OwnedFd},
         unix::{
             fs::fchown,
             net::{UnixListener, UnixStream},
@@ -20,16 +17,6 @@ use std::{
     },
     path::{Path, PathBuf},
 };
-
-/// Gives the pipes among `streams` to the host's user `uid`. The node's `/dev/null` is left alone.
-pub(super) fn chown_pipes(streams: &[OwnedFd], uid: u32) -> io::Result<()> {
-    let mut pipes = streams.iter().filter(|fd| is_pipe(fd));
-    pipes.try_for_each(|fd| fchown(fd, Some(uid), None))
-}
-
-pub(super) fn is_pipe(fd: impl AsFd) -> bool {
-    fstat(fd).is_ok_and(|s| s.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFIFO.bits())
-}
 
 /// Gives the inner end of a terminal to the host's user `uid`.
 pub(super) fn chown_terminal(outer: &OwnedFd, uid: u32) -> io::Result<()> {

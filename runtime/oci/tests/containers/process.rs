@@ -4,8 +4,11 @@ use super::{
     BUSYBOX, Place, ended,
     pod::{Pod, idle, script, user},
 };
-use luthier_runtime::{ContainerRuntime, Mount, User};
-use nix::mount::{MsFlags, mount, umount};
+use luthier_runtime::{ContainerConfig, ContainerRuntime, Dns, IdRange, Mount, User};
+use nix::{
+    mount::{MsFlags, mount, umount},
+    sys::stat::{Mode, umask},
+};
 use std::{
     ffi::CString,
     fs,
@@ -15,6 +18,10 @@ use std::{
 
 fn names(all: &[&str]) -> Vec<String> {
     all.iter().map(|name| (*name).to_owned()).collect()
+}
+
+fn host_script(text: &str) -> ContainerConfig {
+    ContainerConfig::new("main", "host:/bin/sh").with_args(names(&["-c", text]))
 }
 
 fn directory(place: &Place, name: &str) -> PathBuf {
@@ -254,4 +261,73 @@ async fn real_time_stop_signal_is_sent_and_its_death_reported() {
     pod.runtime.stop(&id, super::MINUTE).await.unwrap();
     let exit = ended(&pod.runtime, &id).await;
     assert_eq!((exit.code, exit.signal), (128 + 37, Some(37)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn non_root_host_program_can_open_dev_stdout_and_stderr() {
+    let Some(place) = Place::new() else { return };
+    let pod = Pod::new(&place, |c| c.with_host_network(true)).await;
+    let write = host_script("echo line >/dev/stdout; echo line >/dev/stderr");
+    for tty in [false, true] {
+        let config = write.clone().with_user(user(1000)).with_tty(tty);
+        assert_eq!(pod.output(config).await, "line\nline");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_program_gets_the_resolv_conf_of_its_sandbox_and_the_agents_user() {
+    let Some(place) = Place::new() else { return };
+    let dns = Dns {
+        servers: names(&["192.0.2.53"]),
+        ..Dns::default()
+    };
+    let pod = Pod::new(&place, |c| c.with_host_network(true).with_dns(dns)).await;
+    let look = host_script("cat /etc/resolv.conf").with_user(user(1000));
+    assert_eq!(pod.output(look).await, "nameserver 192.0.2.53");
+    let image = pod.runtime.images().unwrap().status("host:/bin/sh").await;
+    assert_eq!(image.unwrap().unwrap().user, "0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strict_umask_of_the_agent_does_not_reach_containers() {
+    for own_users in [false, true] {
+        let Some(place) = Place::new() else { return };
+        let volume = directory(&place, "volume");
+        fs::write(volume.join("file"), "read").unwrap();
+        let before = umask(Mode::from_bits_truncate(0o077));
+        let ids = own_users.then(|| IdRange::new(196_608, 65536));
+        let pod = Pod::new(&place, |c| {
+            c.with_user_namespace(ids).with_host_network(!own_users)
+        })
+        .await;
+        let look = if own_users { script } else { host_script };
+        let config = look("umask; cat /deep/er/file");
+        let config = config.with_mounts([Mount::new(&volume, "/deep/er")]);
+        let seen = pod.output(config.with_user(user(1000))).await;
+        umask(before);
+        assert_eq!(seen, "0022\nread");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_only_root_covers_the_files_that_the_pod_shares_but_not_dev_shm() {
+    let Some(place) = Place::new() else { return };
+    let pod = Pod::new(&place, |c| c).await;
+    let write = "for f in /etc/hostname /etc/resolv.conf /dev/shm/x
+        do touch $f 2>/dev/null && echo $f; done";
+    let seen = pod.output(script(write).with_read_only_root(true)).await;
+    assert_eq!(seen, "/dev/shm/x");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn image_id_selects_the_image_whatever_the_tag_names() {
+    let Some(place) = Place::new() else { return };
+    let pod = Pod::new(&place, |c| c).await;
+    let image = pod.runtime.images().unwrap().status("busybox:test").await;
+    let mut moved = script("cat /new").with_image_id(image.unwrap().unwrap().id);
+    moved.image = "busybox:moved".into();
+    assert_eq!(pod.output(moved).await, "new");
+    let gone = idle().with_image_id(format!("sha256:{}", "0".repeat(64)));
+    let error = pod.start(gone).await.unwrap_err().to_string();
+    assert!(error.contains("not on this node"), "{error}");
 }
