@@ -12,7 +12,7 @@ use crate::{
     sealing::Sealer,
     server::{Figures, Server},
 };
-use futures::FutureExt;
+use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, Env};
 use luthier_store::Store;
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
@@ -102,7 +102,17 @@ impl ApiServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         cancel: Cancel,
     ) {
-        crate::http::serve(self.0.server.clone(), listener, tls, cancel).await;
+        self.serve_boxed(listener, tls, cancel).await;
+    }
+
+    // Boxed, because an `async fn` is compiled again in each crate that awaits it.
+    fn serve_boxed(
+        &self,
+        listener: tokio::net::TcpListener,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        cancel: Cancel,
+    ) -> BoxFuture<'static, ()> {
+        crate::http::serve(self.0.server.clone(), listener, tls, cancel).boxed()
     }
 
     /// Removes the [advertised address](Builder::with_advertise_address) from the endpoints of
@@ -230,6 +240,15 @@ impl Builder {
     /// If the environment runs no tasks any more, the definition of a [`Computed`] kind cannot be read,
     /// or the advertised address is unspecified, multicast or has port 0.
     pub async fn build(self) -> Result<ApiServer, BuildError> {
+        self.start_boxed().await
+    }
+
+    // Boxed, because an `async fn` is compiled again in each crate that awaits it.
+    fn start_boxed(self) -> BoxFuture<'static, Result<ApiServer, BuildError>> {
+        self.start().boxed()
+    }
+
+    async fn start(self) -> Result<ApiServer, BuildError> {
         let Self {
             env,
             store,

@@ -25,6 +25,7 @@ mod watch;
 use crate::proto::ResponseHeader;
 pub use cluster::peer_address;
 use flight::Flight;
+use futures::future::BoxFuture;
 use http::Offer;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
@@ -213,14 +214,7 @@ impl EtcdServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        http::serve(
-            self.core.clone(),
-            Offer::Everything,
-            http::tcp(listener),
-            tls,
-            stop,
-        )
-        .await;
+        self.tcp(Offer::Everything, listener, tls, stop).await;
     }
 
     /// [`serve`](Self::serve) without gRPC, and so without access to any key: `/metrics`, `/health`, `/livez`, `/readyz` and `/version`.
@@ -230,21 +224,36 @@ impl EtcdServer {
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        http::serve(
-            self.core.clone(),
-            Offer::Probes,
-            http::tcp(listener),
-            tls,
-            stop,
-        )
-        .await;
+        self.tcp(Offer::Probes, listener, tls, stop).await;
     }
 
     /// [`serve`](Self::serve) on a Unix socket: the permissions of its path decide who gets in.
     pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
+        self.unix(listener, stop).await;
+    }
+
+    // Boxed, because an `async fn` is compiled again in each crate that awaits it.
+    fn tcp(
+        &self,
+        offer: Offer,
+        listener: TcpListener,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        stop: Cancel,
+    ) -> BoxFuture<'static, ()> {
+        let accept = http::tcp(listener);
+        Box::pin(http::serve(self.core.clone(), offer, accept, tls, stop))
+    }
+
+    fn unix(&self, listener: UnixListener, stop: Cancel) -> BoxFuture<'static, ()> {
         let accept =
             move |cx: &mut Context<'_>| listener.poll_accept(cx).map_ok(|(stream, _)| stream);
-        http::serve(self.core.clone(), Offer::Everything, accept, None, stop).await;
+        Box::pin(http::serve(
+            self.core.clone(),
+            Offer::Everything,
+            accept,
+            None,
+            stop,
+        ))
     }
 }
 

@@ -143,7 +143,17 @@ impl RaftStore {
         Self::begin(env, disk, options, Some(network)).await
     }
 
-    async fn begin(
+    // Boxed, because an `async fn` is compiled again in each crate that awaits it.
+    fn begin(
+        env: &Env,
+        disk: Arc<dyn Disk>,
+        options: Options,
+        network: Option<Network>,
+    ) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(Self::start(env, disk, options, network))
+    }
+
+    async fn start(
         env: &Env,
         disk: Arc<dyn Disk>,
         options: Options,
