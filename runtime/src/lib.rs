@@ -74,7 +74,9 @@ pub use container::{
 };
 pub use error::{Error, ErrorKind, ImageFailure, Result};
 pub use hints::Hints;
-pub use image::{Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest};
+pub use image::{
+    Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,
+};
 #[cfg(feature = "process")]
 pub use process::{Kind, Prepared, Preparing, ProcessOptions, ProcessRuntime};
 pub use runtime::{
