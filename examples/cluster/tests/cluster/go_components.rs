@@ -67,9 +67,8 @@ fn upstream_scheduler_in_a_pod_and_controller_manager_run_the_cluster() {
     let without_ours = ["--disable-controller-manager", "--disable-scheduler"];
     site.cluster.start(0, &without_ours).unwrap();
     let manager = controller_manager(&site);
-    site.sh(
-        "kubectl wait --for=create serviceaccount/default configmap/kube-root-ca.crt --timeout 1m",
-    );
+    site.sh("kubectl wait --for=create serviceaccount/default --timeout 1m");
+    site.sh("kubectl wait --for=create configmap/kube-root-ca.crt --timeout 1m");
     site.apply(SCHEDULER);
 
     site.sh("kubectl create deployment web --image=busybox --replicas=3 -- sh -c 'trap exit TERM; httpd -h /etc; sleep 1000 & wait'");
