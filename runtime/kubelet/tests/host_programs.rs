@@ -211,7 +211,8 @@ fn client_tls(env: &Env, authority: &Authority, user: &str) -> rustls::ClientCon
 }
 
 fn options(dir: &Path) -> ProcessOptions {
-    ProcessOptions::new(dir.join("run"))
+    // The last component names the cgroups, which tests that run at once must not share.
+    ProcessOptions::new(dir.join(format!("run-{}", std::process::id())))
 }
 
 fn shell(script: &str) -> Value {
