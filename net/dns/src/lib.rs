@@ -41,6 +41,7 @@
 //! | distinct upstream lookups | 512 | SERVFAIL |
 //! | time for a lookup | 4 s; the next upstream is tried after 1 s | SERVFAIL |
 //! | cache | 4 MiB; 1 h for an answer, 30 s for a negative one | the oldest entry is evicted |
+//! | encoded UDP responses from the zone | 8 MiB, until the zone changes | all are dropped |
 //! | TCP connections | 512; 64 for a client | the new one is closed |
 //! | pipelined queries of a connection | 32 | it is not read until one is answered |
 //! | idle or stalled TCP connection | 10 s | closed |

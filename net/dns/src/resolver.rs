@@ -22,6 +22,8 @@ pub(crate) struct Resolver {
 pub(crate) enum Outcome {
     Ignore,
     Respond(Vec<u8>),
+    /// A response that is the same for every id, until the zone's serial number changes.
+    Stable(Vec<u8>),
     Forward(Box<Pending>),
 }
 
@@ -47,7 +49,11 @@ impl Resolver {
         while let Some(mut answer) = self.zone.lookup(&name, kind, request.metadata.id.into()) {
             match answer.answers.first().map(|record| &record.data) {
                 Some(RData::CNAME(target)) if follow => name = target.0.clone(),
-                _ => return Outcome::Respond(request.respond(&after(aliases, answer))),
+                // Several addresses are rotated by the id, and SERVFAIL ends with the first sync.
+                _ if answer.answers.len() > 1 || answer.code == ResponseCode::ServFail => {
+                    return Outcome::Respond(request.respond(&after(aliases, answer)));
+                }
+                _ => return Outcome::Stable(request.respond(&after(aliases, answer))),
             }
             aliases.append(&mut answer.answers);
             if aliases.len() > MAX_CNAME_CHAIN {

@@ -1,6 +1,7 @@
 //! The server: its sockets, its tasks and its upstreams.
 
 mod quota;
+mod responses;
 mod tcp;
 #[cfg(test)]
 mod tests;

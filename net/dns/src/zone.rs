@@ -79,6 +79,11 @@ impl Zone {
         self.write().synced = true;
     }
 
+    /// Returns a number that changes with every change of a record.
+    pub(crate) fn serial(&self) -> u32 {
+        self.read().serial
+    }
+
     fn replace(&self, namespace: &str, name: &str, new: Option<Entry>) {
         let (namespace, name) = (namespace.to_ascii_lowercase(), name.to_ascii_lowercase());
         let added = new.as_ref().map(Entry::pointers).unwrap_or_default();

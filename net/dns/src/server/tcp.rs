@@ -75,7 +75,7 @@ pub(super) async fn connection(
         let response = if has_room && let Some(query) = take_query(&mut input)? {
             match resolver.handle(&query, Transport::Tcp) {
                 Outcome::Ignore => return Err(io::Error::other("the message is not a query")),
-                Outcome::Respond(response) => response,
+                Outcome::Respond(response) | Outcome::Stable(response) => response,
                 Outcome::Forward(pending) => {
                     forwarded.push(resolver.forward(pending));
                     continue;

@@ -243,7 +243,7 @@ fn mutated_queries_get_a_well_formed_response_or_none() {
             packet[place] = byte;
         }
         packet.truncate(cut);
-        if let Outcome::Respond(response) = resolver.handle(&packet, Transport::Udp) {
+        if let Outcome::Respond(response) | Outcome::Stable(response) = resolver.handle(&packet, Transport::Udp) {
             prop_assert!(response.len() <= 1232 && response[..2] == packet[..2]);
             prop_assert!(Message::from_vec(&response).is_ok() || response.len() == 12);
         }

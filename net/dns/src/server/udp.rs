@@ -1,6 +1,6 @@
 //! DNS over UDP.
 
-use super::quota::Quota;
+use super::{quota::Quota, responses::Responses};
 use crate::{
     message::{MAX_QUERY_BYTES, Transport},
     resolver::{Outcome, Resolver},
@@ -19,6 +19,7 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>) 
     // One byte more, so that an oversized query is seen as such.
     let mut buffer = vec![0; MAX_QUERY_BYTES + 1];
     let mut quota = Quota::new(MAX_PENDING, MAX_PENDING_PER_CLIENT);
+    let mut responses = Responses::default();
     let mut forwarded = FuturesUnordered::new();
     loop {
         let (response, client) = luthier_env::select! {
@@ -35,7 +36,13 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, resolver: Arc<Resolver>) 
                         continue;
                     }
                 };
-                match resolver.handle(&buffer[..length], Transport::Udp) {
+                let query = &buffer[..length];
+                let known = responses.get(resolver.zone.serial(), query);
+                match known.map_or_else(|| resolver.handle(query, Transport::Udp), Outcome::Respond) {
+                    Outcome::Stable(response) => {
+                        responses.insert(query, &response);
+                        (response, client)
+                    }
                     Outcome::Ignore => continue,
                     Outcome::Respond(response) => (response, client),
                     Outcome::Forward(pending) if quota.acquire(client.ip()) => {
