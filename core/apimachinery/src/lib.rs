@@ -1,0 +1,1 @@
+//! Parsers for the small grammars of the Kubernetes API.
