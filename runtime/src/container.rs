@@ -48,7 +48,7 @@ options! {
         add_capabilities / with_add_capabilities: Vec<String>,
         /// As above. The order is containerd's: add `ALL`, drop `ALL`, add names, drop names.
         drop_capabilities / with_drop_capabilities: Vec<String>,
-        /// All capabilities and devices, no masked paths.
+        /// All capabilities and devices, no masked paths, no seccomp profile.
         privileged / with_privileged: bool,
         /// The root file system is read-only.
         read_only_root / with_read_only_root: bool,
@@ -56,6 +56,14 @@ options! {
         no_new_privileges / with_no_new_privileges: bool,
         /// Which system calls it may make.
         seccomp / with_seccomp: Seccomp,
+        /// The AppArmor profile.
+        app_armor / with_app_armor: AppArmor,
+        /// The SELinux label.
+        se_linux / with_se_linux: Option<SeLinux>,
+        /// Leaves `/proc` and `/sys/firmware` without masked and read-only paths.
+        unmasked_proc / with_unmasked_proc: bool,
+        /// Ignores the groups that the image's `/etc/group` gives the user.
+        strict_groups / with_strict_groups: bool,
         /// A running container of the sandbox whose PID namespace this one joins
         /// (`targetContainerName`). Needs [`Capabilities::shared_pids`](crate::Capabilities).
         pid_target / with_pid_target: Option<ContainerId>,
@@ -97,6 +105,12 @@ pub struct Mount {
     pub read_only: bool,
     /// Whether later mounts below it are seen.
     pub propagation: Propagation,
+    /// Whether it and the mounts below it are read-only. Needs [`Propagation::Private`].
+    pub recursive_read_only: bool,
+    /// Whether the files are copies that the caller writes for this pod, as those of a ConfigMap
+    /// are. A runtime without [`Feature::ReadOnlyMounts`](crate::Feature) may then ignore
+    /// `read_only`.
+    pub generated: bool,
 }
 
 impl Mount {
@@ -107,7 +121,23 @@ impl Mount {
             container_path: container_path.into(),
             read_only: false,
             propagation: Propagation::Private,
+            recursive_read_only: false,
+            generated: false,
         }
+    }
+
+    /// Sets whether it and the mounts below it are read-only.
+    #[must_use]
+    pub fn with_recursive_read_only(mut self, recursive: bool) -> Self {
+        self.recursive_read_only = recursive;
+        self
+    }
+
+    /// Sets whether its files are copies that the caller writes for this pod.
+    #[must_use]
+    pub fn with_generated(mut self, generated: bool) -> Self {
+        self.generated = generated;
+        self
     }
 
     /// Sets whether it is read-only.
@@ -158,6 +188,33 @@ pub enum Seccomp {
     RuntimeDefault,
     /// What the profile at this path of the host says.
     Localhost(PathBuf),
+}
+
+/// An AppArmor profile.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AppArmor {
+    /// No profile.
+    #[default]
+    Unconfined,
+    /// The runtime's default profile.
+    RuntimeDefault,
+    /// The profile of this name, which is loaded on the host.
+    Localhost(String),
+}
+
+options! {
+    /// An SELinux label. The runtime chooses the parts that are empty.
+    SeLinux() {
+        /// The user.
+        user / with_user: String,
+        /// The role.
+        role / with_role: String,
+        /// The type.
+        kind / with_kind: String,
+        /// The level.
+        level / with_level: String,
+    }
 }
 
 /// Limits and weights; `None` is no limit, or the system's default.

@@ -46,6 +46,7 @@
 pub mod cgroup;
 mod container;
 mod error;
+mod feature;
 mod hints;
 mod image;
 #[cfg(feature = "process")]
@@ -69,10 +70,11 @@ pub mod testing;
 mod view;
 
 pub use container::{
-    ContainerConfig, ContainerId, Device, EXEC_OUTPUT_LIMIT, ExecOutput, Mount, NOW, Propagation,
-    Resources, Seccomp, User,
+    AppArmor, ContainerConfig, ContainerId, Device, EXEC_OUTPUT_LIMIT, ExecOutput, Mount, NOW,
+    Propagation, Resources, SeLinux, Seccomp, User,
 };
 pub use error::{Error, ErrorKind, ImageFailure, Result};
+pub use feature::Feature;
 pub use hints::Hints;
 pub use image::{
     Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,

@@ -46,6 +46,8 @@ options! {
         /// `create_sandbox` returns as [`AttachTo`](crate::SandboxNetwork::AttachTo). Otherwise,
         /// and without root, all pods use the node's network: see [`Capabilities::network`].
         pod_network / with_pod_network: bool,
+        /// Rejects `host:` programs, which can read the node's files. Those that run already go on.
+        deny_host_programs / with_deny_host_programs: bool,
     }
 }
 

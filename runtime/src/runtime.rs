@@ -1,10 +1,11 @@
 use crate::{
-    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Hint, ImageService, PodStats,
-    PodView, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
+    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
+    PodStats, PodView, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     net::{SocketAddr, TcpStream},
     sync::Arc,
@@ -20,6 +21,8 @@ use std::{
 /// # Guarantees
 /// - Every verb may be repeated, also after an error or a dropped call; a repeated one does nothing twice.
 /// - When a verb has returned, the next view shows what it did.
+/// - What a config asks for is in force, or `create_sandbox`, `create`, `start` or `update` fails
+///   and names the field. Only CPU weights and `oom_score_adj` may be left out, with a notice.
 /// - Verbs that take something away succeed when it is gone already.
 /// - An exit is not forgotten before the container is removed, also over a restart of the agent if
 ///   [`Capabilities::adopts_after_restart`].
@@ -150,6 +153,11 @@ pub struct Capabilities {
     pub shared_pids: bool,
     /// Whether [`SandboxConfig::user_namespace`] is supported.
     pub user_namespaces: bool,
+    /// The features that it enforces, by the prefix of the image's name. The longest prefix counts.
+    /// Read it through [`supports`](Self::supports).
+    pub features: BTreeMap<String, BTreeSet<Feature>>,
+    /// Prefixes of image names that it rejects whatever `images` lists, each with the reason.
+    pub refused_images: BTreeMap<String, String>,
 }
 
 impl Capabilities {
@@ -168,6 +176,68 @@ impl Capabilities {
             images: vec![String::new()],
             shared_pids: false,
             user_namespaces: false,
+            features: BTreeMap::new(),
+            refused_images: BTreeMap::new(),
+        }
+    }
+
+    /// Declares the features of containers whose image starts with `prefix`, which may be empty.
+    #[must_use]
+    pub fn with_features(
+        mut self,
+        prefix: impl Into<String>,
+        features: impl IntoIterator<Item = Feature>,
+    ) -> Self {
+        self.features
+            .insert(prefix.into(), features.into_iter().collect());
+        self
+    }
+
+    /// Returns the features that the runtime declares for `image`, if it declares any.
+    pub fn declared_features(&self, image: &str) -> Option<&BTreeSet<Feature>> {
+        // Of two prefixes of one name, the longer sorts later
+        let mut all = self.features.iter();
+        let (_, features) = all.rfind(|(prefix, _)| image.starts_with(*prefix))?;
+        Some(features)
+    }
+
+    /// Returns whether containers of `image` can have `feature`.
+    ///
+    /// A runtime that declares no features is trusted to enforce or reject the basic settings
+    /// itself: all but `PodLimits`, `RecursiveReadOnly`, `AppArmor`, `SeLinux`, `UnmaskedProc` and
+    /// `StrictGroups`. `SharedPids` and `UserNamespace` always need their flags too.
+    pub fn supports(&self, image: &str, feature: Feature) -> bool {
+        let has_flag = match feature {
+            Feature::SharedPids => self.shared_pids,
+            Feature::UserNamespace => self.user_namespaces,
+            _ => true,
+        };
+        let declared = self.declared_features(image);
+        has_flag && declared.map_or(feature.is_assumed(), |all| all.contains(&feature))
+    }
+
+    /// Checks that containers of `image` can run and have all of `features`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] with the reason why the image is refused, or with the fields that
+    /// cannot be enforced.
+    pub fn check(
+        &self,
+        image: &str,
+        features: impl IntoIterator<Item = Feature>,
+    ) -> std::result::Result<(), ErrorKind> {
+        let mut refused = self.refused_images.iter();
+        if let Some((_, why)) = refused.find(|(prefix, _)| image.starts_with(*prefix)) {
+            return Err(ErrorKind::Unsupported(format!("the image {image}: {why}")));
+        }
+        let missing = features.into_iter().filter(|f| !self.supports(image, *f));
+        let missing: Vec<_> = missing.map(|feature| feature.to_string()).collect();
+        match missing.is_empty() {
+            true => Ok(()),
+            false => Err(ErrorKind::Unsupported(format!(
+                "{}: the runtime cannot enforce this for the image {image} on this node",
+                missing.join(", ")
+            ))),
         }
     }
 

@@ -1,4 +1,4 @@
-use crate::options::options;
+use crate::{Resources, options::options};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 /// A sandbox's name, chosen by the runtime; unique on the node and never used twice.
@@ -52,6 +52,9 @@ options! {
         user_namespace / with_user_namespace: Option<IdRange>,
         /// Whether any container of the pod is privileged.
         privileged / with_privileged: bool,
+        /// Limits for all containers together, and the pod's CPU weight among pods. Limits need
+        /// [`Feature::PodLimits`](crate::Feature). `oom_score_adj` is not used.
+        resources / with_resources: Resources,
     }
 }
 

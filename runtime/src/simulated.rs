@@ -6,7 +6,7 @@ pub use program::Program;
 
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerView, Error, ErrorKind, ExecOutput, Exit,
-    Hints, NetworkOwner, PodView, SandboxId, State,
+    Feature, Hints, NetworkOwner, PodView, SandboxId, State,
 };
 use images::Images;
 use luthier_env::{Env, Mono, Wall};
@@ -86,7 +86,8 @@ impl Simulated {
     pub fn new(env: Env) -> Self {
         let mut capabilities = Capabilities::new("simulated", NetworkOwner::Host)
             .with_shared_pids(true)
-            .with_user_namespaces(true);
+            .with_user_namespaces(true)
+            .with_features("", Feature::ALL.iter().copied());
         capabilities.exec = true;
         capabilities.tty = true;
         capabilities.port_forward = true;
@@ -111,6 +112,18 @@ impl Simulated {
     #[must_use]
     pub fn with_network(mut self, owner: NetworkOwner) -> Self {
         self.capabilities.network = owner;
+        self
+    }
+
+    /// Limits containers whose image starts with `prefix` to these features; others are rejected.
+    /// By default every feature is accepted.
+    #[must_use]
+    pub fn with_features(
+        mut self,
+        prefix: &str,
+        features: impl IntoIterator<Item = Feature>,
+    ) -> Self {
+        self.capabilities = self.capabilities.with_features(prefix, features);
         self
     }
 

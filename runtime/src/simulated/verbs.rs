@@ -120,6 +120,8 @@ impl ContainerRuntime for Simulated {
             let kind = ErrorKind::InvalidConfig(format!("unknown extension {key}"));
             return Err(Error::new(kind, "create", &config.name));
         }
+        let checked = self.capabilities.check(&config.image, config.features());
+        checked.map_err(|kind| Error::new(kind, "create", &config.name))?;
         let mut guard = self.inner.lock();
         let pods = &mut *guard;
         let uid = pods
