@@ -1,1 +1,34 @@
 //! Parsers for the small grammars of the Kubernetes API.
+//!
+//! Each grammar has one implementation here, shared by the API server that validates a value and
+//! the controller that acts on it, so the two cannot disagree.
+//!
+//! | module | grammar | compatible with |
+//! |---|---|---|
+//! | [`duration`] | `1h30m`, `-1.5s` | Go's `time.ParseDuration` |
+//! | [`cron`] | `*/5 8-18 * * mon-fri`, `@daily` | `robfig/cron` v3, as CronJobs use it |
+//!
+//! ```
+//! use luthier_apimachinery::{cron, duration};
+//!
+//! assert_eq!(duration::parse("1h30m")?.as_secs(), 5400);
+//!
+//! let schedule: cron::Schedule = "30 4 * * mon".parse()?;
+//! let next = schedule.next("2026-03-01T12:00:00Z".parse()?, &cron::time_zone("UTC")?);
+//! assert_eq!(next, Some("2026-03-02T04:30:00Z".parse()?));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Guarantees
+//! - Parsing takes time linear in the input and does not panic.
+//! - An [`Error`] has the text that Kubernetes reports for the same input.
+//! - Nothing here reads a clock.
+//!
+//! # Caveats
+//! Time zones other than UTC come from the machine's database, usually `/usr/share/zoneinfo`.
+
+pub mod cron;
+pub mod duration;
+mod error;
+
+pub use error::Error;
