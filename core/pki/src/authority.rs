@@ -4,12 +4,17 @@ use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber, SigningKey,
 };
+use ring::hkdf;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::time::Duration;
 
 /// Clocks of machines differ: certificates are good from a little before they are made.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 const TEN_YEARS: Duration = Duration::from_secs(3652 * 24 * 3600);
+/// The DER that precedes the 32-byte seed in an Ed25519 private key (RFC 8410, section 7).
+const ED25519_PKCS8_PREFIX: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
 
 /// A certificate authority: its certificate and its key.
 #[derive(Debug)]
@@ -29,17 +34,7 @@ impl Authority {
         let failed =
             |e: rcgen::Error| Error::new(ErrorKind::Crypto, "create authority", name).because(e);
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(rcgen::DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![
-            KeyUsagePurpose::DigitalSignature,
-            KeyUsagePurpose::KeyCertSign,
-            KeyUsagePurpose::CrlSign,
-        ];
+        let mut params = authority_params(name);
         limit(&mut params, env, TEN_YEARS, Wall(u64::MAX));
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
@@ -72,6 +67,34 @@ impl Authority {
             certificate,
             until,
         })
+    }
+
+    /// Derives the authority for the serving certificates of nodes.
+    ///
+    /// A node chooses the names in its serving certificate, so clients of the API must not trust
+    /// the issuer. The result is self-signed and has no chain to `self`. Its Ed25519 key is derived
+    /// from this authority's key with HKDF: every master computes the same certificate, and there
+    /// is no file to share or to back up.
+    ///
+    /// # Errors
+    /// `Crypto` when the key cannot be derived.
+    pub fn for_nodes(&self) -> Result<Self> {
+        let name = format!("luthier-node-ca-{}", &self.public_key_hash()[..16]);
+        let failed = || Error::new(ErrorKind::Crypto, "derive authority", &name);
+        let mut seed = [0; 32];
+        hkdf::Salt::new(hkdf::HKDF_SHA256, b"luthier")
+            .extract(self.issuer.key().serialized_der())
+            .expand(&[b"node serving authority"], hkdf::HKDF_SHA256)
+            .and_then(|derived| derived.fill(&mut seed))
+            .map_err(|_| failed())?;
+        let key_pem = der::pem("PRIVATE KEY", &[&ED25519_PKCS8_PREFIX[..], &seed].concat());
+        let key = KeyPair::from_pem(&key_pem).map_err(|e| failed().because(e))?;
+        let (mut params, validity) = (authority_params(&name), self.validity()?);
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        params.not_before = epoch + Duration::from_nanos(validity.from.0);
+        params.not_after = epoch + Duration::from_nanos(validity.until.0);
+        let certificate = params.self_signed(&key).map_err(|e| failed().because(e))?;
+        Self::from_pem(&certificate.pem(), &key_pem)
     }
 
     /// Its certificate as PEM: what clients trust (`ca.crt`).
@@ -200,6 +223,21 @@ impl Authority {
 pub(crate) fn hash(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().iter().map(|b| format!("{b:02x}")).collect()
+}
+
+fn authority_params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+    ];
+    params
 }
 
 fn limit(params: &mut CertificateParams, env: &Env, lifetime: Duration, end: Wall) {

@@ -33,6 +33,11 @@ pub struct Validity {
 }
 
 impl Validity {
+    /// Returns whether `now` is in the period. Certificates count whole seconds.
+    pub fn contains(&self, now: Wall) -> bool {
+        self.from <= now && now.0 / 1_000_000_000 <= self.until.0 / 1_000_000_000
+    }
+
     /// When to ask for the next one: after four fifths of its life.
     pub fn renew_at(&self) -> Wall {
         let life = self.until.0.saturating_sub(self.from.0);
@@ -65,6 +70,35 @@ impl Credentials {
     /// `Malformed` when a name is neither a DNS name nor an address.
     pub fn request(template: &Template) -> Result<(String, String)> {
         crate::request::create(template)
+    }
+
+    /// Returns the request and key kept in `path`, or creates them as [`request`](Self::request)
+    /// does and writes them there. A caller that is interrupted then asks again with the same key.
+    /// Remove the file once the certificate is saved.
+    ///
+    /// # Errors
+    /// `Io` when the file cannot be read or written, or as [`request`](Self::request).
+    pub fn request_in(path: &Path, template: &Template) -> Result<(String, String)> {
+        let kept = file::read(path)?.and_then(|pem| {
+            let (request, key) = pem.split_at(pem.find("-----BEGIN PRIVATE KEY-----")?);
+            let parsed = crate::SigningRequest::parse(request).ok()?;
+            let fits = parsed.subject == template.subject && parsed.names == template.names;
+            fits.then(|| (request.to_owned(), key.to_owned()))
+        });
+        if let Some(kept) = kept {
+            return Ok(kept);
+        }
+        let (request, key) = Self::request(template)?;
+        file::write(path, &(request.clone() + &key))?;
+        Ok((request, key))
+    }
+
+    /// Returns the DNS names and addresses of the first certificate.
+    ///
+    /// # Errors
+    /// `Malformed` when it cannot be read.
+    pub fn names(&self) -> Result<Vec<String>> {
+        read(&self.leaf()?, names)
     }
 
     /// What a file written by [`save`](Self::save) holds; nothing if there is none, or it is damaged.
@@ -152,6 +186,14 @@ impl Subject {
         read(certificate, |c| Self::from_name(c.subject()))
     }
 
+    /// Returns the subject and the validity of a certificate, without verifying it.
+    ///
+    /// # Errors
+    /// `Malformed` when it cannot be read.
+    pub fn with_validity(certificate: &CertificateDer<'_>) -> Result<(Self, Validity)> {
+        read(certificate, |c| (Self::from_name(c.subject()), validity(c)))
+    }
+
     pub(crate) fn from_name(name: &X509Name<'_>) -> Self {
         let text = |a: &x509_parser::x509::AttributeTypeAndValue<'_>| {
             a.as_str().unwrap_or_default().to_owned()
@@ -195,7 +237,8 @@ fn address(bytes: &[u8]) -> Option<String> {
 
 fn validity(certificate: &X509Certificate<'_>) -> Validity {
     let wall = |t: x509_parser::time::ASN1Time| {
-        Wall(u64::try_from(t.timestamp()).unwrap_or(0) * 1_000_000_000)
+        let seconds = u64::try_from(t.timestamp()).unwrap_or(0);
+        Wall(seconds.saturating_mul(1_000_000_000))
     };
     Validity {
         from: wall(certificate.validity().not_before),

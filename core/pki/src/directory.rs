@@ -82,6 +82,18 @@ impl Directory {
         &self.authority
     }
 
+    /// Returns the same folder with [`Authority::for_nodes`] as the issuer, for the serving
+    /// certificate of a node that runs on a master.
+    ///
+    /// # Errors
+    /// As [`Authority::for_nodes`].
+    pub fn for_nodes(&self) -> Result<Self> {
+        Ok(Self {
+            authority: Arc::new(self.authority.for_nodes()?),
+            ..self.clone()
+        })
+    }
+
     /// The key that signs service account tokens.
     pub fn token_key(&self) -> &Arc<TokenKey> {
         &self.token_key

@@ -31,8 +31,10 @@
 //!   system, also in a simulation: ring lets nobody choose it.
 //!
 //! # Caveats
-//! One authority signs servers and clients; extended key usage keeps them apart. There is no revocation list: a
-//! certificate is good until it expires.
+//! The cluster's authority signs the API's servers and all clients; extended key usage keeps them
+//! apart. Nodes choose their own names, so their serving certificates come from a second authority,
+//! [`Authority::for_nodes`]. Certificates last a year and authorities ten. There is no revocation
+//! list: a certificate is good until it expires.
 
 mod authority;
 mod credentials;
@@ -47,6 +49,7 @@ mod request;
 mod template;
 mod tls;
 mod token_key;
+mod unverified;
 
 pub use authority::Authority;
 pub use credentials::{Credentials, Validity};
@@ -57,5 +60,6 @@ pub use kubeconfig::{kubeconfig, kubeconfig_with_token};
 pub use master_keys::MasterKeys;
 pub use request::SigningRequest;
 pub use template::{Subject, Template};
-pub use tls::{ServerIdentity, client_config, provider, server_config};
+pub use tls::{ServerIdentity, client_config, provider, server_config, server_verifier};
 pub use token_key::TokenKey;
+pub use unverified::AnyServerCertificate;

@@ -2,7 +2,7 @@ use crate::{Credentials, Error, ErrorKind, Result};
 use luthier_env::{Env, Wall};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
-    client::ResolvesClientCert,
+    client::{ResolvesClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::{CryptoProvider, ring},
     server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
     sign::CertifiedKey,
@@ -170,6 +170,17 @@ pub fn client_config(
     })
 }
 
+/// Returns a verifier of server certificates that trusts the authorities in `authority_pem`.
+///
+/// # Errors
+/// `Malformed` when `authority_pem` holds no certificate.
+pub fn server_verifier(authority_pem: &str) -> Result<Arc<dyn ServerCertVerifier>> {
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots(authority_pem)?, provider())
+        .build()
+        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").because(e))?;
+    Ok(verifier)
+}
+
 /// The cryptography of every connection here, for a process that wants one for all: [`CryptoProvider::install_default`].
 #[expect(
     deprecated,
@@ -259,6 +270,40 @@ pub(crate) mod tests {
 
         let fooled = client_config(&env, other.certificate_pem(), None).unwrap();
         assert!(handshake(fooled, server).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_serving_certificate_is_not_trusted_by_clients_of_the_api() {
+        let (env, folder) = (Env::simulated(1), tempfile::tempdir().unwrap());
+        let pki = Directory::open(env.clone(), folder.path()).unwrap();
+        let (cluster, nodes) = (pki.authority(), pki.for_nodes().unwrap());
+        let template = Template::kubelet_server("n1", ["127.0.0.1"]);
+        let shown = nodes.identity("n1", &template).unwrap();
+        let server = server_config(&env, &shown, cluster.certificate_pem()).unwrap();
+        let trusting = |ca: &Authority| client_config(&env, ca.certificate_pem(), None).unwrap();
+        assert!(handshake(trusting(cluster), server.clone()).is_err());
+
+        env.sleep(Duration::from_secs(60)).await;
+        let other_master = Directory::open(env.clone(), folder.path()).unwrap();
+        let derived = other_master.authority().for_nodes().unwrap();
+        assert_eq!(derived.certificate(), nodes.authority().certificate());
+        handshake(trusting(&derived), server.clone()).unwrap();
+
+        let other_cluster = Authority::create(&env, "other").unwrap();
+        assert!(handshake(trusting(&other_cluster.for_nodes().unwrap()), server).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn any_server_certificate_accepts_an_unknown_issuer_and_a_wrong_name() {
+        let env = Env::simulated(1);
+        let [ours, theirs] = ["a", "b"].map(|name| Authority::create(&env, name).unwrap());
+        let shown = theirs.issue(&env, &Template::server("x", ["elsewhere"]));
+        let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
+        let server = server_config(&env, &shown, theirs.certificate_pem()).unwrap();
+        let mut client = client_config(&env, ours.certificate_pem(), None).unwrap();
+        let any = Arc::new(crate::AnyServerCertificate);
+        client.dangerous().set_certificate_verifier(any);
+        handshake(client, server).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
