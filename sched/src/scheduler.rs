@@ -160,3 +160,14 @@ pub enum Event {
     /// Something that this crate has no word for.
     Other(Arc<str>),
 }
+
+impl Event {
+    /// Returns whether a node's taints changed or it was uncordoned (`UpdateNodeTaint`).
+    ///
+    /// kube-scheduler requeues on this event for every plugin that registers for new nodes and has
+    /// no hint of its own for taints, because a new node is tainted until it is ready.
+    pub(crate) fn is_taint_update(&self) -> bool {
+        matches!(self, Event::NodeChanged { old, new }
+            if old.taints != new.taints || old.unschedulable && !new.unschedulable)
+    }
+}

@@ -110,7 +110,8 @@ impl Dispatcher {
         &self.profiles.each[self.profile(pod)].name
     }
 
-    /// The panic since this was asked last, if there was one.
+    /// Returns the panic of the latest call, if it had one. A panic never outlives the next call, so
+    /// it cannot be blamed on another pod.
     pub(crate) fn take_fault(&mut self) -> Option<String> {
         self.fault.take()
     }
@@ -133,6 +134,7 @@ impl Dispatcher {
         pod: &PodUid,
         call: impl FnOnce(&mut dyn Scheduler) -> T,
     ) -> Result<T, String> {
+        self.fault = None;
         let profile = self.profile(pod);
         let result = catch_unwind(AssertUnwindSafe(|| call(&mut *self.schedulers[profile])));
         self.catch(result).inspect_err(|fault| {

@@ -44,6 +44,7 @@ impl FilterPlugin for NodeDeclaredFeatures {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(_) => true,
             Event::NodeChanged { old, new } => old.features != new.features,
             Event::Changed { old } => old.features != pod.features,

@@ -169,6 +169,7 @@ impl FilterPlugin for DynamicResources {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
+            _ if event.is_taint_update() => true,
             Event::DevicesChanged | Event::NodeAdded(_) => true,
             Event::NodeChanged { old, new } => old.labels != new.labels,
             Event::DeviceClaimChanged(claim) => {

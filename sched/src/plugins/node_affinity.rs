@@ -115,6 +115,7 @@ impl FilterPlugin for NodeAffinity {
         let added = |node| self.added.as_ref().is_none_or(|s| s.matches(node));
         let matches = |node| selector.is_none_or(|s| s.matches(node));
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(node) => added(node) && matches(node),
             Event::NodeChanged { old, new } => {
                 let opened = !matches(old) || !added(old);

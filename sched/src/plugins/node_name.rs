@@ -40,6 +40,6 @@ impl FilterPlugin for NodeName {
     }
 
     fn may_help(&self, _pod: &PodInfo, event: &Event) -> bool {
-        matches!(event, Event::NodeAdded(_))
+        matches!(event, Event::NodeAdded(_)) || event.is_taint_update()
     }
 }

@@ -63,6 +63,7 @@ impl FilterPlugin for NodePorts {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(_) => true,
             Event::PodRemoved(other) => collide(pod, other),
             _ => false,

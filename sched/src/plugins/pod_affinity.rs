@@ -225,6 +225,7 @@ impl FilterPlugin for InterPodAffinity {
         };
         let mut terms = pod.near.iter().chain(&pod.apart);
         match event {
+            _ if event.is_taint_update() => true,
             Event::PodPlaced(other) => near(other),
             Event::PodRemoved(other) => apart(other),
             Event::PodResized { old, new } => !near(old) && near(new) || apart(old) && !apart(new),

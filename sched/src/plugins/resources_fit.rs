@@ -223,6 +223,7 @@ impl FilterPlugin for NodeResourcesFit {
             wanted(pod).any(|(name, _)| amount_of(more, name) > amount_of(less, name))
         };
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(node) => fits(node),
             Event::NodeChanged { old, new } => {
                 let (old, more) = (&old.allocatable, &new.allocatable);

@@ -21,8 +21,8 @@ struct World {
     queue: Queue,
     pods: BTreeMap<String, Pod>,
     placed: BTreeMap<PodUid, NodeId>,
-    /// Taken from the queue, and what was decided.
-    flying: Vec<(Arc<PodInfo>, Result<NodeId, Rejection>)>,
+    /// Pods in flight, each with the best nodes at the time of its decision.
+    flying: Vec<(Arc<PodInfo>, Result<Vec<NodeId>, Rejection>)>,
 }
 
 /// What happens to pods and nodes, and after each step who stands where in the queue.
@@ -161,7 +161,7 @@ impl World {
             .schedule(std::slice::from_ref(&pod), &self.cluster)
         {
             Decision::Wait(why) => Err(why),
-            _ => Ok(self.best(&pod)[0]),
+            _ => Ok(self.best(&pod)),
         };
         self.flying.push((pod, decision));
         json!({ "pod": name, "attempts": attempt.number })
@@ -184,8 +184,8 @@ impl World {
     fn finish(&mut self, which: usize) -> Value {
         let (pod, decision) = self.flying.remove(which);
         match decision {
-            Ok(node) => {
-                let best = self.best(&pod);
+            Ok(best) => {
+                let node = best[0];
                 let names: Vec<_> = best.iter().map(|n| self.cluster.name(*n)).collect();
                 let got = json!({
                     "result": "bound", "node": self.cluster.name(node), "best": names,

@@ -150,7 +150,6 @@ impl Ledger {
             return;
         }
         let pods: Vec<_> = round.pods.iter().map(|a| a.pod.clone()).collect();
-        self.scheduler.take_fault(); // not this gang's
         if let Decision::Group(nodes) = self.scheduler.schedule(&pods, &self.cluster)
             && nodes.len() == pods.len()
         {
@@ -162,7 +161,6 @@ impl Ledger {
 
     /// Decides for the next pod of a round, or concludes it.
     pub(super) fn advance(&mut self, now: Mono, mut round: Round) {
-        self.scheduler.take_fault(); // not this pod's
         let Some(Attempt { pod, .. }) = round.pods.get(round.verdicts.len()) else {
             self.end_trial(&mut round);
             return self.conclude(now, round);
@@ -179,7 +177,6 @@ impl Ledger {
             return;
         };
         if let Some(Asked { ticket, nodes }) = round.asked.take() {
-            self.scheduler.take_fault(); // not this pod's
             let cluster = round.trial.as_ref().unwrap_or(&self.cluster);
             if let Some((_, name)) = nodes.iter().find(|(id, name)| cluster.name(*id) != name) {
                 answer = Err(super::node_gone(name));

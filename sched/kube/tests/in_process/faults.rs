@@ -273,6 +273,41 @@ async fn a_panic_over_another_pod_does_not_fail_the_next_gang() {
     );
 }
 
+/// Accepts a gang whole, and panics whenever a reservation is released.
+#[derive(Debug)]
+struct PanicsOnEveryRelease;
+
+impl Scheduler for PanicsOnEveryRelease {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        FirstFit.schedule(pods, cluster)
+    }
+
+    fn release(&mut self, _: &PodUid, _: NodeId, _: &mut Snapshot) {
+        panic!("in release");
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        FirstFit.explain(pod, cluster)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_while_ending_a_gang_trial_does_not_fail_the_first_binding() {
+    let profiles = Profiles::only(DEFAULT_SCHEDULER, || PanicsOnEveryRelease);
+    let w = World::with(Env::simulated(1), profiles.with_pod_groups(true)).await;
+    w.node("n1", "2").await;
+    w.group("job", 2).await;
+    let begun = w.env.now();
+    w.member("a", "1").await;
+    w.member("b", "1").await;
+    w.bound("a").await;
+    w.bound("b").await;
+    assert!(
+        w.env.now() - begun < Duration::from_secs(1),
+        "a member backed off"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_binding_is_in_flight_once_it_has_its_volume() {
     let w = World::bare(Env::simulated(1), |_| true).await;

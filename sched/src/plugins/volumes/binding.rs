@@ -305,6 +305,7 @@ impl FilterPlugin for VolumeBinding {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(_) | Event::StorageChanged => true,
             Event::NodeChanged { old, new } => old.labels != new.labels,
             Event::ClaimChanged(claim) => uses(pod, claim),

@@ -79,6 +79,7 @@ impl FilterPlugin for VolumeRestrictions {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
+            _ if event.is_taint_update() => true,
             Event::NodeAdded(_) => true,
             Event::PodRemoved(other) => disks_conflict(pod, other) || shared(pod, other),
             Event::ClaimChanged(claim) => uses(pod, claim),
