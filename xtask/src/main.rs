@@ -5,8 +5,10 @@ mod changes;
 mod conformance;
 mod contract;
 mod features;
+mod fuzz;
 mod golden;
 mod kinds;
+mod simulate;
 mod sweep;
 mod test;
 mod tools;
@@ -37,6 +39,16 @@ const COMMANDS: &[Command] = &[
         "sweep",
         "the store's simulator over many seeds: sweep FIRST..END [--threads N] [--log FILE], sweep SEED",
         sweep::run,
+    ),
+    Command(
+        "simulate",
+        "histories of a whole cluster under faults: simulate FIRST..END [--threads N], simulate SEED",
+        simulate::run,
+    ),
+    Command(
+        "fuzz",
+        "a cargo-fuzz target of the request decoders: fuzz TARGET [SECONDS]",
+        fuzz::run,
     ),
     Command(
         "contract",

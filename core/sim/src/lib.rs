@@ -27,4 +27,4 @@ mod world;
 
 pub use digest::digest;
 pub use network::{Link, Network};
-pub use world::{World, run};
+pub use world::{World, run, run_reporting_panics};

@@ -1,0 +1,250 @@
+//! Two masters on one store and three nodes, each of which can crash and start again.
+
+use crate::{
+    faults::Faults,
+    faulty_store::FaultyStore,
+    lock,
+    model::SharedModel,
+    transport::{COLLECTOR_PREFIX, Endpoint, Transport},
+};
+use kube::Client;
+use luthier::{
+    Leading, Role,
+    apiserver::{ApiServer, Identity},
+    controllers::Options,
+    core::{Observer, Outcome},
+    env::{Cancel, Env, Mono},
+    kube::{Informers, ObjectKey},
+    kubelet::{Kubelet, Machine},
+    runtime::{Program, Simulated},
+    sched_kube::Profiles,
+    sim::{Network, World},
+    store::Store,
+};
+use std::{
+    future::pending,
+    net::Ipv4Addr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+pub(crate) const MASTERS: usize = 2;
+pub(crate) const NODES: usize = 3;
+/// The name of the API servers' side of every link in the network.
+pub(crate) const API: &str = "api";
+
+const COLLECTOR_LOOP: &str = "garbage-collector-controller";
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+/// Short enough for a partition of a node to end in evictions.
+const NODE_GRACE_PERIOD: Duration = Duration::from_secs(25);
+const TOLERATION_SECONDS: i64 = 10;
+/// Delay before a process that failed to start is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) struct Cluster {
+    shared: Shared,
+    masters: [Option<Env>; MASTERS],
+    agents: [Option<Env>; NODES],
+    runtimes: [Option<(Env, Simulated)>; NODES],
+    /// Makes the random streams of each process differ from its predecessors'.
+    starts: u64,
+}
+
+/// The parts that outlive every process.
+#[derive(Clone)]
+struct Shared {
+    env: Env,
+    network: Network,
+    store: Arc<dyn Store>,
+    faults: Faults,
+    model: SharedModel,
+    transport: Transport,
+}
+
+impl Cluster {
+    pub(crate) fn start(world: &World, store: Arc<dyn Store>, model: SharedModel) -> Self {
+        let env = world.env.clone();
+        let faults = Faults::new(env.clone());
+        let mut cluster = Self {
+            shared: Shared {
+                transport: Transport::new(env.clone(), faults.clone(), model.clone()),
+                network: world.network.clone(),
+                env,
+                store,
+                faults,
+                model,
+            },
+            masters: Default::default(),
+            agents: Default::default(),
+            runtimes: Default::default(),
+            starts: 0,
+        };
+        let now = world.env.now();
+        (0..MASTERS).for_each(|master| cluster.restart_master(master, false, now));
+        (0..NODES).for_each(|node| cluster.restart_node(node, true, now));
+        cluster
+    }
+
+    /// Returns the clients of a master and a node. The first one has the master's watches.
+    pub(crate) fn client_names(master: usize, node: usize) -> [String; 3] {
+        [
+            format!("master-{master}"),
+            format!("{COLLECTOR_PREFIX}-{master}"),
+            format!("node-{node}"),
+        ]
+    }
+
+    pub(crate) fn admin(&self) -> Client {
+        self.shared.client("user", Identity::admin(), None)
+    }
+
+    pub(crate) fn network(&self) -> Network {
+        self.shared.network.clone()
+    }
+
+    pub(crate) fn faults(&self) -> &Faults {
+        &self.shared.faults
+    }
+
+    /// Kills a master and starts it again at `at`.
+    pub(crate) fn restart_master(&mut self, master: usize, power_cut: bool, at: Mono) {
+        let env = self.new_process();
+        if let Some(old) = self.masters[master].replace(env.clone()) {
+            old.kill();
+        }
+        if let Some(endpoint) = self.shared.transport.remove(master) {
+            endpoint.close(power_cut);
+        }
+        let work = self.shared.clone().run_master(env.clone(), master, at);
+        env.spawn("master", work).detach();
+    }
+
+    /// Kills an agent, with its containers if `reboot`, and starts it again at `at`.
+    pub(crate) fn restart_node(&mut self, node: usize, reboot: bool, at: Mono) {
+        let (env, machine) = (self.new_process(), self.new_process());
+        if let Some(old) = self.agents[node].replace(env.clone()) {
+            old.kill();
+        }
+        if reboot && let Some((old, _)) = self.runtimes[node].take() {
+            old.kill();
+        }
+        let (_, runtime) =
+            self.runtimes[node].get_or_insert_with(|| (machine.clone(), runtime(machine)));
+        let work = (self.shared.clone()).run_agent(env.clone(), node, runtime.clone(), at);
+        env.spawn("agent", work).detach();
+    }
+
+    /// Ends every process, so that the history's memory is freed.
+    pub(crate) fn kill(self) {
+        let machines = self.runtimes.into_iter().flatten().map(|(env, _)| env);
+        let processes = self.masters.into_iter().chain(self.agents).flatten();
+        processes.chain(machines).for_each(|env| env.kill());
+        (0..MASTERS).for_each(|master| drop(self.shared.transport.remove(master)));
+    }
+
+    fn new_process(&mut self) -> Env {
+        self.starts += 1;
+        let name = format!("process {}", self.starts);
+        self.shared.env.node(&name, None)
+    }
+}
+
+impl Shared {
+    fn client(&self, name: &str, identity: Identity, master: Option<usize>) -> Client {
+        let client = self.transport.client(name, identity, master);
+        self.network.client(name, API, client)
+    }
+
+    async fn run_master(self, env: Env, master: usize, at: Mono) {
+        env.sleep_until(at).await;
+        let store = FaultyStore::new(env.clone(), self.store.clone(), self.faults.clone(), master);
+        let store = Arc::new(store);
+        let api = loop {
+            let builder = ApiServer::builder(env.clone(), store.clone())
+                .with_default_toleration_seconds(TOLERATION_SECONDS, TOLERATION_SECONDS);
+            match builder.build().await {
+                Ok(api) => break api,
+                Err(error) => lock(&self.model).trace(format_args!("master {master}: {error}")),
+            }
+            env.sleep(RESTART_DELAY).await;
+        };
+        self.transport.add(master, Endpoint::new(api));
+
+        let [name, collector_name, _] = Cluster::client_names(master, 0);
+        let controllers = Identity::new("system:kube-controller-manager").group("system:masters");
+        let client = self.client(&name, controllers.clone(), Some(master));
+        let informers = Informers::new(env.clone(), client.clone());
+        let holder = env.rng("holder").uuid();
+        let elected = |role, client| {
+            Leading::new(env.clone(), role, client, informers.clone())
+                .with_election(&holder, LEASE_DURATION)
+                .with_observer(Some(self.observer(master)))
+        };
+        let loops = |names: &[&str]| {
+            let options = Options::default().with_node_monitor_grace_period(NODE_GRACE_PERIOD);
+            Role::Controllers(options.with_controllers(names.iter().copied()), None)
+        };
+        // The collector has a client of its own, so that its deletions can be told from others.
+        let collector = self.client(&collector_name, controllers, Some(master));
+        let scheduler = self.client(&name, Identity::new("system:kube-scheduler"), Some(master));
+        let components = [
+            elected(loops(&["*", &format!("-{COLLECTOR_LOOP}")]), client),
+            elected(loops(&[COLLECTOR_LOOP]), collector)
+                .with_lease(ObjectKey::new("kube-system", "collector")),
+            elected(Role::Scheduler(Profiles::default()), scheduler),
+        ];
+        for component in components {
+            env.spawn("component", component.run(Cancel::new()))
+                .detach();
+        }
+    }
+
+    async fn run_agent(self, env: Env, node: usize, runtime: Simulated, at: Mono) {
+        env.sleep_until(at).await;
+        let [.., name] = Cluster::client_names(0, node);
+        let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
+        let client = self.client(&name, identity, None);
+        let _kubelet = loop {
+            let builder = Kubelet::builder(env.clone(), client.clone(), Arc::new(runtime.clone()))
+                .node_name(&name)
+                .addresses([Ipv4Addr::new(192, 0, 2, node as u8 + 1).into()])
+                .machine(Machine::simulated(64_000, 64 << 30, 110))
+                .events(false);
+            match builder.start().await {
+                Ok(kubelet) => break kubelet,
+                Err(error) => lock(&self.model).trace(format_args!("{name}: {error}")),
+            }
+            env.sleep(RESTART_DELAY).await;
+        };
+        pending::<()>().await;
+    }
+
+    fn observer(&self, master: usize) -> Observer {
+        let model = self.model.clone();
+        Arc::new(move |reconciled| {
+            let (name, key) = (reconciled.name, reconciled.key);
+            match reconciled.outcome {
+                Outcome::Done => {}
+                Outcome::Panic(text) => lock(&model).fail(format!("{name} panicked: {text}")),
+                other => lock(&model).trace(format_args!("{master}/{name} {key:?}: {other:?}")),
+            }
+        })
+    }
+}
+
+/// Returns a runtime in which Jobs' containers exit, one in five with an error, and all others run.
+fn runtime(env: Env) -> Simulated {
+    let rng = Mutex::new(env.rng("programs"));
+    Simulated::new(env).with_programs(move |config| {
+        let mut rng = lock(&rng);
+        let stop_time = Duration::from_millis(rng.below(3_000));
+        let program = Program::new().with_stop(Some((stop_time, 143)));
+        match config.image.as_str().contains("batch") {
+            true => {
+                let run_time = Duration::from_millis(rng.below(15_000));
+                program.with_exit(run_time, i32::from(rng.below(5) == 0))
+            }
+            false => program,
+        }
+    })
+}

@@ -1,0 +1,129 @@
+//! Seeded histories of a whole cluster: random user actions under random faults, in virtual time.
+//!
+//! `docs/simulation.md` lists the actions, the faults and the invariants.
+
+mod cluster;
+mod convergence;
+mod faults;
+mod faulty_store;
+mod history;
+mod manifests;
+mod model;
+mod safety;
+mod transport;
+mod user;
+
+use clap::Parser;
+use history::{Failure, Summary};
+use std::{
+    num::NonZeroUsize,
+    ops::Range,
+    process::ExitCode,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Run seeded histories of a whole cluster and check their invariants
+#[derive(Parser)]
+struct Args {
+    /// A range such as 0..10000, or one seed, whose trace is printed
+    #[arg(value_parser = parse_seeds)]
+    seeds: Range<u64>,
+    /// Number of histories to run at once [default: one for each core]
+    #[arg(long)]
+    threads: Option<NonZeroUsize>,
+}
+
+fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
+    let number = |text: &str| {
+        let parsed = text.parse::<u32>().map(u64::from);
+        parsed.map_err(|e| format!("expected SEED or FIRST..END: {e}"))
+    };
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => number(first)?..number(end)?,
+        None => number(text)?..number(text)? + 1,
+    };
+    match seeds.is_empty() {
+        true => Err("the range is empty".to_owned()),
+        false => Ok(seeds),
+    }
+}
+
+fn main() -> ExitCode {
+    let Args { seeds, threads } = Args::parse();
+    let traced = seeds.end - seeds.start == 1;
+    let threads = threads.or_else(|| std::thread::available_parallelism().ok());
+    let (total, failures) = sweep(seeds, threads.map_or(1, NonZeroUsize::get), traced);
+    println!("{} failed; {total}", failures.len());
+    match failures.is_empty() {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::FAILURE,
+    }
+}
+
+/// Runs every seed, and prints each failure when it happens.
+fn sweep(seeds: Range<u64>, threads: usize, traced: bool) -> (Summary, Vec<Failure>) {
+    let seeds = Mutex::new(seeds);
+    let results = Mutex::new((Summary::default(), vec![]));
+    let next_seed = || lock(&seeds).next();
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some(seed) = next_seed() {
+                    match history::run(seed, traced) {
+                        Ok(summary) => lock(&results).0.add(&summary),
+                        Err(failure) => {
+                            println!("{failure}");
+                            lock(&results).1.push(failure);
+                        }
+                    }
+                }
+            });
+        }
+    });
+    results.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_invariants_hold(seeds: Range<u64>) {
+        let (total, failures) = sweep(seeds, 1, false);
+        assert!(failures.is_empty(), "{} seeds failed", failures.len());
+        assert!(total.actions > 0 && total.faults > 0 && total.collected > 0);
+    }
+
+    #[test]
+    fn invariants_hold_for_seeds_0_to_50() {
+        assert_invariants_hold(0..50);
+    }
+
+    #[test]
+    fn invariants_hold_for_seeds_50_to_100() {
+        assert_invariants_hold(50..100);
+    }
+
+    #[test]
+    fn invariants_hold_for_seeds_100_to_150() {
+        assert_invariants_hold(100..150);
+    }
+
+    #[test]
+    fn invariants_hold_for_seeds_150_to_200() {
+        assert_invariants_hold(150..200);
+    }
+
+    #[test]
+    fn same_seed_gives_same_history() {
+        let digest = |seed| history::run(seed, false).map(|s| s.digest).unwrap();
+        assert_eq!(digest(1), digest(1));
+        assert_ne!(digest(1), digest(2));
+    }
+}

@@ -1,0 +1,279 @@
+//! The true state of the cluster, read from the store's change log and not through the API.
+
+use crate::{lock, safety::Safety};
+use futures::StreamExt;
+use http::Method;
+use luthier::{
+    env::{Env, Mono},
+    store::{Event, EventKind, Keys, Store, WatchRequest},
+};
+use serde::Deserialize;
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex},
+};
+
+pub(crate) type SharedModel = Arc<Mutex<Model>>;
+
+/// The parts of an object that the invariants read.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Object {
+    pub(crate) api_version: String,
+    pub(crate) kind: String,
+    pub(crate) metadata: Metadata,
+    #[serde(default)]
+    pub(crate) spec: Value,
+    #[serde(default)]
+    pub(crate) status: Value,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Metadata {
+    pub(crate) name: String,
+    pub(crate) namespace: String,
+    pub(crate) uid: String,
+    pub(crate) generation: i64,
+    pub(crate) deletion_timestamp: Option<String>,
+    pub(crate) finalizers: Vec<String>,
+    pub(crate) owner_references: Vec<OwnerReference>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct OwnerReference {
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+}
+
+impl Object {
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(crate) fn has_finalizer(&self, name: &str) -> bool {
+        self.metadata.finalizers.iter().any(|f| f == name)
+    }
+
+    pub(crate) fn has_condition(&self, name: &str) -> bool {
+        let mut conditions = self.status["conditions"].as_array().into_iter().flatten();
+        conditions.any(|c| c["type"] == name && c["status"] == "True")
+    }
+
+    /// Returns whether this is a pod that has not ended and is not being deleted.
+    pub(crate) fn is_active_pod(&self) -> bool {
+        let ended = matches!(self.status["phase"].as_str(), Some("Succeeded" | "Failed"));
+        self.kind == "Pod" && !ended && !self.is_terminating()
+    }
+
+    /// Returns whether `reference`, found in `dependent`, names this object in every coordinate.
+    pub(crate) fn is_named_by(&self, reference: &OwnerReference, dependent: &Object) -> bool {
+        let Metadata {
+            name,
+            namespace,
+            uid,
+            ..
+        } = &self.metadata;
+        (&self.kind, name, uid) == (&reference.kind, &reference.name, &reference.uid)
+            && (namespace.is_empty() || *namespace == dependent.metadata.namespace)
+    }
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Metadata {
+            name,
+            namespace,
+            uid,
+            ..
+        } = &self.metadata;
+        write!(f, "{} {namespace}/{name} ({uid:.6})", self.kind)
+    }
+}
+
+/// All objects but Leases and Events, by uid.
+#[derive(Debug, Default)]
+pub(crate) struct Objects(BTreeMap<String, Object>);
+
+impl Objects {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Object> {
+        self.0.values()
+    }
+
+    pub(crate) fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Object> {
+        self.iter().filter(move |object| object.kind == kind)
+    }
+
+    pub(crate) fn owner(&self, reference: &OwnerReference, dependent: &Object) -> Option<&Object> {
+        let owner = self.0.get(&reference.uid);
+        owner.filter(|owner| owner.is_named_by(reference, dependent))
+    }
+
+    pub(crate) fn dependents<'a>(&'a self, owner: &'a Object) -> impl Iterator<Item = &'a Object> {
+        self.iter().filter(|object| {
+            let mut references = object.metadata.owner_references.iter();
+            references.any(|reference| owner.is_named_by(reference, object))
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Model {
+    env: Env,
+    traced: bool,
+    revision: u64,
+    objects: Objects,
+    /// The uid at each `resource/namespace/name`.
+    uids: BTreeMap<String, String>,
+    safety: Safety,
+    last_write: (Mono, String),
+}
+
+impl Model {
+    /// Returns a model that follows `store` from now on.
+    pub(crate) async fn follow(env: &Env, store: &dyn Store, traced: bool) -> SharedModel {
+        let request = WatchRequest::new(Keys::prefix("/registry/"));
+        let mut changes = store.watch(request).await.expect("the store is in memory");
+        let model = Arc::new(Mutex::new(Self {
+            env: env.clone(),
+            traced,
+            revision: 0,
+            objects: Objects::default(),
+            uids: BTreeMap::new(),
+            safety: Safety::default(),
+            last_write: (env.now(), String::new()),
+        }));
+        let shared = model.clone();
+        let follow = async move {
+            while let Some(Ok(changes)) = changes.next().await {
+                let mut model = lock(&shared);
+                model.revision = changes.revision.0;
+                changes.events.iter().for_each(|event| model.apply(event));
+            }
+            lock(&shared).fail("the model's watch of the store ended".to_owned());
+        };
+        env.spawn("model", follow).detach();
+        model
+    }
+
+    pub(crate) fn objects(&self) -> &Objects {
+        &self.objects
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub(crate) fn collected(&self) -> u64 {
+        self.safety.collected()
+    }
+
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.safety.violation()
+    }
+
+    pub(crate) fn fail(&mut self, violation: String) {
+        self.safety.fail(violation);
+    }
+
+    /// Returns the time and subject of the latest write or write request.
+    pub(crate) fn last_write(&self) -> (Mono, &str) {
+        (self.last_write.0, &self.last_write.1)
+    }
+
+    pub(crate) fn trace(&self, line: fmt::Arguments<'_>) {
+        if self.traced {
+            println!("{:9.3} {line}", self.env.now().0.as_secs_f64());
+        }
+    }
+
+    /// Records that the user is about to delete an object.
+    pub(crate) fn note_user_deletion(&mut self, uid: &str) {
+        self.safety.note_user_deletion(uid);
+    }
+
+    /// Records that the garbage collector's deletion of an object succeeded.
+    pub(crate) fn note_collected(&mut self, uid: String) {
+        self.safety.note_collected(uid);
+    }
+
+    /// Forgets the retention policies that StatefulSets had before their present ones.
+    pub(crate) fn settle_retention(&mut self) {
+        self.safety.settle_retention(&self.objects);
+    }
+
+    /// Records a request, and returns the uid of the object at `path` if it is not terminating.
+    pub(crate) fn note_request(
+        &mut self,
+        client: &str,
+        method: &Method,
+        path: &str,
+    ) -> Option<String> {
+        let is_heartbeat = path.contains("/leases")
+            || client.starts_with("node") && path.starts_with("/api/v1/nodes/");
+        if method.is_safe() || is_heartbeat {
+            return None;
+        }
+        self.last_write = (self.env.now(), format!("{client}: {method} {path}"));
+        self.trace(format_args!("  {}", self.last_write.1));
+        let [name, resource, namespace] = *path.rsplit('/').take(3).collect::<Vec<_>>() else {
+            return None;
+        };
+        let uid = self.uids.get(&format!("{resource}/{namespace}/{name}"))?;
+        (!self.objects.0[uid].is_terminating()).then(|| uid.clone())
+    }
+
+    fn apply(&mut self, event: &Event) {
+        // Keys are /registry/GROUP/RESOURCE/[NAMESPACE/]NAME.
+        let key = String::from_utf8_lossy(&event.kv.key);
+        let Some(key) = key.splitn(4, '/').nth(3) else {
+            return;
+        };
+        if key.starts_with("leases/") || key.starts_with("events/") {
+            return;
+        }
+        let new = match event.kind {
+            EventKind::Delete => None,
+            EventKind::Put => serde_json::from_slice::<Object>(&event.kv.value).ok(),
+        };
+        let old_uid = match &new {
+            Some(new) => self.uids.insert(key.to_owned(), new.metadata.uid.clone()),
+            None => self.uids.remove(key),
+        };
+        let old = old_uid.and_then(|uid| self.objects.0.remove(&uid));
+        if let Some(new) = &new {
+            self.objects.0.insert(new.metadata.uid.clone(), new.clone());
+        }
+        if !key.starts_with("nodes/") {
+            self.last_write = (self.env.now(), format!("a change of {key}"));
+        }
+        self.trace_change(old.as_ref(), new.as_ref());
+        let was_safe = self.safety.violation().is_none();
+        (self.safety).check(&self.objects, old.as_ref(), new.as_ref());
+        if was_safe && let Some(violation) = self.safety.violation() {
+            self.trace(format_args!("VIOLATION {violation}"));
+        }
+    }
+
+    fn trace_change(&self, old: Option<&Object>, new: Option<&Object>) {
+        match (old, new) {
+            _ if !self.traced => {}
+            (_, Some(new)) => {
+                let references = new.metadata.owner_references.iter();
+                let owners: Vec<_> = references.map(|r| format!("{:.6}", r.uid)).collect();
+                self.trace(format_args!(
+                    "{} {new} owners={owners:?} finalizers={:?} terminating={} {}",
+                    if old.is_some() { "update" } else { "create" },
+                    new.metadata.finalizers,
+                    new.is_terminating(),
+                    new.status["phase"].as_str().unwrap_or_default(),
+                ));
+            }
+            (Some(old), None) => self.trace(format_args!("delete {old}")),
+            (None, None) => {}
+        }
+    }
+}
