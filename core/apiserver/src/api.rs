@@ -214,6 +214,21 @@ impl Builder {
         self
     }
 
+    /// Makes the dialer trust the serving certificates that `cluster` and
+    /// [`Authority::for_nodes`](luthier_pki::Authority::for_nodes) issue. Call it after
+    /// [`with_dialer`](Self::with_dialer).
+    ///
+    /// # Errors
+    /// When the authority for nodes cannot be derived.
+    pub fn with_node_authority(
+        mut self,
+        cluster: &luthier_pki::Authority,
+    ) -> luthier_pki::Result<Self> {
+        let wrap = |dialer| crate::nodes::Trusting::wrap(dialer, cluster);
+        self.dialer = self.dialer.take().map(wrap).transpose()?;
+        Ok(self)
+    }
+
     /// The port at which pods reach the API behind the service `kubernetes`: 6443 unless changed.
     pub fn with_port(mut self, port: u16) -> Self {
         self.port = port;
@@ -356,6 +371,8 @@ impl Builder {
 mod endpoints_tests;
 #[cfg(test)]
 mod fixture;
+#[cfg(test)]
+mod guard_tests;
 #[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]

@@ -37,8 +37,14 @@ pub(crate) fn prepare(write: &Write<'_>, now: &str, new: &mut Tree) {
                 new.graft(status, field, old, class);
             }
         }
-        (("", "pods"), "ephemeralcontainers", Some(old)) => debug(new, old),
-        (("", "pods"), "resize", Some(old)) => resize(new, old),
+        // Dynamic kubelet configuration is gone; only a node that has the field keeps it.
+        (("", "nodes"), "", old)
+            if old.is_none_or(|old| old.path(&["spec", "configSource"]).is_none()) =>
+        {
+            if let Some(spec) = new.path(&["spec"]) {
+                new.remove(spec, "configSource");
+            }
+        }
         (("", "persistentvolumeclaims"), "", _) => data_source(new),
         (("batch", "jobs"), "", None) if creates => {
             job_labels(new);
@@ -49,34 +55,30 @@ pub(crate) fn prepare(write: &Write<'_>, now: &str, new: &mut Tree) {
         (("certificates.k8s.io", "certificatesigningrequests"), "", None) if creates => {
             requestor(new, who);
         }
-        (("certificates.k8s.io", "certificatesigningrequests"), "status" | "approval", old) => {
-            if let Some(old) = old {
-                condition_times(new, old, now);
-                if write.subresource == "approval" {
-                    keep_all_but(new, old, "status", "conditions");
-                }
+        (
+            ("certificates.k8s.io", "certificatesigningrequests"),
+            part @ ("status" | "approval"),
+            Some(old),
+        ) => {
+            if part == "status" {
+                keep_decision(new, old);
             }
+            condition_times(new, old, now);
         }
         _ => {}
     }
 }
 
-/// Makes the object its predecessor again, but for one field of `part`, and what of its metadata it may change.
-fn keep_all_but(new: &mut Tree, old: &Tree, part: &str, field: &str) {
-    let value = new.path(&[part, field]);
-    let kept = value.map(|value| new.bytes_at(value));
-    let root = new.root();
-    for name in ["spec", "status"] {
-        match old.path(&[name]) {
-            Some(value) => new.graft(root, name, old, value),
-            None => new.set(root, name, New::Object),
-        };
-    }
-    let part = new.object_at(root, part);
-    new.remove(part, field);
-    if let Some(kept) = kept {
-        let copied = new.set_json(part, field, &kept);
-        debug_assert!(copied.is_ok(), "a tree writes JSON");
+/// Keeps a signer from rewording the conditions that an approver wrote.
+fn keep_decision(new: &mut Tree, old: &Tree) {
+    let find = |tree: &Tree, kind: &str| {
+        let mut all = tree.items(tree.path(&["status", "conditions"])?);
+        all.find(|at| tree.text(*at, &["type"]) == kind)
+    };
+    for kind in ["Approved", "Denied"] {
+        if let (Some(is), Some(was)) = (find(new, kind), find(old, kind)) {
+            new.replace_with(is, old, was);
+        }
     }
 }
 
@@ -223,7 +225,7 @@ pub(crate) fn app_armor_profile(note: &str) -> Option<Tree> {
 }
 
 /// Which pods go first when a node runs out of something.
-fn quality(pod: &Tree) -> &'static str {
+pub(crate) fn quality(pod: &Tree) -> &'static str {
     let Some(spec) = pod.path(&["spec"]) else {
         return "BestEffort";
     };
@@ -241,7 +243,11 @@ fn quality(pod: &Tree) -> &'static str {
         let amount = found.and_then(|a| quantity::parse(&pod.str(a)?));
         amount.map_or(0, |a| a.nano())
     };
-    let sum = |list: &str, name: &str| all.iter().map(|r| amount(r, list, name)).sum::<i128>();
+    let sum = |list: &str, name: &str| {
+        all.iter()
+            .map(|r| amount(r, list, name))
+            .fold(0, i128::saturating_add)
+    };
     let resources = ["cpu", "memory"];
     if resources
         .iter()
@@ -254,61 +260,6 @@ fn quality(pod: &Tree) -> &'static str {
     match resources.iter().all(|r| limited(r) && equal(r)) {
         true => "Guaranteed",
         false => "Burstable",
-    }
-}
-
-fn debug(new: &mut Tree, old: &Tree) {
-    keep_all_but(new, old, "spec", "ephemeralContainers");
-}
-
-/// Only what containers get may change. Others are left to be refused.
-fn resize(new: &mut Tree, old: &Tree) {
-    let names = |pod: &Tree, list: &str| -> Vec<String> {
-        let list = pod.path(&["spec", list]);
-        let items = list.into_iter().flat_map(|l| pod.items(l));
-        items.map(|c| pod.text(c, &["name"]).into_owned()).collect()
-    };
-    let lists = ["containers", "initContainers"];
-    if lists
-        .iter()
-        .any(|list| names(new, list) != names(old, list))
-    {
-        return;
-    }
-    let asked = new.clone();
-    let root = new.root();
-    for part in ["spec", "status"] {
-        if let Some(value) = old.path(&[part]) {
-            new.graft(root, part, old, value);
-        }
-    }
-    let mut pairs = vec![(
-        asked.path(&["spec"]),
-        new.path(&["spec"]),
-        &["resources"][..],
-    )];
-    for list in lists {
-        let items = |pod: &Tree| -> Vec<At> {
-            let list = pod.path(&["spec", list]);
-            list.into_iter().flat_map(|l| pod.items(l)).collect()
-        };
-        let both = items(&asked).into_iter().zip(items(new));
-        pairs.extend(both.map(|(a, b)| (Some(a), Some(b), &["resources", "resizePolicy"][..])));
-    }
-    for (from, to, fields) in pairs {
-        let (Some(from), Some(to)) = (from, to) else {
-            continue;
-        };
-        for field in fields {
-            match asked.get(from, field) {
-                Some(value) => {
-                    new.graft(to, field, &asked, value);
-                }
-                None => {
-                    new.remove(to, field);
-                }
-            }
-        }
     }
 }
 

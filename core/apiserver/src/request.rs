@@ -1,6 +1,6 @@
 //! What a request asks for, read from its method, path and query before anything else is done.
 
-use crate::Identity;
+use crate::{Identity, kinds::Kind, registry::Selector};
 use http::{HeaderMap, Method, Uri, header};
 use std::sync::{Mutex, PoisonError};
 
@@ -118,6 +118,13 @@ pub(crate) fn decode(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
+/// Splits a path after decoding it, as Kubernetes does, so that no name contains a slash.
+fn segments(path: &str) -> Vec<String> {
+    let decoded = decode(path);
+    let parts = decoded.split('/').filter(|part| !part.is_empty());
+    parts.map(str::to_owned).collect()
+}
+
 impl Info {
     /// Reads a path of the API.
     pub fn new(method: &Method, uri: &Uri, query: &Query) -> Self {
@@ -130,12 +137,6 @@ impl Info {
         let (path, gap) = match uri.path().split_once("//") {
             Some((before, _)) => (before, true),
             None => (uri.path(), false),
-        };
-        let segments = |path: &str| -> Vec<String> {
-            path.split('/')
-                .filter(|p| !p.is_empty())
-                .map(decode)
-                .collect()
         };
         if gap {
             let mut before = Self::default();
@@ -168,6 +169,8 @@ impl Info {
         }
         .into();
         info.locate(rest);
+        // Kubernetes authorizes the deprecated `/watch/` paths without their selectors.
+        let by_prefix = info.verb == "watch";
         if info.name.is_empty() && info.verb == "get" {
             info.verb = if query.is_on("watch") {
                 "watch"
@@ -180,19 +183,47 @@ impl Info {
             info.verb = "deletecollection".into();
         }
         if let "list" | "watch" | "deletecollection" = info.verb.as_str()
-            && let Some(selector) = query.get("fieldSelector")
+            && let Some(selector) = query.get("fieldSelector").filter(|_| !by_prefix)
         {
-            // so that rules which name objects hold for lists of one
-            let name = selector.split(',').find_map(|term| {
-                term.strip_prefix("metadata.name=")
-                    .map(|v| v.trim_start_matches('='))
-            });
-            if info.name.is_empty() {
-                name.unwrap_or_default().clone_into(&mut info.name);
-            }
             selector.clone_into(&mut info.fields);
+            // A rule with resourceNames allows a list or watch of that name, and no more.
+            if info.verb != "deletecollection"
+                && let Some(name) = info.selected("metadata.name")
+                && !matches!(&*name, "." | "..")
+                && !name.contains(['/', '%'])
+            {
+                info.name = name;
+            }
         }
         info
+    }
+
+    /// Returns the value that the field selector requires of `field`.
+    pub(crate) fn selected(&self, field: &str) -> Option<String> {
+        let selector = Selector::parse("", &self.fields).ok()?;
+        selector.only(field).map(str::to_owned)
+    }
+
+    /// Returns whether the path has a form under which `kind` is served.
+    ///
+    /// Authorization sees the namespace in the path. A cluster-scoped kind ignores it, so
+    /// `/namespaces/A/namespaces/B` would be authorized in A and act on B.
+    pub(crate) fn is_route_of(&self, kind: &Kind) -> bool {
+        let parts = segments(&self.path);
+        let parts = parts.get(if self.group.is_empty() { 2 } else { 3 }..);
+        let (by_prefix, parts) = match parts.unwrap_or_default() {
+            [first, rest @ ..] if first == "watch" => (true, rest),
+            all => (false, all),
+        };
+        let in_namespace = !self.namespace.is_empty();
+        let scope_fits = match kind.namespaced {
+            true => in_namespace || !by_prefix || self.name.is_empty(),
+            false if kind.group.is_empty() && kind.plural == "namespaces" => {
+                parts.get(2).is_none_or(|third| third != "namespaces")
+            }
+            false => !in_namespace,
+        };
+        scope_fits && (self.rest.is_empty() || self.subresource == "proxy")
     }
 
     fn locate(&mut self, mut parts: &[String]) {

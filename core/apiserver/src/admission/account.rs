@@ -1,7 +1,8 @@
 //! Each pod has a service account, and its containers find a token of it.
 
-use super::{find, forbidden, is_core, is_create};
+use super::{find, forbidden, is_core, is_create, is_pod_part};
 use crate::{
+    authorization::refers_to,
     hooks::Write,
     server::Server,
     status::{Result, Status},
@@ -126,7 +127,8 @@ fn mount(
 }
 
 pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Result<()> {
-    if !is_core(write, "pods") || !is_create(write) {
+    let debugs = is_pod_part(write, "ephemeralcontainers");
+    if !(debugs || is_core(write, "pods") && is_create(write)) {
         return Ok(());
     }
     let refuse = |why: String| Err(forbidden(write, Some(pod), why));
@@ -136,19 +138,21 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
     let name = pod.text(spec, &["serviceAccountName"]);
     if is_mirror(pod) {
         return match name.is_empty() {
+            true if refers_to(pod).contains("secrets") => {
+                refuse("a mirror pod may not reference secrets".into())
+            }
             true => Ok(()),
             false => refuse("a mirror pod may not reference service accounts".into()),
         };
     }
-    let Some(account) = find(server, "", "serviceaccounts", write.namespace, &name).await? else {
-        return Ok(());
-    };
+    let account = account(server, write, pod, &name).await?;
     let enforce = [
         "metadata",
         "annotations",
         "kubernetes.io/enforce-mountable-secrets",
     ];
-    if account.text(account.root(), &enforce) != "true" {
+    let enforce = account.text(account.root(), &enforce);
+    if !["1", "t", "T", "true", "TRUE", "True"].contains(&&*enforce) {
         return Ok(());
     }
     let names = |field| {
@@ -164,7 +168,12 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
         list.flat_map(|l| pod.items(l)).collect::<Vec<_>>()
     };
     let end = format!("is not allowed because service account {name} does not reference that");
-    for volume in items(spec, "volumes") {
+    // Only what this write adds is checked: the account may have changed since the pod was created.
+    let added = |field: &str| match debugs == (field == "ephemeralContainers") {
+        true => items(spec, field),
+        false => Vec::new(),
+    };
+    for volume in added("volumes") {
         let secret = pod.text(volume, &["secret", "secretName"]);
         if !secret.is_empty() && !mountable.iter().any(|m| *m == secret) {
             return refuse(format!(
@@ -175,8 +184,9 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
     for (list, what) in [
         ("initContainers", "init container"),
         ("containers", "container"),
+        ("ephemeralContainers", "ephemeral container"),
     ] {
-        for container in items(spec, list) {
+        for container in added(list) {
             let owner = format!("{what} {}", pod.text(container, &["name"]));
             let variables = items(container, "env").into_iter().map(|env| {
                 let secret = pod.text(env, &["valueFrom", "secretKeyRef", "name"]);
@@ -194,7 +204,7 @@ pub(super) async fn check(server: &Server, write: &Write<'_>, pod: &Tree) -> Res
             }
         }
     }
-    for (i, secret) in items(spec, "imagePullSecrets").into_iter().enumerate() {
+    for (i, secret) in added("imagePullSecrets").into_iter().enumerate() {
         let secret = pod.text(secret, &["name"]);
         if !pull.iter().any(|p| *p == secret) {
             return refuse(format!(

@@ -20,7 +20,9 @@ pub(super) fn request(csr: &Tree) -> std::result::Result<SigningRequest, String>
 }
 
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
-    if write.kind.plural != "certificatesigningrequests" {
+    if write.kind.group != "certificates.k8s.io"
+        || write.kind.plural != "certificatesigningrequests"
+    {
         return Ok(());
     }
     let refuse = |why: String| Err(forbidden(write, Some(new), why));

@@ -1,6 +1,6 @@
 //! Limits of a namespace (LimitRange): what containers get when they say nothing, and what they may ask for.
 
-use super::{forbidden, is_core, is_create};
+use super::{forbidden, is_core, is_create, is_pod_part};
 use crate::{
     hooks::Write,
     schema::quantity::{self, Quantity},
@@ -33,8 +33,12 @@ fn limits(range: &Tree) -> Vec<At> {
     limits.flat_map(|l| range.items(l)).collect()
 }
 
+fn sizes_pod(write: &Write<'_>) -> bool {
+    is_core(write, "pods") && is_create(write) || is_pod_part(write, "resize")
+}
+
 pub(super) fn fill(server: &Server, write: &Write<'_>, pod: &mut Tree) -> Result<()> {
-    if !is_core(write, "pods") || !is_create(write) {
+    if !sizes_pod(write) {
         return Ok(());
     }
     let root = pod.root();
@@ -88,9 +92,11 @@ pub(super) fn fill(server: &Server, write: &Write<'_>, pod: &mut Tree) -> Result
 }
 
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
-    let of_pod = is_core(write, "pods") && is_create(write);
+    let of_pod = sizes_pod(write);
     let of_claim = is_core(write, "persistentvolumeclaims");
-    if !of_pod && !of_claim {
+    // A range that was tightened later must not keep finalizers from being removed.
+    let is_deleted = |old: &Tree| old.path(&["metadata", "deletionTimestamp"]).is_some();
+    if !of_pod && !of_claim || write.old.is_some_and(is_deleted) {
         return Ok(());
     }
     let mut wrong = Vec::new();
@@ -227,7 +233,7 @@ fn total(pod: &Tree, field: &str) -> Amounts {
             let sum = sums
                 .entry(resource.clone())
                 .or_insert_with(|| amount.with_nano(0));
-            *sum = amount.with_nano(sum.nano() + amount.nano());
+            *sum = amount.with_nano(sum.nano().saturating_add(amount.nano()));
         }
     };
     let items = |list: &str| {

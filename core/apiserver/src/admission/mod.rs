@@ -13,6 +13,7 @@
 //! | a namespace has no more than its quotas allow | `quota` |
 //! | claims get the default class and are protected while in use; ingresses get theirs | `storage` |
 //! | admin access to devices is for namespaces that are labelled for it | `device` |
+//! | allocations and device status of a ResourceClaim need permissions of their own | `claim_status` |
 //! | a node's agent changes what is its node's alone | `node` |
 //! | certificates are approved and signed by those who may | `certificate` |
 //! | pods keep to the security standard of their namespace | `security`, `standards` |
@@ -20,6 +21,7 @@
 
 mod account;
 mod certificate;
+mod claim_status;
 mod device;
 mod limits;
 mod namespace;
@@ -48,7 +50,7 @@ pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Resul
     namespace::check(server, write).await?;
     limits::fill(server, write, new)?;
     account::assign(server, write, new).await?;
-    node::restrict(server, write, Some(new))?;
+    node::restrict(server, write, Some(new)).await?;
     pod::fill(server, write, new).await?;
     storage::fill(server, write, new)?;
     server.authorizer.check_grant(write.request, new, write.old)
@@ -61,15 +63,16 @@ pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Resul
 pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Result<()> {
     let Some(new) = new else {
         namespace::check(server, write).await?;
-        return node::restrict(server, write, None);
+        return node::restrict(server, write, None).await;
     };
     limits::check(server, write, new)?;
     account::check(server, write, new).await?;
     pod::check(server, write, new)?;
-    security::check(server, write, new)?;
+    security::check(server, write, new).await?;
     storage::check(server, write, new)?;
     certificate::check(server, write, new)?;
     device::check(server, write, new).await?;
+    claim_status::check(server, write, new)?;
     // the last, so that nothing is charged for what is refused
     quota::charge(server, write, new).await
 }
@@ -77,6 +80,11 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
 /// Whether it is about this resource of the core group itself, not about a subresource.
 fn is_core(write: &Write<'_>, plural: &str) -> bool {
     write.subresource.is_empty() && write.kind.group.is_empty() && write.kind.plural == plural
+}
+
+/// Returns whether the write is to this subresource of a pod.
+fn is_pod_part(write: &Write<'_>, subresource: &str) -> bool {
+    write.subresource == subresource && write.kind.group.is_empty() && write.kind.plural == "pods"
 }
 
 /// A refusal of the object.

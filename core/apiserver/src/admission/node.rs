@@ -1,5 +1,8 @@
 //! A node's agent changes its own node and the pods that run there, nothing else. New nodes are not ready.
 
+mod mirror;
+mod token;
+
 use super::{certificate, forbidden, is_core, is_create};
 use crate::{
     authorization::node_of,
@@ -13,7 +16,7 @@ use std::collections::BTreeSet;
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
 /// Labels of Kubernetes' own that an agent may set on its node.
-const OWN_LABELS: [&str; 13] = [
+const OWN_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
     "kubernetes.io/arch",
@@ -23,17 +26,19 @@ const OWN_LABELS: [&str; 13] = [
     "node.kubernetes.io/instance-type",
     "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
-    "failure-domain.kubernetes.io/zone",
-    "failure-domain.kubernetes.io/region",
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
 ];
 
 /// `new` is none for deletions.
-pub(super) fn restrict(server: &Server, write: &Write<'_>, new: Option<&mut Tree>) -> Result<()> {
+pub(super) async fn restrict(
+    server: &Server,
+    write: &Write<'_>,
+    new: Option<&mut Tree>,
+) -> Result<()> {
     let identity = &write.request.identity;
     if let Some(node) = node_of(identity) {
-        check(server, write, new.as_deref(), node)?;
+        check(server, write, new.as_deref(), node).await?;
     }
     if let Some(new) = new.filter(|_| is_core(write, "nodes") && is_create(write)) {
         let root = new.root();
@@ -51,7 +56,7 @@ pub(super) fn restrict(server: &Server, write: &Write<'_>, new: Option<&mut Tree
     Ok(())
 }
 
-fn check(server: &Server, write: &Write<'_>, new: Option<&Tree>, node: &str) -> Result<()> {
+async fn check(server: &Server, write: &Write<'_>, new: Option<&Tree>, node: &str) -> Result<()> {
     let refuse = |why: String| Err(forbidden(write, new, why));
     let quoted = go_quote(node);
     let own_name = new.map(|n| n.text(n.root(), &["metadata", "name"]).into_owned());
@@ -60,13 +65,20 @@ fn check(server: &Server, write: &Write<'_>, new: Option<&Tree>, node: &str) -> 
         name => name,
     };
     match (&*write.kind.group, &*write.kind.plural, write.subresource) {
+        _ if node.is_empty() => {
+            refuse("could not determine node from user \"system:node:\"".into())
+        }
+        ("", "serviceaccounts", "token") => match new {
+            Some(request) => token::check(server, write, request, node).await,
+            None => Ok(()),
+        },
         ("", "pods", sub) => pod(server, write, new, node, sub),
         ("", "nodes", _) if name != node => refuse(format!(
             "node {quoted} is not allowed to modify node {}",
             go_quote(name)
         )),
         ("", "nodes", _) => own_node(write, new, &quoted),
-        ("", "persistentvolumeclaims", "status") => Ok(()),
+        ("", "persistentvolumeclaims", "status") => claim_status(write, new, &quoted),
         ("", "persistentvolumeclaims", _) => refuse("may only update PVC status".into()),
         ("coordination.k8s.io", "leases", _) => {
             if write.namespace != "kube-node-lease" {
@@ -136,7 +148,7 @@ fn pod(
     let missing = || Status::not_found("", "pods", write.name);
     match (sub, write.operation) {
         ("", Operation::Create) => match new {
-            Some(pod) => mirror(server, write, pod, node),
+            Some(pod) => mirror::check(server, write, pod, node),
             None => Ok(()),
         },
         ("", Operation::Delete) if place.as_deref().ok_or_else(missing)? != node => refuse(
@@ -152,19 +164,21 @@ fn pod(
                     "node {quoted} can only update pod status for pods with spec.nodeName set to itself"
                 ));
             }
-            let labels = |tree: &Tree| tree.path(&["metadata", "labels"]);
-            let same = match (old, new) {
-                (Some(old), Some(new)) => match (labels(old), labels(new)) {
-                    (Some(a), Some(b)) => old.equal(a, new, b),
-                    (a, b) => a.is_none() && b.is_none(),
-                },
-                _ => true,
-            };
-            match same {
-                true => Ok(()),
-                false => refuse(format!(
-                    "node {quoted} cannot update labels through pod status"
-                )),
+            let fixed = [
+                (["metadata", "labels"], "labels through pod status"),
+                (
+                    ["status", "resourceClaimStatuses"],
+                    "resource claim statuses",
+                ),
+                (
+                    ["status", "extendedResourceClaimStatus"],
+                    "extended resource claim status",
+                ),
+            ];
+            let changed = |path: &[&str]| old.zip(new).is_some_and(|(a, b)| !same(a, b, path));
+            match fixed.iter().find(|(path, _)| changed(path)) {
+                Some((_, what)) => refuse(format!("node {quoted} cannot update {what}")),
+                None => Ok(()),
             }
         }
         ("eviction", _) if place.as_deref().ok_or_else(missing)? != node => refuse(format!(
@@ -178,68 +192,54 @@ fn pod(
     }
 }
 
-/// A pod that the agent runs of itself, shown in the API. It must not refer to anything there: it would give the agent rights.
-fn mirror(server: &Server, write: &Write<'_>, pod: &Tree, node: &str) -> Result<()> {
-    let refuse = |why: String| Err(forbidden(write, Some(pod), why));
-    let (root, quoted) = (pod.root(), go_quote(node));
-    if pod
-        .path(&["metadata", "annotations", "kubernetes.io/config.mirror"])
-        .is_none()
-    {
-        return refuse(format!(
-            "pod does not have \"kubernetes.io/config.mirror\" annotation, node {quoted} can only create mirror pods"
-        ));
+/// Returns whether two objects agree at `path`. An absent list or map equals an empty one.
+fn same(a: &Tree, b: &Tree, path: &[&str]) -> bool {
+    let is_unset = |tree: &Tree, at| tree.is_empty(at) && tree.str(at).is_none_or(|s| s.is_empty());
+    match (a.path(path), b.path(path)) {
+        (Some(x), Some(y)) => a.equal(x, b, y),
+        (x, y) => x.is_none_or(|x| is_unset(a, x)) && y.is_none_or(|y| is_unset(b, y)),
     }
-    let only = |what: &str| {
-        refuse(format!(
-            "node {quoted} can only create pods with {what} set to itself"
-        ))
+}
+
+/// Lets a node report the progress of a volume's expansion, and nothing else.
+fn claim_status(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
+    const WRITABLE: [&str; 4] = [
+        "capacity",
+        "conditions",
+        "allocatedResources",
+        "allocatedResourceStatuses",
+    ];
+    let Some((old, new)) = write.old.zip(new) else {
+        return Err(forbidden(write, new, "may only update PVC status"));
     };
-    if pod.text(root, &["spec", "nodeName"]) != node {
-        return only("spec.nodeName");
-    }
-    let owners = pod.path(&["metadata", "ownerReferences"]).into_iter();
-    let owners: Vec<_> = owners.flat_map(|o| pod.items(o)).collect();
-    let [owner] = owners[..] else {
-        return only(if owners.is_empty() {
-            "an owner reference"
-        } else {
-            "a single owner reference"
-        });
+    let status = [old, new].into_iter().flat_map(|tree| {
+        let fields = tree
+            .path(&["status"])
+            .into_iter()
+            .flat_map(|at| tree.fields(at));
+        fields
+            .map(|(name, _)| name)
+            .filter(|name| !WRITABLE.contains(name))
+    });
+    let metadata = [
+        "labels",
+        "annotations",
+        "finalizers",
+        "ownerReferences",
+        "generateName",
+    ];
+    let mut fixed = status
+        .map(|name| ["status", name])
+        .chain(metadata.map(|name| ["metadata", name]));
+    let Some(path) = fixed.find(|path| !same(old, new, path)) else {
+        return Ok(());
     };
-    let text = |field| pod.text(owner, &[field]);
-    if text("apiVersion") != "v1" || text("kind") != "Node" || text("name") != node {
-        return only("an owner reference");
-    }
-    let flag = |field| {
-        pod.get(owner, field)
-            .and_then(|f| pod.bool(f))
-            .unwrap_or(false)
-    };
-    if !flag("controller") {
-        return only("a controller owner reference");
-    }
-    if flag("blockOwnerDeletion") {
-        return refuse(format!(
-            "node {quoted} must not set blockOwnerDeletion on an owner reference"
-        ));
-    }
-    let view = server.view();
-    let stored = view.get("", "nodes", "", node).map(|n| n.tree());
-    let stored = stored.ok_or_else(|| Status::not_found("", "nodes", node))?;
-    let uid = stored.text(stored.root(), &["metadata", "uid"]);
-    if text("uid") != uid {
-        return refuse(format!(
-            "node {node} UID mismatch: expected {} got {uid}",
-            text("uid")
-        ));
-    }
-    match crate::authorization::refers_to(pod) {
-        Some(resource) => refuse(format!(
-            "node {quoted} can not create pods that reference {resource}"
-        )),
-        None => Ok(()),
-    }
+    let why = format!(
+        "node {quoted} is not allowed to update fields other than status.quantity and \
+         status.conditions: {}",
+        path.join(".")
+    );
+    Err(forbidden(write, Some(new), why))
 }
 
 fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
@@ -247,12 +247,14 @@ fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
         return Ok(());
     };
     let refuse = |why: String| Err(forbidden(write, Some(new), why));
-    let old = write.old;
+    let (old, source) = (write.old, ["spec", "configSource"]);
+    if new.path(&source).is_some() && !old.is_some_and(|old| same(old, new, &source)) {
+        return refuse(format!(
+            "node {quoted} is not allowed to set a configSource"
+        ));
+    }
     if let Some(old) = old.filter(|_| !create) {
-        let same = |path: &[&str]| match (new.path(path), old.path(path)) {
-            (Some(a), Some(b)) => new.equal(a, old, b),
-            (a, b) => a.is_none_or(|a| new.is_empty(a)) && b.is_none_or(|b| old.is_empty(b)),
-        };
+        let same = |path: &[&str]| same(old, new, path);
         if !same(&["spec", "taints"]) {
             return refuse(format!("node {quoted} is not allowed to modify taints"));
         }

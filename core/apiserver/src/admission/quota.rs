@@ -3,7 +3,7 @@
 //! What a new object takes is added to the quota's `status.used` by compare and swap, so that two that come together cannot both
 //! take the last of it. A controller counts again what is there; it gives back what went, and what was charged for nothing.
 
-use super::{forbidden, is_create};
+use super::forbidden;
 use crate::{
     cache,
     hooks::{Operation, Write},
@@ -16,6 +16,10 @@ use luthier_store::{Compare, Put, Revision, Txn};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ONE: i128 = 1_000_000_000;
+/// A quota that other requests keep changing is read and written this often before 409.
+const MAX_ATTEMPTS: usize = 1000;
+/// What a request for all devices of a class is charged: the most that a claim can be allocated.
+const MAX_DEVICES: i64 = 32;
 const RESOURCE: &str = "/resourcequotas";
 /// Of these each container must say how much it takes, if a quota counts them.
 const TO_BE_SAID: [&str; 6] = [
@@ -31,9 +35,7 @@ const TO_BE_SAID: [&str; 6] = [
 type Usage = BTreeMap<String, i128>;
 
 pub(super) async fn charge(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
-    let grows = matches!(&*write.kind.plural, "services" | "persistentvolumeclaims");
-    let counted = is_create(write) || write.operation == Operation::Update && grows;
-    if write.namespace.is_empty() || !write.subresource.is_empty() || !counted {
+    if write.namespace.is_empty() || !is_counted(write, new) {
         return Ok(());
     }
     let view = server.view();
@@ -44,17 +46,38 @@ pub(super) async fn charge(server: &Server, write: &Write<'_>, new: &Tree) -> Re
     if names.is_empty() {
         return Ok(());
     }
-    let mut usage = usage(write, new);
-    if let Some(old) = write.old {
-        for (name, was) in self::usage(write, old) {
-            usage.entry(name).and_modify(|n| *n -= was);
+    // Every quota is checked before the first is written, so that a refusal charges nothing.
+    for name in &names[1..] {
+        charge_one(server, write, new, name, true).await?;
+    }
+    for name in &names {
+        let mut attempts = 1;
+        while !charge_one(server, write, new, name, write.request.dry_run()).await? {
+            if attempts == MAX_ATTEMPTS {
+                let why = format!("the quota changed during {MAX_ATTEMPTS} attempts to charge it");
+                return Err(Status::conflict("", "resourcequotas", name, why));
+            }
+            attempts += 1;
         }
     }
-    usage.retain(|_, amount| *amount > 0);
-    for name in names {
-        while !charge_one(server, write, new, &name, &usage).await? {}
-    }
     Ok(())
+}
+
+/// Returns whether a write can raise the usage of a quota.
+fn is_counted(write: &Write<'_>, new: &Tree) -> bool {
+    let changes = |path: &[&str]| {
+        let value = |tree: &Tree| tree.path(path).map(|at| tree.bytes_at(at));
+        write.old.is_some_and(|old| value(old) != value(new))
+    };
+    match (write.operation, &*write.kind.plural, write.subresource) {
+        (Operation::Create, _, "") => true,
+        _ if write.operation != Operation::Update || !write.kind.group.is_empty() => false,
+        (_, "services" | "persistentvolumeclaims", "") | (_, "pods", "resize") => true,
+        // the pod can move into the scope Terminating
+        (_, "pods", "") => changes(&["spec", "activeDeadlineSeconds"]),
+        (_, "persistentvolumeclaims", "status") => changes(&["status", "allocatedResources"]),
+        _ => false,
+    }
 }
 
 /// Whether it is done; another may have written the quota in the meantime.
@@ -63,7 +86,7 @@ async fn charge_one(
     write: &Write<'_>,
     new: &Tree,
     name: &str,
-    usage: &Usage,
+    dry_run: bool,
 ) -> Result<bool> {
     let kinds = server.kinds();
     let Some(kind) = kinds.resource("", "v1", "resourcequotas") else {
@@ -77,9 +100,16 @@ async fn charge_one(
     let Some(hard) = quota.path(&["status", "hard"]) else {
         return Ok(true);
     };
-    if !covers(&quota, new, is_pod) {
+    if !covers(&quota, write, new) {
         return Ok(true);
     }
+    let mut usage = usage(write, new);
+    if let Some(old) = write.old.filter(|old| covers(&quota, write, old)) {
+        for (name, was) in self::usage(write, old) {
+            usage.entry(name).and_modify(|n| *n = n.saturating_sub(was));
+        }
+    }
+    usage.retain(|_, amount| *amount > 0);
     let limits: BTreeMap<String, String> = quota
         .fields(hard)
         .filter_map(|(k, v)| Some((k.to_owned(), quota.str(v)?.into_owned())))
@@ -95,7 +125,7 @@ async fn charge_one(
     let used = quota.object_at(status, "used");
     let mut exceeded = Vec::new();
     let mut changed = false;
-    for (resource, amount) in usage {
+    for (resource, amount) in &usage {
         let Some(limit) = limits.get(resource) else {
             continue;
         };
@@ -105,7 +135,7 @@ async fn charge_one(
             continue;
         };
         let style = if now.nano() == 0 { &most } else { &now };
-        let after = style.with_nano(now.nano() + amount);
+        let after = style.with_nano(now.nano().saturating_add(*amount));
         if after.nano() > most.nano() {
             let asked = most.with_nano(*amount).to_string();
             exceeded.push([resource, &asked, before, limit].map(str::to_owned));
@@ -124,7 +154,7 @@ async fn charge_one(
         );
         return Err(forbidden(write, Some(new), why));
     }
-    if !changed || write.request.dry_run() {
+    if !changed || dry_run {
         return Ok(true);
     }
     let text = cache::encode(&quota).ok_or_else(|| Status::internal("a quota without metadata"))?;
@@ -143,18 +173,53 @@ fn texts(tree: &Tree, at: Option<At>) -> Vec<String> {
 }
 
 /// Whether the quota's scopes take in the object. All but one are about pods.
-fn covers(quota: &Tree, object: &Tree, is_pod: bool) -> bool {
+fn covers(quota: &Tree, write: &Write<'_>, object: &Tree) -> bool {
+    let matches = |scope: &str, term| match (&*write.kind.group, &*write.kind.plural) {
+        ("", "pods") => in_scope(object, scope, term),
+        ("", "persistentvolumeclaims") => {
+            scope == "VolumeAttributesClass" && has_attributes_class(object, term)
+        }
+        _ => false,
+    };
     let scopes = texts(quota, quota.path(&["spec", "scopes"]));
-    let named = scopes
-        .iter()
-        .all(|scope| is_pod && in_scope(object, scope, None));
     let terms = quota.path(&["spec", "scopeSelector", "matchExpressions"]);
     let mut terms = terms.into_iter().flat_map(|l| quota.items(l));
-    named
-        && terms.all(|term| {
-            let scope = quota.text(term, &["scopeName"]);
-            is_pod && in_scope(object, &scope, Some((quota, term)))
-        })
+    scopes.iter().all(|scope| matches(scope, None))
+        && terms.all(|term| matches(&quota.text(term, &["scopeName"]), Some((quota, term))))
+}
+
+/// Returns whether a scope's term selects a class name, which is empty if there is none.
+fn selects(class: &str, term: Option<(&Tree, At)>) -> bool {
+    let Some((quota, term)) = term else {
+        return !class.is_empty();
+    };
+    let listed = texts(quota, quota.get(term, "values"))
+        .iter()
+        .any(|v| v == class);
+    match &*quota.text(term, &["operator"]) {
+        "In" => listed,
+        "NotIn" => !listed,
+        "DoesNotExist" => class.is_empty(),
+        _ => !class.is_empty(),
+    }
+}
+
+fn has_attributes_class(claim: &Tree, term: Option<(&Tree, At)>) -> bool {
+    let paths: [&[&str]; 3] = [
+        &["spec", "volumeAttributesClassName"],
+        &["status", "currentVolumeAttributesClassName"],
+        &[
+            "status",
+            "modifyVolumeStatus",
+            "targetVolumeAttributesClassName",
+        ],
+    ];
+    let classes = paths.map(|path| claim.text(claim.root(), path));
+    let mut named = classes.iter().filter(|class| !class.is_empty()).peekable();
+    match named.peek() {
+        None => selects("", term),
+        Some(_) => named.any(|class| selects(class, term)),
+    }
 }
 
 fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, At)>) -> bool {
@@ -165,21 +230,7 @@ fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, At)>) -> bool {
         "NotTerminating" => !ends,
         "BestEffort" => class == "BestEffort",
         "NotBestEffort" => class != "BestEffort",
-        "PriorityClass" => {
-            let class = pod.text(pod.root(), &["spec", "priorityClassName"]);
-            let Some((quota, term)) = term else {
-                return !class.is_empty();
-            };
-            let listed = texts(quota, quota.get(term, "values"))
-                .iter()
-                .any(|v| *v == class);
-            match &*quota.text(term, &["operator"]) {
-                "In" => listed,
-                "NotIn" => !listed,
-                "DoesNotExist" => class.is_empty(),
-                _ => !class.is_empty(),
-            }
-        }
+        "PriorityClass" => selects(&pod.text(pod.root(), &["spec", "priorityClassName"]), term),
         "CrossNamespacePodAffinity" => {
             let near = ["podAffinity", "podAntiAffinity"].into_iter();
             let near = near.filter_map(|n| pod.path(&["spec", "affinity", n]));
@@ -197,7 +248,11 @@ fn in_scope(pod: &Tree, scope: &str, term: Option<(&Tree, At)>) -> bool {
 
 /// Which containers do not say what they must, as `limits.cpu for: a,b; memory for: a`.
 fn unsaid(pod: &Tree, limits: &BTreeMap<String, String>) -> String {
-    if pod.path(&["spec", "resources"]).is_some() {
+    let is_set = |list| {
+        pod.path(&["spec", "resources", list])
+            .is_some_and(|at| !pod.is_empty(at))
+    };
+    if is_set("requests") || is_set("limits") {
         return String::new();
     }
     let lists = ["containers", "initContainers"].into_iter();
@@ -234,6 +289,9 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
     let (group, plural) = (&*write.kind.group, &*write.kind.plural);
     let qualified = crate::status::qualified(group, plural);
     let mut usage = Usage::from([(format!("count/{qualified}"), ONE)]);
+    if (group, plural) == ("resource.k8s.io", "resourceclaims") {
+        of_devices(object, &mut usage);
+    }
     if !group.is_empty() {
         return usage;
     }
@@ -257,8 +315,13 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
         }
         "persistentvolumeclaims" => {
             let size = amount(object, root, &["spec", "resources", "requests", "storage"]);
+            let size = size.max(amount(
+                object,
+                root,
+                &["status", "allocatedResources", "storage"],
+            ));
             usage.insert("requests.storage".into(), size);
-            let class = object.text(root, &["spec", "storageClassName"]);
+            let class = super::storage::class_of(object);
             if !class.is_empty() {
                 let of = |what: &str| format!("{class}.storageclass.storage.k8s.io/{what}");
                 usage.insert(of("requests.storage"), size);
@@ -268,6 +331,33 @@ fn usage(write: &Write<'_>, object: &Tree) -> Usage {
         _ => {}
     }
     usage
+}
+
+/// Counts devices by class. A request with alternatives is charged the largest of each class.
+fn of_devices(claim: &Tree, usage: &mut Usage) {
+    let requests = claim.path(&["spec", "devices", "requests"]);
+    for request in requests.into_iter().flat_map(|l| claim.items(l)) {
+        let alternatives = claim.get(request, "firstAvailable").into_iter();
+        let alternatives = alternatives.flat_map(|l| claim.items(l));
+        let mut largest = BTreeMap::new();
+        for at in alternatives.chain(claim.get(request, "exactly")) {
+            let count = match &*claim.text(at, &["allocationMode"]) {
+                "All" => MAX_DEVICES,
+                _ => claim
+                    .get(at, "count")
+                    .and_then(|n| claim.i64(n))
+                    .unwrap_or(1),
+            };
+            let most = largest
+                .entry(claim.text(at, &["deviceClassName"]))
+                .or_insert(0);
+            *most = count.max(*most);
+        }
+        for (class, count) in largest {
+            let name = format!("{class}.deviceclass.resource.k8s.io/devices");
+            *usage.entry(name).or_default() += ONE * i128::from(count);
+        }
+    }
 }
 
 /// The larger of what the containers take while they run, and what the greediest takes that runs before them.
@@ -288,24 +378,32 @@ fn of_pod(pod: &Tree, usage: &mut Usage) {
             names.extend(fields.map(|(name, _)| (kind, name.to_owned())));
         }
     }
+    let overhead = pod
+        .get(spec, "overhead")
+        .into_iter()
+        .flat_map(|at| pod.fields(at));
+    names.extend(overhead.map(|(name, _)| ("requests", name.to_owned())));
     for (kind, resource) in names {
         let of = |at: At| amount(pod, at, &["resources", kind, &resource]);
-        let (mut beside, mut most) = (0, 0);
+        let (mut beside, mut most) = (0_i128, 0);
         for at in &first {
             if pod.text(*at, &["restartPolicy"]) == "Always" {
-                beside += of(*at);
+                beside = beside.saturating_add(of(*at));
                 most = most.max(beside);
             } else {
-                most = most.max(beside + of(*at));
+                most = most.max(beside.saturating_add(of(*at)));
             }
         }
-        let together = beside + running.iter().map(|at| of(*at)).sum::<i128>();
+        let together = running
+            .iter()
+            .map(|at| of(*at))
+            .fold(beside, i128::saturating_add);
         let whole = pod.path_from(spec, &["resources", kind, &resource]);
         let total = match whole {
             Some(_) => of(spec),
             None => most.max(together),
         };
-        let total = total + amount(pod, spec, &["overhead", &resource]);
+        let total = total.saturating_add(amount(pod, spec, &["overhead", &resource]));
         if kind == "requests" && !resource.contains('/') {
             usage.insert(resource.clone(), total);
         }

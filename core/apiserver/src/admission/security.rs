@@ -1,7 +1,7 @@
 //! PodSecurity: namespaces say by labels what their pods may do.
 
 use super::{
-    forbidden,
+    find, forbidden,
     standards::{LATEST, Level, Version, Violation, violations},
 };
 use crate::{
@@ -14,6 +14,17 @@ use crate::{
 use std::collections::BTreeMap;
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
+/// The subresources of pods that cannot change a pod's spec. All others are evaluated.
+const IGNORED_SUBRESOURCES: [&str; 8] = [
+    "attach",
+    "binding",
+    "eviction",
+    "exec",
+    "log",
+    "portforward",
+    "proxy",
+    "status",
+];
 /// How many of a namespace's pods are looked at when it becomes stricter.
 const MOST_PODS: usize = 3000;
 
@@ -126,7 +137,7 @@ fn details(violations: &[Violation]) -> String {
     all.join(", ")
 }
 
-pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
+pub(super) async fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
     let kind = (&*write.kind.group, &*write.kind.plural);
     if kind == ("", "namespaces") && write.subresource.is_empty() {
         return check_namespace(server, write, new);
@@ -134,16 +145,15 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
     let is_pod = kind == ("", "pods");
     let changes_pods = match write.subresource {
         "" => true,
-        part => is_pod && matches!(part, "ephemeralcontainers" | "resize"),
+        part => is_pod && !IGNORED_SUBRESOURCES.contains(&part),
     };
     let Some(pod) = pod_of(write.kind, new).filter(|_| changes_pods) else {
         return Ok(());
     };
-    let view = server.view();
-    let Some(namespace) = view.get("", "namespaces", "", write.namespace) else {
-        return Ok(());
-    };
-    let (policy, _) = policy(&namespace.tree());
+    let namespace = find(server, "", "namespaces", "", write.namespace).await?;
+    let namespace =
+        namespace.ok_or_else(|| Status::not_found("", "namespaces", write.namespace))?;
+    let (policy, _) = policy(&namespace);
     let strictest = policy.enforce.0.max(policy.warn.0);
     let same_images = |old: &Tree| images(old) == images(new);
     if strictest == Level::Privileged || is_pod && write.old.is_some_and(same_images) {

@@ -102,6 +102,7 @@ pub(super) fn violations(tree: &Tree, pod: At, level: Level, version: Version) -
         Pod::seccomp,
         Pod::settings,
         Pod::windows_host,
+        Pod::host_programs,
     ];
     let restricted = [
         Pod::escalation,
@@ -285,6 +286,20 @@ impl Pod<'_> {
         }
         details.extend(self.adds_other_than(&["NET_BIND_SERVICE"]));
         (!details.is_empty()).then(|| ("unrestricted capabilities", details.join("; ")))
+    }
+
+    /// A `host:` image runs a program of the node with the node's files. Like a Windows
+    /// `hostProcess` container, it is refused from `baseline` up, in every version.
+    fn host_programs(&self) -> Option<Violation> {
+        let names =
+            self.containers(|at| self.text(at, &["image"]).trim_start().starts_with("host:"));
+        (!names.is_empty()).then(|| {
+            let who = named("container", &names);
+            (
+                "host programs",
+                format!("{who} must not use an image that starts with \"host:\""),
+            )
+        })
     }
 
     fn host_namespaces(&self) -> Option<Violation> {

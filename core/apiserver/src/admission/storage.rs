@@ -75,6 +75,16 @@ pub(super) fn fill(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result
     Ok(())
 }
 
+/// Returns the storage class of a claim. The beta annotation takes precedence over the field.
+pub(super) fn class_of(claim: &Tree) -> String {
+    let beta = claim.path(&["metadata", "annotations", BETA]);
+    let class = beta.or_else(|| claim.path(&["spec", "storageClassName"]));
+    class
+        .and_then(|at| claim.str(at))
+        .unwrap_or_default()
+        .into_owned()
+}
+
 /// Only a bound claim whose class allows it can grow.
 pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Some(old) = write
@@ -94,25 +104,14 @@ pub(super) fn check(server: &Server, write: &Write<'_>, new: &Tree) -> Result<()
         let why = "Only bound persistent volume claims can be expanded";
         return Err(forbidden(write, Some(new), why));
     }
-    let class = |tree: &Tree| {
-        let beta = tree
-            .text(tree.root(), &["metadata", "annotations", BETA])
-            .into_owned();
-        match beta.is_empty() {
-            true => tree
-                .text(tree.root(), &["spec", "storageClassName"])
-                .into_owned(),
-            false => beta,
-        }
-    };
-    let name = class(new);
+    let name = class_of(new);
     let view = server.view();
     let found = view.get("storage.k8s.io", "storageclasses", "", &name);
     let grows = found.map(|c| c.tree()).is_some_and(|class| {
         let flag = class.get(class.root(), "allowVolumeExpansion");
         flag.and_then(|f| class.bool(f)).unwrap_or(false)
     });
-    if grows && name == class(old) {
+    if grows && name == class_of(old) {
         return Ok(());
     }
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";

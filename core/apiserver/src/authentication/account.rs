@@ -2,9 +2,13 @@
 
 use super::{Authenticator, CREDENTIAL, Known, jwt};
 use crate::{Identity, cache::View, tree::Tree};
+use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_env::Wall;
 use luthier_pki::TokenKey;
 use serde_json::{Value, json};
+
+/// The lifetime of the tokens that the token controller writes into Secrets.
+const SECRET_TOKEN_SECONDS: u64 = 1 << 32;
 
 /// What a token is bound to beside its account.
 #[derive(Debug, Default)]
@@ -141,6 +145,12 @@ impl Authenticator {
         let (pod, node) = (Named::read(&own["pod"]), Named::read(&own["node"]));
         if let Some(secret) = Named::read(&own["secret"]) {
             still("secrets", namespace, &secret)?;
+            let lifetime = claims["exp"].as_u64().zip(claims["iat"].as_u64());
+            if lifetime.is_some_and(|(end, start)| end == start + SECRET_TOKEN_SECONDS)
+                && is_replaced(view, namespace, &secret.name, token)
+            {
+                return Err("the token does not match the copy in its Secret".into());
+            }
         }
         match (&pod, &node) {
             (Some(pod), _) => still("pods", namespace, pod)?,
@@ -196,4 +206,15 @@ impl Authenticator {
             "use": "sig", "kty": "EC", "kid": self.key.id(), "crv": "P-256", "alg": "ES256", "x": BASE64.encode(x), "y": BASE64.encode(y)
         }]})
     }
+}
+
+/// Returns whether a Secret of type `service-account-token` holds another token, or none.
+fn is_replaced(view: &View, namespace: &str, name: &str, token: &str) -> bool {
+    view.get("", "secrets", namespace, name)
+        .is_some_and(|secret| {
+            let secret = secret.tree();
+            let text = |path: &[&str]| secret.text(secret.root(), path);
+            text(&["type"]) == "kubernetes.io/service-account-token"
+                && text(&["data", "token"]) != STANDARD.encode(token)
+        })
 }

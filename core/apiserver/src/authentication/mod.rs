@@ -12,6 +12,7 @@
 //! # Guarantees
 //! - A bearer token that nobody knows is refused (401), never taken for nobody. A request without credentials is
 //!   `system:anonymous` and meets authorisation like any other.
+//! - A client certificate is checked for expiry at each request, also on an open connection.
 //! - A service account token ends with its account, and with the pod, secret or node it is bound to.
 //! - Impersonation needs a right to it, for every part of the identity asked for.
 //!
@@ -35,7 +36,7 @@ use crate::{
 };
 use http::{HeaderMap, header};
 use luthier_env::Wall;
-use luthier_pki::{Subject, TokenKey};
+use luthier_pki::{Subject, TokenKey, Validity};
 use ring::digest::{SHA256, digest};
 use std::{borrow::Cow, fmt, sync::Arc};
 
@@ -108,14 +109,17 @@ impl Authenticator {
         headers: &HeaderMap,
         certificate: Option<&[u8]>,
     ) -> Result<Identity> {
-        if let Some(who) = certificate.and_then(by_certificate) {
-            return Ok(who);
-        }
+        // A connection can outlive the certificate that opened it.
+        let expired = match certificate.and_then(by_certificate) {
+            Some((who, validity)) if validity.contains(now) => return Ok(who),
+            shown => shown.is_some(),
+        };
         let token = match bearer(headers) {
             Some(token) => Ok(Some(token.into())),
             None => websocket::token(headers).map(|token| token.map(Cow::Owned)),
         };
         let known = match token {
+            Ok(None) if expired => Err("the client certificate has expired".to_owned()),
             Ok(None) => return Ok(Identity::anonymous()),
             Ok(Some(token)) => self.by_token(view, now, &token, &self.audiences),
             Err(why) => Err(why.to_owned()),
@@ -123,7 +127,7 @@ impl Authenticator {
         match known {
             Ok(known) => Ok(known.identity),
             Err(why) => {
-                tracing::debug!(why, "refused a bearer token");
+                tracing::debug!(why, "refused credentials");
                 Err(Status::unauthorized())
             }
         }
@@ -168,8 +172,8 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
 }
 
-fn by_certificate(der: &[u8]) -> Option<Identity> {
-    let subject = Subject::of(&der.into()).ok()?;
+fn by_certificate(der: &[u8]) -> Option<(Identity, Validity)> {
+    let (subject, validity) = Subject::with_validity(&der.into()).ok()?;
     if subject.user.is_empty() {
         return None;
     }
@@ -182,7 +186,7 @@ fn by_certificate(der: &[u8]) -> Option<Identity> {
         .collect();
     let id = format!("X509SHA256={hex}");
     who.extra.insert(CREDENTIAL.into(), vec![id]);
-    Some(who)
+    Some((who, validity))
 }
 
 #[cfg(test)]

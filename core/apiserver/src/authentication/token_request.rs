@@ -5,7 +5,6 @@ use super::{
     account::{Bound, Claims, Named},
 };
 use crate::{
-    authorization::node_of,
     request::Request,
     server::Server,
     status::{FieldError, Result, Status},
@@ -87,11 +86,6 @@ impl Authenticator {
             _ => Bound::default(),
         };
 
-        if let Some(node) = node_of(&request.identity) {
-            of_node(&answer, spec, &bound, node)
-                .map_err(|why| Status::forbidden("", "serviceaccounts", name, why))?;
-        }
-
         let now = server.env.wall().0 / 1_000_000_000;
         let projected = bound.pod.is_some()
             && lifetime == PROJECTED
@@ -130,25 +124,6 @@ impl Authenticator {
         let end = time(now + lifetime as u64);
         answer.set(status, "expirationTimestamp", end.as_str());
         Ok(answer)
-    }
-}
-
-/// An agent gets tokens for the pods of its node alone.
-fn of_node(
-    body: &Tree,
-    spec: At,
-    bound: &Bound,
-    node: &str,
-) -> std::result::Result<(), &'static str> {
-    if bound.pod.is_none() {
-        return Err("node requested token not bound to a pod");
-    }
-    if body.text(spec, &["boundObjectRef", "uid"]).is_empty() {
-        return Err("node requested token with a pod binding without a uid");
-    }
-    match bound.node.as_ref().is_some_and(|n| n.name == node) {
-        true => Ok(()),
-        false => Err("node requested token bound to a pod scheduled on a different node"),
     }
 }
 

@@ -123,8 +123,7 @@ impl NodeGraph {
         let sub = what.subresource.as_str();
         let verb = what.verb.as_str();
         let reads = matches!(verb, "get" | "list" | "watch");
-        let own = format!("spec.nodeName={node}");
-        let selects_own = what.fields.split(',').any(|f| f.replace("==", "=") == own);
+        let selects_own = || what.selected("spec.nodeName").as_deref() == Some(node);
         let related = |resource: &'static str| {
             if what.name.is_empty() {
                 return no("No Object name found");
@@ -138,6 +137,7 @@ impl NodeGraph {
             ))
         };
         match (what.group.as_str(), what.resource.as_str()) {
+            _ if node.is_empty() => no("unknown node for user \"system:node:\""),
             _ if !what.is_resource => None,
             ("", resource @ ("secrets" | "configmaps")) => {
                 let resource = if resource == "secrets" {
@@ -206,7 +206,7 @@ impl NodeGraph {
                 _ if !sub.is_empty() => no("cannot authorize ResourceSlice subresources"),
                 "create" => Some(Ok(())),
                 "get" | "update" | "patch" | "delete" => related("resourceslices"),
-                _ if selects_own => Some(Ok(())),
+                "list" | "watch" | "deletecollection" if selects_own() => Some(Ok(())),
                 _ => no(
                     "can only list/watch/deletecollection resourceslices with nodeName field selector",
                 ),
@@ -227,7 +227,7 @@ impl NodeGraph {
             },
             ("", "pods") => match (sub, verb) {
                 ("", "get") => related("pods"),
-                ("", "list" | "watch") if selects_own => Some(Ok(())),
+                ("", "list" | "watch") if selects_own() => Some(Ok(())),
                 ("", "list" | "watch") if !what.name.is_empty() => related("pods"),
                 ("", "list" | "watch") => {
                     no("can only list/watch pods with spec.nodeName field selector")
@@ -256,7 +256,7 @@ fn get_only(
 }
 
 /// Where volumes of a pod name a secret in its namespace.
-const VOLUME_SECRETS: [&[&str]; 11] = [
+const VOLUME_SECRETS: [&[&str]; 10] = [
     &["secret", "secretName"],
     &["azureFile", "secretName"],
     &["cephfs", "secretRef", "name"],
@@ -267,11 +267,11 @@ const VOLUME_SECRETS: [&[&str]; 11] = [
     &["scaleIO", "secretRef", "name"],
     &["storageos", "secretRef", "name"],
     &["csi", "nodePublishSecretRef", "name"],
-    &["glusterfs", "secretRef", "name"],
 ];
 
 /// Where persistent volumes name a secret that the node's agent needs.
-const PERSISTENT_SECRETS: [&[&str]; 9] = [
+const PERSISTENT_SECRETS: [&[&str]; 10] = [
+    &["storageos", "secretRef"],
     &["cephfs", "secretRef"],
     &["cinder", "secretRef"],
     &["flexVolume", "secretRef"],
@@ -341,24 +341,28 @@ fn references(tree: &Tree, namespace: &str, pod: &str) -> BTreeSet<Key> {
             }
         }
     }
+    let status = tree.get(tree.root(), "status");
+    let generated = status.map_or_else(Vec::new, |at| items(tree, at, "resourceClaimStatuses"));
     for claim in items(tree, spec, "resourceClaims") {
-        add("resourceclaims", text(tree, claim, &["resourceClaimName"]));
+        let name = text(tree, claim, &["name"]);
+        let entry = generated
+            .iter()
+            .find(|at| text(tree, **at, &["name"]) == name);
+        let named = |at: At| text(tree, at, &["resourceClaimName"]);
+        add("resourceclaims", named(claim).or_else(|| named(*entry?)));
     }
-    if let Some(status) = tree.get(tree.root(), "status") {
-        for claim in items(tree, status, "resourceClaimStatuses") {
-            add("resourceclaims", text(tree, claim, &["resourceClaimName"]));
-        }
-    }
+    let extended = ["status", "extendedResourceClaimStatus", "resourceClaimName"];
+    add("resourceclaims", text(tree, tree.root(), &extended));
     found
 }
 
-/// A resource of which a pod names an object, if there is one.
-pub(crate) fn refers_to(pod: &Tree) -> Option<&'static str> {
+/// Returns the resources of which a pod names an object, even if it is a mirror pod.
+pub(crate) fn refers_to(pod: &Tree) -> BTreeSet<&'static str> {
     let mut bare = pod.clone();
     if let Some(annotations) = bare.path(&["metadata", "annotations"]) {
         bare.clear(annotations);
     }
-    references(&bare, "", "").first().map(|key| key.0)
+    references(&bare, "", "").iter().map(|key| key.0).collect()
 }
 
 /// The claim of a persistent volume, and the secrets that mounting it takes.

@@ -199,7 +199,7 @@ fn find(
         let missing = Status::not_found(&kind.group, &kind.plural, &info.name);
         return Err(Box::new(Answer::status(missing)));
     }
-    let outside = kind.plural != "namespaces" && !info.namespace.is_empty() && !kind.namespaced;
+    let outside = !info.is_route_of(kind);
     let unknown = !info.subresource.is_empty() && kind.subresource(&info.subresource).is_none();
     if outside || unknown {
         return Err(Box::new(match custom {
@@ -221,7 +221,8 @@ fn find(
         && matches!(*method, Method::HEAD | Method::OPTIONS)
         && info.verb != "watch"
         && kind.namespaced != info.namespace.is_empty();
-    if !proxied && (method == Method::HEAD || !allows(kind, info)) {
+    let watches_by_write = info.verb == "watch" && method != Method::GET;
+    if !proxied && (method == Method::HEAD || watches_by_write || !allows(kind, info)) {
         return Err(Box::new(Answer::status(not_allowed(kind, info, custom))));
     }
     let pretty = request.query.is_on("pretty");

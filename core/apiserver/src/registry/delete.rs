@@ -187,7 +187,7 @@ impl Call {
         }
     }
 
-    fn check_preconditions(
+    pub(super) fn check_preconditions(
         &self,
         name: &str,
         old: &mut Tree,

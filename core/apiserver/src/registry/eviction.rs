@@ -34,7 +34,10 @@ impl Call {
             }
             _ => body,
         };
-        let eviction = hooks::decode(&self.server, &self.request, &kind, body)?;
+        let mut eviction = hooks::decode(&self.server, &self.request, &kind, body)?;
+        self.match_namespace(&mut eviction)?;
+        let write = self.write(Operation::Create, self.name(), None);
+        hooks::mutate(&self.server, &write, &mut eviction).await?;
         let name = eviction.path(&["metadata", "name"]);
         let name = name.and_then(|at| eviction.str(at)).unwrap_or_default();
         if name != self.name() {
@@ -52,25 +55,19 @@ impl Call {
             .server
             .read(&pod.stored, pod.namespace(), pod.name())
             .await?;
-        let found = found.ok_or_else(|| pod.not_found(pod.name()))?.tree();
-        let write = self.write(Operation::Create, self.name(), Some(&found));
+        let mut found = found.ok_or_else(|| pod.not_found(pod.name()))?.tree();
         hooks::admit(&self.server, &write, Some(&eviction)).await?;
-        if let Some(uid) = &options.uid {
-            let at = found
-                .path(&["metadata", "uid"])
-                .and_then(|at| found.str(at));
-            if at.as_deref() != Some(uid) {
-                return pod
-                    .delete_one(pod.name(), &options)
-                    .await
-                    .and_then(|_| self.created());
-            }
-        }
-        if !counts(&found) {
-            pod.delete_one(pod.name(), &options).await?;
-            return self.created();
-        }
-        match &self.budgets_of(&found)?[..] {
+        // Whatever can reject the deletion is checked before the budget is spent.
+        pod.check_preconditions(pod.name(), &mut found, &options)?;
+        let write = pod.write(Operation::Delete, pod.name(), Some(&found));
+        hooks::admit(&self.server, &write, None).await?;
+        // The budget was chosen for this pod, not for a successor with its name.
+        options.uid = Some(found.text(found.root(), &["metadata", "uid"]).into_owned());
+        let budgets = match counts(&found) {
+            true => self.budgets_of(&found)?,
+            false => Vec::new(),
+        };
+        match &budgets[..] {
             [] => {}
             [budget] => self.spend(budget, &found, options.dry_run).await?,
             _ => {
@@ -89,11 +86,18 @@ impl Call {
                 ("message", "Eviction API: evicting"),
                 ("lastTransitionTime", now.as_str()),
             ];
-            pod.modify(&|tree| {
-                set_condition(tree, "DisruptionTarget", &values);
-                Ok(())
-            })
-            .await?;
+            let marked = pod
+                .modify(&|tree| {
+                    pod.check_preconditions(pod.name(), tree, &options)?;
+                    set_condition(tree, "DisruptionTarget", &values);
+                    Ok(())
+                })
+                .await?;
+            if let Some(version) = &mut options.version {
+                *version = marked
+                    .text(marked.root(), &["metadata", "resourceVersion"])
+                    .into_owned();
+            }
         }
         pod.delete_one(pod.name(), &options).await?;
         self.created()

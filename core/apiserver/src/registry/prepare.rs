@@ -1,6 +1,10 @@
 //! What the server itself sets in objects before they are checked and stored.
 
-use super::{Call, create::metadata};
+use super::{
+    Call,
+    create::metadata,
+    subresource::table::{self, Handler, Writable},
+};
 use crate::{
     hooks::{self, Operation},
     status::{Result, Status},
@@ -12,6 +16,14 @@ pub(super) fn create(call: &Call, new: &mut Tree) -> Result<()> {
     let (root, at) = (new.root(), metadata(new));
     if call.kind.behaviour.generation {
         new.set(at, "generation", 1);
+    }
+    // An object that is created by PUT or apply cannot be born deleted either.
+    for name in [
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+        "selfLink",
+    ] {
+        new.remove(at, name);
     }
     let resource = call.resource.as_str();
     reset_new(call, new);
@@ -55,37 +67,29 @@ pub(super) fn reset(call: &Call, new: &mut Tree, old: &Tree) {
     let Some(before) = old.path(&["metadata"]) else {
         return;
     };
-    let splits = call.kind.subresource("status").is_some();
-    let own: &[&str] = match call.subresource() {
-        "finalize" => &["spec", "finalizers"],
-        "ephemeralcontainers" => &["spec", "ephemeralContainers"],
-        "approval" => &["status", "conditions"],
-        _ => &[],
-    };
-    if let [section, field] = own {
-        only(new, old, section, field);
-    }
-    match call.subresource() {
-        "status" => {
-            let fields: Vec<String> = old.fields(old.root()).map(|(k, _)| k.to_owned()).collect();
-            let others: Vec<String> = new.fields(root).map(|(k, _)| k.to_owned()).collect();
-            for name in fields.iter().chain(&others) {
-                if !matches!(name.as_str(), "metadata" | "status" | "apiVersion" | "kind") {
-                    keep(new, root, old, old.root(), name);
+    if let Some(Handler::Update(writable, kept)) = table::handler(&call.kind, call.subresource()) {
+        match writable {
+            Writable::Status => {
+                let names = old.fields(old.root()).chain(new.fields(root));
+                let names: Vec<String> = names.map(|(name, _)| name.to_owned()).collect();
+                for name in names {
+                    if !matches!(&*name, "metadata" | "status" | "apiVersion" | "kind") {
+                        keep(new, root, old, old.root(), &name);
+                    }
                 }
             }
-            for name in kept_by_status(call) {
-                keep(new, at, old, before, name);
-            }
+            Writable::Field(section, field) => only(new, old, section, field),
+            Writable::Resources => only_resources(new, old),
         }
-        "" if splits => {
-            keep(new, root, old, old.root(), "status");
-            // what is asked for is signed as it was
-            if call.resource == "certificates.k8s.io/certificatesigningrequests" {
-                keep(new, root, old, old.root(), "spec");
-            }
+        for name in kept {
+            keep(new, at, old, before, name);
         }
-        _ => {}
+    } else if call.subresource().is_empty() && call.kind.subresource("status").is_some() {
+        keep(new, root, old, old.root(), "status");
+        // what is asked for is signed as it was
+        if call.resource == "certificates.k8s.io/certificatesigningrequests" {
+            keep(new, root, old, old.root(), "spec");
+        }
     }
 }
 
@@ -149,25 +153,6 @@ fn phase_time(call: &Call, new: &mut Tree, old: &Tree) {
     }
 }
 
-/// What of the metadata a write of the status cannot change.
-fn kept_by_status(call: &Call) -> &'static [&'static str] {
-    const ALL: [&str; 4] = ["labels", "annotations", "ownerReferences", "finalizers"];
-    match call.resource.as_str() {
-        _ if call.kind.custom => &ALL,
-        "/pods" => &["ownerReferences"],
-        "apps/deployments" => &["labels"],
-        "apiregistration.k8s.io/apiservices" => &["labels", "annotations"],
-        "admissionregistration.k8s.io/validatingadmissionpolicies"
-        | "networking.k8s.io/servicecidrs"
-        | "resource.k8s.io/resourceclaims"
-        | "scheduling.k8s.io/podgroups"
-        | "storage.k8s.io/volumeattachments"
-        | "flowcontrol.apiserver.k8s.io/flowschemas"
-        | "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations" => &ALL,
-        _ => &[],
-    }
-}
-
 /// Whether the wanted state changed, by the kind's own idea of that.
 fn is_other_generation(call: &Call, new: &Tree, old: &Tree) -> bool {
     let splits = call.kind.subresource("status").is_some();
@@ -201,6 +186,36 @@ fn only(new: &mut Tree, old: &Tree, section: &str, field: &str) {
         }
         None => {
             new.remove(section, field);
+        }
+    }
+}
+
+/// Takes the resources and resize policies from `new`, and the rest of the pod from `old`. A list
+/// of containers that does not match the old one by name is kept, for validation to reject.
+fn only_resources(new: &mut Tree, old: &Tree) {
+    let asked = new.clone();
+    only(new, old, "spec", "resources");
+    let spec = new.object_at(new.root(), "spec");
+    let from = asked.path(&["spec"]).unwrap_or(asked.root());
+    for list in ["containers", "initContainers"] {
+        let items = |pod: &Tree| -> Vec<(At, String)> {
+            let items = pod
+                .path(&["spec", list])
+                .into_iter()
+                .flat_map(|l| pod.items(l));
+            items
+                .map(|c| (c, pod.text(c, &["name"]).into_owned()))
+                .collect()
+        };
+        let (given, kept) = (items(&asked), items(new));
+        if !given.iter().map(|c| &c.1).eq(kept.iter().map(|c| &c.1)) {
+            keep(new, spec, &asked, from, list);
+            continue;
+        }
+        for ((given, _), (kept, _)) in given.into_iter().zip(kept) {
+            for field in ["resources", "resizePolicy"] {
+                keep(new, kept, &asked, given, field);
+            }
         }
     }
 }

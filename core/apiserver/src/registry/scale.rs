@@ -150,6 +150,17 @@ impl Change for Scaled {
                 "the name of the object ({given}) does not match the name on the URL ({wanted})"
             )));
         }
+        call.match_namespace(&mut new)?;
+        let (wanted, uid) = (
+            text(&new, at, "uid"),
+            old.text(old.root(), &["metadata", "uid"]),
+        );
+        if !wanted.is_empty() && wanted != uid {
+            let why = format!(
+                "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
+            );
+            return Err(call.conflict(call.name(), why));
+        }
         let replicas = new.path(&["spec", "replicas"]).and_then(|at| new.i64(at));
         let replicas = replicas.unwrap_or(0);
         if replicas < 0 {
@@ -197,6 +208,9 @@ impl Scaled {
         patch.set(root, "apiVersion", &call.kind.api_version());
         let at = patch.object_at(root, "metadata");
         patch.set(at, "name", call.name());
+        if let Some(version) = given.path(&["metadata", "resourceVersion"]) {
+            patch.graft(at, "resourceVersion", &given, version);
+        }
         if let Some(n) = given
             .path(&["spec", "replicas"])
             .and_then(|at| given.i64(at))

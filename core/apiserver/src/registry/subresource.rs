@@ -1,5 +1,7 @@
 //! Paths below an object that do something of their own.
 
+pub(super) mod table;
+
 use super::{
     Call,
     commit::{Claims, Committed},
@@ -18,6 +20,7 @@ use crate::{
 use bytes::Bytes;
 use http::Method;
 use std::sync::Arc;
+use table::Handler;
 
 impl Call {
     /// Answers requests to subresources that are more than a part of the object, and to kinds that are not kept; gives the
@@ -28,20 +31,23 @@ impl Call {
         body: Bytes,
     ) -> Result<std::result::Result<Answer, Bytes>> {
         let sub = self.subresource();
-        let answer = match (self.resource.as_str(), sub) {
-            ("/pods", "binding") | ("/bindings", "") => self.bind(body).await?,
-            ("/pods", "eviction") => self.evict(body).await?,
-            ("/serviceaccounts", "token") => self.token(body).await?,
-            (_, "scale") => self.scale(method, body).await?,
-            ("/pods", "log" | "exec" | "attach" | "portforward") => {
-                self.forward(method, body).await?
-            }
-            ("/pods" | "/nodes" | "/services", "proxy") => self.proxy(method, body).await?,
-            ("/componentstatuses", _) => self.component_status()?,
-            (_, "") if self.kind.storage_hash.is_empty() && !self.kind.custom => {
-                self.review(body).await?
-            }
-            _ => return Ok(Err(body)),
+        let answer = match table::handler(&self.kind, sub) {
+            Some(Handler::Update(..)) => return Ok(Err(body)),
+            Some(Handler::Scale) => self.scale(method, body).await?,
+            Some(Handler::Binding) => self.bind(body).await?,
+            Some(Handler::Eviction) => self.evict(body).await?,
+            Some(Handler::Token) => self.token(body).await?,
+            Some(Handler::Forward) => self.forward(method, body).await?,
+            Some(Handler::Proxy) => self.proxy(method, body).await?,
+            None if !sub.is_empty() => return Err(Status::no_such_resource()),
+            None => match self.resource.as_str() {
+                "/bindings" => self.bind(body).await?,
+                "/componentstatuses" => self.component_status()?,
+                _ if self.kind.storage_hash.is_empty() && !self.kind.custom => {
+                    self.review(body).await?
+                }
+                _ => return Ok(Err(body)),
+            },
         };
         Ok(Ok(answer))
     }
@@ -147,6 +153,7 @@ impl Call {
         let mut wanted = hooks::decode(&self.server, &self.request, &kind, body)?;
         hooks::set_defaults(&self.server, &kind, &mut wanted);
         let write = self.write(Operation::Create, self.name(), None);
+        hooks::mutate(&self.server, &write, &mut wanted).await?;
         hooks::admit(&self.server, &write, Some(&wanted)).await?;
         let token = hooks::request_token(&self.server, &self.request, &wanted).await?;
         self.answer(201, token)
@@ -159,12 +166,14 @@ impl Call {
         let kind = kinds.resource("", "v1", "bindings");
         let kind = kind.ok_or_else(Status::no_such_resource)?;
         let mut binding = hooks::decode(&self.server, &self.request, kind, body)?;
+        self.match_namespace(&mut binding)?;
         let of = |path: &[&str]| {
             let value = binding.path(path).and_then(|at| binding.str(at));
             value.unwrap_or_default().into_owned()
         };
         let (name, node) = (of(&["metadata", "name"]), of(&["target", "name"]));
         let (target, uid) = (of(&["target", "kind"]), of(&["metadata", "uid"]));
+        let version = of(&["metadata", "resourceVersion"]);
         if !self.name().is_empty() && name != self.name() {
             return Err(Status::bad_request(
                 "name in URL does not match name in Binding object",
@@ -198,6 +207,13 @@ impl Call {
                 let is = text(tree, at, "uid");
                 return refuse(format!(
                     "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
+                ));
+            }
+            let is = text(tree, at, "resourceVersion");
+            if !version.is_empty() && is != version {
+                return refuse(format!(
+                    "Precondition failed: ResourceVersion in precondition: {version}, \
+                     ResourceVersion in object meta: {is}"
                 ));
             }
             if tree.get(at, "deletionTimestamp").is_some() {

@@ -30,10 +30,15 @@ pub(super) fn create(kind: &Kind, object: &Spot<'_>, errors: &mut Errors) {
     if !generate.is_empty() {
         // what follows the dash makes it good
         let text = generate.text();
-        let whole = match text.strip_suffix('-') {
-            Some(start) if !start.is_empty() => format!("{}a", &start[..start.len() - 1]),
-            _ => text.clone().into_owned(),
-        };
+        let mut whole = text.into_owned();
+        if whole.len() > 1 && whole.ends_with('-') {
+            whole.pop();
+            // Kubernetes replaces one more byte, which leaves part of a longer character.
+            if whole.ends_with(|last: char| last.is_ascii()) {
+                whole.pop();
+            }
+            whole.push('a');
+        }
         errors.faults(&generate, form(&whole));
     }
     let name = metadata.get("name");

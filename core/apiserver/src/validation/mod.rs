@@ -23,6 +23,7 @@ mod data;
 mod definition;
 mod device;
 mod endpoint;
+mod gated;
 mod internal;
 pub(crate) mod job;
 mod metadata;
@@ -31,8 +32,10 @@ mod network;
 mod node;
 mod placement;
 mod pod;
+mod pod_status;
 mod quota;
 mod reference;
+mod resize;
 mod resources;
 mod role;
 mod scaler;
@@ -42,6 +45,7 @@ mod service;
 mod spot;
 mod storage;
 mod structural;
+mod subresource;
 mod volume;
 mod warnings;
 mod webhook;
@@ -84,12 +88,11 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
     }
     let group = &*kind.group;
     match (group, &*kind.plural, subresource, &old) {
+        (_, _, part, Some(old)) if !part.is_empty() => {
+            subresource::update(kind, part, &new, old, &mut errors);
+        }
         ("", "pods", "", None) => pod::create(&new, &mut errors),
         ("", "pods", "", Some(old)) => pod::update(&new, old, &mut errors),
-        ("", "pods", "status", Some(old)) => pod::update_status(&new, old, &mut errors),
-        ("", "pods", "ephemeralcontainers", Some(old)) => {
-            pod::update_ephemeral(&new, old, &mut errors);
-        }
         ("", "persistentvolumeclaims", "", None) => {
             claim::claim_spec(&new.get("spec"), &mut errors);
         }
@@ -100,7 +103,6 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("", "persistentvolumes", "", Some(old)) => claim::volume_update(&new, old, &mut errors),
         ("", "services", "", None) => service::service(&new, None, &mut errors),
         ("", "services", "", Some(old)) => service::service_update(&new, old, &mut errors),
-        ("", "services", "status", _) => service::service_status(&new, &mut errors),
         ("", "endpoints", "", old) => {
             let subsets = |spot: &Spot<'_>| spot.get("subsets").same(&new.get("subsets"));
             if !old.as_ref().is_some_and(subsets) {
@@ -116,15 +118,12 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("", "configmaps", "", old) => data::config_map(&new, old.as_ref(), &mut errors),
         ("", "secrets", "", old) => data::secret(&new, old.as_ref(), &mut errors),
         ("", "namespaces", "", None) => data::namespace(&new, false, &mut errors),
-        ("", "namespaces", "finalize", _) => data::namespace(&new, true, &mut errors),
-        ("", "namespaces", "status", _) => data::namespace_status(&new, &mut errors),
         ("" | "events.k8s.io", "events", "", old) => {
             data::event(&new, old.as_ref(), !group.is_empty(), &mut errors);
         }
         ("", "nodes", "", None) => node::create(&new, &mut errors),
-        ("", "nodes", "" | "status", Some(old)) => node::update(&new, old, &mut errors),
+        ("", "nodes", "", Some(old)) => node::update(&new, old, &mut errors),
         ("", "resourcequotas", "", old) => quota::quota(&new, old.as_ref(), &mut errors),
-        ("", "resourcequotas", "status", _) => quota::quota_status(&new, &mut errors),
         ("", "limitranges", "", _) => quota::limit_range(&new, &mut errors),
         ("", "podtemplates", "", _) => pod::template(&new.get("template"), &mut errors),
         ("", "replicationcontrollers", "", _) => {
@@ -147,15 +146,8 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("apps", "controllerrevisions", "", old) => {
             workload::revision(&new, old.as_ref(), &mut errors);
         }
-        ("apps", plural, "status", Some(old)) => {
-            workload::status(plural, &new, old, &mut errors);
-        }
-        ("", plural @ "replicationcontrollers", "status", Some(old)) => {
-            workload::status(plural, &new, old, &mut errors);
-        }
         ("batch", "jobs", "", None) => job::job(&new, None, &mut errors),
         ("batch", "jobs", "", Some(old)) => job::job_update(&new, old, &mut errors),
-        ("batch", "jobs", "status", Some(old)) => job::job_status(&new, old, &mut errors),
         ("batch", "cronjobs", "", old) => job::cron_job(&new, old.as_ref(), &mut errors),
         ("rbac.authorization.k8s.io", "roles", "", _) => role::role(&new, true, &mut errors),
         ("rbac.authorization.k8s.io", "clusterroles", "", _) => {
@@ -168,9 +160,6 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("networking.k8s.io", "ingresses", "", old) => {
             network::ingress(&new, old.as_ref(), &mut errors);
         }
-        ("networking.k8s.io", "ingresses", "status", _) => {
-            network::ingress_status(&new, &mut errors);
-        }
         ("networking.k8s.io", "ingressclasses", "", old) => {
             network::ingress_class(&new, old.as_ref(), &mut errors);
         }
@@ -181,13 +170,7 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
             network::service_range(&new, old.as_ref(), &mut errors);
         }
         ("autoscaling", "horizontalpodautoscalers", "", _) => scaler::scaler(&new, &mut errors),
-        ("autoscaling", "horizontalpodautoscalers", "status", _) => {
-            scaler::status(&new, &mut errors);
-        }
         ("policy", "poddisruptionbudgets", "", _) => cluster::budget(&new, &mut errors),
-        ("policy", "poddisruptionbudgets", "status", _) => {
-            cluster::budget_status(&new, &mut errors);
-        }
         ("coordination.k8s.io", "leases", "", _) => cluster::lease(&new, &mut errors),
         ("scheduling.k8s.io", "podgroups", "", old) => {
             cluster::pod_group(&new, old.as_ref(), &mut errors);
@@ -207,8 +190,8 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", "", _) => {
             cluster::priority_level(&new, &mut errors);
         }
-        ("certificates.k8s.io", "certificatesigningrequests", part, old) => {
-            certificate::request(&new, old.as_ref(), part, &mut errors);
+        ("certificates.k8s.io", "certificatesigningrequests", "", old) => {
+            certificate::request(&new, old.as_ref(), "", &mut errors);
         }
         ("admissionregistration.k8s.io", plural, "", _) => match plural {
             "validatingwebhookconfigurations" | "mutatingwebhookconfigurations" => {
@@ -224,9 +207,6 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         }
         ("resource.k8s.io", "resourceclaims", "", None) => {
             device::claim(&new.get("spec"), &mut errors);
-        }
-        ("resource.k8s.io", "resourceclaims", "status", Some(old)) => {
-            device::claim_status(&new, old, &mut errors);
         }
         ("resource.k8s.io", "resourceclaimtemplates", "", None) => {
             device::claim(&new.get("spec").get("spec"), &mut errors);

@@ -24,7 +24,10 @@ fn common(node: &Spot<'_>, errors: &mut Errors) {
 
 pub(super) fn create(node: &Spot<'_>, errors: &mut Errors) {
     common(node, errors);
-    let spec = node.get("spec");
+    pod_ranges(&node.get("spec"), errors);
+}
+
+fn pod_ranges(spec: &Spot<'_>, errors: &mut Errors) {
     let ranges = spec.get("podCIDRs");
     let mut families = BTreeSet::new();
     for range in ranges.items() {
@@ -49,6 +52,9 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
             let shown = crate::status::Shown::plain(shown);
             errors.push(FieldError::duplicate(address.path(), shown));
         }
+    }
+    if before.get("podCIDRs").is_empty() {
+        pod_ranges(&spec, errors);
     }
     for (field, called) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
         let (is, was) = (spec.get(field), before.get(field));

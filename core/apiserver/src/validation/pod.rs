@@ -393,12 +393,19 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
         }
     }
     let gated = !gates.is_empty();
+    if gated {
+        super::gated::placement(&now, &before, errors);
+    }
     let fixed = |field: &str| {
         let (n, b) = (now.get(field), before.get(field));
         match field {
             "activeDeadlineSeconds" | "schedulingGates" | "tolerations" => true,
             // the scheduler has not seen a gated pod yet
-            "nodeSelector" | "affinity" if gated => true,
+            "nodeSelector" if gated => true,
+            "affinity" if gated => {
+                let others = ["podAffinity", "podAntiAffinity"];
+                others.iter().all(|f| n.get(f).same(&b.get(f)))
+            }
             "terminationGracePeriodSeconds" => {
                 n.same(&b) || n.number() == Some(1) && b.number().is_some_and(|b| b < 0)
             }
@@ -437,7 +444,7 @@ fn difference(before: &Spot<'_>, now: &Spot<'_>) -> String {
     internal::difference(&was, &is)
 }
 
-fn annotation_updates(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+pub(super) fn annotation_updates(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     let (new, old) = (new.get("metadata"), old.get("metadata"));
     let (new, old) = (new.get("annotations"), old.get("annotations"));
     let rows = [
@@ -473,65 +480,18 @@ fn added_tolerations(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn update_status(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
-    annotation_updates(new, old, errors);
-    let (now, before) = (new.get("status"), old.get("status"));
-    for condition in now.get("conditions").items() {
-        let kind = condition.get("type");
-        errors.faults(&kind, name::qualified(&kind.text()));
-    }
-    let nominated = now.get("nominatedNodeName");
-    if !nominated.is_empty() && !nominated.same(&before.get("nominatedNodeName")) {
-        errors.faults(&nominated, name::subdomain(&nominated.text()));
-        if !old.get("spec").get("nodeName").is_empty() {
-            errors.forbidden(
-                &nominated,
-                "may not be set on pods that are already bound to a node",
-            );
-        }
-    }
-    errors.unchanged(&now.get("qosClass"), &before.get("qosClass"));
-    let spec = old.get("spec");
-    if spec.get("restartPolicy").text() == "Always" {
-        return;
-    }
-    for list in ["containerStatuses", "initContainerStatuses"] {
-        let statuses = now.get(list);
-        for was in before.get(list).items() {
-            let state = was.get("state");
-            let ended = state.get("terminated");
-            if !ended.exists() || restarts(&spec, &was, &ended) {
-                continue;
-            }
-            let lives = statuses.items().any(|is| {
-                let state = is.get("state");
-                is.get("name").same(&was.get("name")) && !state.get("terminated").exists()
-            });
-            if lives {
-                errors.forbidden(&state, "may not be transitioned to non-terminated state");
-            }
-        }
-    }
-}
-
-/// Whether a container that ended may run again.
-fn restarts(spec: &Spot<'_>, status: &Spot<'_>, ended: &Spot<'_>) -> bool {
-    let failed = ended.get("exitCode").number().unwrap_or(0) != 0;
-    let policy = spec.get("restartPolicy");
-    for list in ["containers", "initContainers"] {
-        for container in spec.get(list).items() {
-            let own = container.get("restartPolicy");
-            if !container.get("name").same(&status.get("name")) || !own.exists() {
-                continue;
-            }
-            let by_rule = !container.get("restartPolicyRules").is_empty();
-            return by_rule || own.text() == "Always" || own.text() == "OnFailure" && failed;
-        }
-    }
-    policy.text() == "OnFailure" && failed
+pub(super) fn is_mirror(pod: &Spot<'_>) -> bool {
+    pod.get("metadata")
+        .get("annotations")
+        .get("kubernetes.io/config.mirror")
+        .exists()
 }
 
 pub(super) fn update_ephemeral(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
+    if is_mirror(old) {
+        let detail = "static pods do not support ephemeral containers";
+        return errors.push(FieldError::forbidden("[]", detail));
+    }
     pod(new, errors);
     let (now, before) = (new.get("spec"), old.get("spec"));
     let now = now.get("ephemeralContainers");

@@ -197,7 +197,7 @@ pub(super) fn of_pod(spec: &Spot<'_>, errors: &mut Errors) {
             .items()
             .filter_map(|c| amount(&c.get("resources").get("requests").get(name)))
             .map(|a| a.nano())
-            .sum();
+            .fold(0, i128::saturating_add);
         if let Some(request) = request
             && sum > request.nano()
         {
