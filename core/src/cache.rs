@@ -182,6 +182,20 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
         wake(waited);
     }
 
+    /// Sets the version back to `version`, for a source that has lost its latest changes. Everyone
+    /// who waits in [`Cache::observed`] is released, because their writes may be among the lost.
+    pub fn rewind(&self, version: u64) {
+        let waited = {
+            let mut state = lock(&self.state);
+            state.version = version;
+            if !state.synced {
+                return;
+            }
+            std::mem::take(&mut state.waiting)
+        };
+        wake(waited);
+    }
+
     fn change(&self, key: K, new: Option<Arc<T>>) {
         let mut state = lock(&self.state);
         let old = match &new {

@@ -44,6 +44,8 @@
 //! # Invariants
 //! - One key is never reconciled twice at the same time by one runner.
 //! - What changes while a key is reconciled makes it run again.
+//! - A key that keeps failing for 5 s is logged at `warn` with its cause, and fails the advisory
+//!   health check `reconcile` of [`Env::health`](luthier_env::Env::health) until it succeeds.
 //! - Everything is bounded: a subscriber holds at most one pending change a key, a loop at most
 //!   [`Options::workers`] reconciles, and each of these at most [`Options::limit`] of time.
 //!

@@ -8,7 +8,7 @@ use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, SelectAll},
 };
-use luthier_env::{Cancel, Env, HashMap, Task};
+use luthier_env::{Cancel, Check, Env, HashMap, Impact, Task};
 use std::{
     collections::BTreeMap,
     fmt::{self, Debug},
@@ -20,6 +20,9 @@ use std::{
     time::Duration,
 };
 use tokio::sync::mpsc;
+
+/// The health check under which failing keys are reported.
+const CHECK: &str = "reconcile";
 
 /// How one loop is run.
 #[derive(Clone, Debug)]
@@ -318,6 +321,8 @@ struct Running<L: ControlLoop> {
     keys: Vec<Option<L::Key>>,
     free: Vec<u32>,
     children: Arc<Children>,
+    /// The slots whose last reconcile failed.
+    failing: BTreeMap<u32, Check>,
 }
 
 struct Ended {
@@ -334,6 +339,8 @@ async fn run<L: ControlLoop>(
     cancel: Cancel,
     watching: Watching,
 ) {
+    // Lists the check before anything has failed.
+    let _listed = env.check(CHECK, control.name(), Impact::Advisory);
     let mut sources = Sources::new();
     control.sources(&mut sources);
     let mut unsynced = sources.unsynced;
@@ -349,6 +356,7 @@ async fn run<L: ControlLoop>(
         slots: HashMap::default(),
         keys: vec![],
         free: vec![],
+        failing: BTreeMap::new(),
         children: Arc::new(Children {
             tasks: Mutex::default(),
             ended,
@@ -457,17 +465,7 @@ impl<L: ControlLoop> Running<L> {
             .clone()
             .expect("what ran has a key");
         let name = self.control.name();
-        match &outcome {
-            Outcome::Done => tracing::trace!(name, ?key, ?took, "reconciled"),
-            Outcome::Panic(e) => tracing::error!(name, ?key, "reconcile panicked: {e}"),
-            Outcome::Error(e) => tracing::debug!(name, ?key, "reconcile failed: {e}"),
-            Outcome::TimeLimit => tracing::warn!(
-                name,
-                ?key,
-                "reconcile reached its time limit of {:?}",
-                self.options.limit
-            ),
-        }
+        self.report(slot, &key, end, &outcome);
         let reconciled = Reconciled {
             name,
             key: &key,
@@ -488,6 +486,42 @@ impl<L: ControlLoop> Running<L> {
             self.keys[slot as usize] = None;
             self.free.push(slot);
         }
+    }
+
+    /// Logs the outcome, and keeps the key's health check. One key must not fail the process, so
+    /// the check is advisory.
+    fn report(&mut self, slot: u32, key: &L::Key, end: End, outcome: &Outcome) {
+        let name = self.control.name();
+        let cause = match outcome {
+            Outcome::Done => {
+                tracing::trace!(name, ?key, "reconciled");
+                if let Some(check) = self.failing.remove(&slot) {
+                    check.passed();
+                }
+                return;
+            }
+            Outcome::Error(error) => format!("reconcile failed: {error}"),
+            Outcome::Panic(message) => {
+                tracing::error!(name, ?key, "reconcile panicked: {message}");
+                format!("reconcile panicked: {message}")
+            }
+            Outcome::TimeLimit => {
+                let limit = self.options.limit;
+                format!("reconcile reached its time limit of {limit:?}")
+            }
+        };
+        let subject = || format!("{name} {key:?}");
+        let new = || self.env.check(CHECK, subject(), Impact::Advisory);
+        if let End::Terminal = end {
+            // No retry follows, and the slot may go to another key.
+            self.failing.remove(&slot);
+            return new().with_grace(Duration::ZERO).failed(cause);
+        }
+        let check = self.failing.entry(slot).or_insert_with(|| match outcome {
+            Outcome::TimeLimit => new().with_grace(Duration::ZERO),
+            _ => new(),
+        });
+        check.failed(cause);
     }
 }
 
@@ -531,6 +565,7 @@ mod tests {
                 }
                 "fail" if cx.attempt < 3 => Err(Oops("as told")),
                 "never" => Err(Oops("never")),
+                "always" => Err(Oops("the cause")),
                 "child" if self.done.get(key).is_none() => {
                     let (env, done, key) = (cx.env.clone(), self.done.clone(), key.clone());
                     cx.child("long", async move {
@@ -618,6 +653,20 @@ mod tests {
                 .to_string()
                 .contains("luthier_reconcile_total{loop=\"actor\",result=\"panic\"} 1")
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_that_keeps_failing_fails_only_the_reconcile_check_until_it_succeeds() {
+        let s = stage();
+        s.orders.put("k".to_owned(), "always");
+        s.env.sleep(Duration::from_secs(6)).await;
+        let health = s.env.health();
+        let expected = r#"actor "k": reconcile failed: the cause"#;
+        assert_eq!(health.failure(CHECK).as_deref(), Some(expected));
+        assert_eq!(health.respond("/healthz", "", false).unwrap().0, 200);
+        s.orders.remove(&"k".to_owned());
+        s.env.sleep(Duration::from_secs(30)).await;
+        assert_eq!(health.failure(CHECK), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,6 +15,9 @@
 //! # });
 //! ```
 //!
+//! Each node also has a [`Health`]: its parts report what keeps failing to a [`Check`], which logs
+//! it and fails the node's health endpoints.
+//!
 //! # Invariants
 //! - Streams of chance are forked by name, never shared: a draw added in one place changes no other.
 //! - [`Env::kill`] ends exactly the tasks of one node, at the await where each stands.
@@ -29,6 +32,7 @@ mod cancel;
 mod clock;
 mod disk;
 mod hash;
+mod health;
 #[cfg(target_os = "linux")]
 mod linux;
 mod panics;
@@ -39,6 +43,7 @@ pub use cancel::Cancel;
 pub use clock::{Clock, Mono, Skewed, SystemClock, VirtualClock, Wall};
 pub use disk::{Disk, DiskFile, DiskLock, MemoryDisk, RealDisk, replace_file};
 pub use hash::{HashMap, HashSet};
+pub use health::{Check, Health, Impact};
 pub use panics::first_panic;
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Gone, Task};

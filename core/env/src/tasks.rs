@@ -1,4 +1,7 @@
-use crate::{Clock, Mono, Rng, SystemClock, VirtualClock, Wall, background::IdleThread};
+use crate::{
+    Check, Clock, Health, Impact, Mono, Rng, SystemClock, VirtualClock, Wall,
+    background::IdleThread,
+};
 use std::{
     collections::BTreeMap,
     future::poll_fn,
@@ -16,6 +19,7 @@ pub struct Env {
     chance: Rng,
     simulated: bool,
     tasks: Arc<Mutex<Tasks>>,
+    health: Health,
     pub(crate) idle: Arc<IdleThread>,
 }
 
@@ -80,6 +84,7 @@ impl Env {
             chance: Rng::new(seed),
             simulated,
             tasks: Arc::default(),
+            health: Health::default(),
             idle: Arc::default(),
         }
     }
@@ -91,8 +96,21 @@ impl Env {
             chance: self.chance.fork(name),
             simulated: self.simulated,
             tasks: Arc::default(),
+            health: Health::default(),
             idle: Arc::default(),
         }
+    }
+
+    /// Returns the health checks of this node.
+    pub fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Registers an activity under the health check `name`, such as `watch`. `subject` tells it
+    /// from the others of that name in the log: an address, a resource or a key.
+    pub fn check(&self, name: &'static str, subject: impl Into<String>, impact: Impact) -> Check {
+        self.health
+            .register(self.clock.clone(), name, subject.into(), impact)
     }
 
     /// The clock itself, for those who put another on top.

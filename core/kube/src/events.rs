@@ -1,10 +1,10 @@
-use crate::{ApiError, key_of, time};
+use crate::{ApiError, key_of, reflector::describe, time};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use kube::{
     Api, Client, Resource,
     api::{Patch, PatchParams, PostParams},
 };
-use luthier_env::{Env, Task};
+use luthier_env::{Env, Impact, Task};
 use std::{
     collections::BTreeMap,
     fmt::Debug,
@@ -142,6 +142,8 @@ async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::R
     let mut written: BTreeMap<Said, (String, i32)> = BTreeMap::new();
     let host = source.host.as_deref().unwrap_or_default();
     let mut chance = env.rng(&format!("events of {:?} {host}", source.component));
+    let component = source.component.as_deref().unwrap_or_default();
+    let check = env.check("events", format!("events of {component}"), Impact::Advisory);
     while let Some(mut said) = queue.recv().await {
         let version = std::mem::take(&mut said.version); // not part of what makes two events the same
         let api = Api::<Event>::namespaced(client.clone(), &said.namespace);
@@ -152,10 +154,13 @@ async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::R
                 .patch(name, &PatchParams::default(), &Patch::Merge(more))
                 .await
             {
-                Ok(_) => continue,
+                Ok(_) => {
+                    check.passed();
+                    continue;
+                }
                 Err(e) if e.is_not_found() => drop(written.remove(&said)), // it has expired: begin anew
                 Err(e) => {
-                    tracing::debug!("event not counted: {e}");
+                    check.failed(describe(&e));
                     continue;
                 }
             }
@@ -166,12 +171,15 @@ async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::R
         let name = event.metadata.name.clone().unwrap_or_default();
         match api.create(&PostParams::default(), &event).await {
             Ok(_) => {
+                check.passed();
                 if written.len() >= REMEMBERED {
                     written.clear();
                 }
                 written.insert(said, (name, 1));
             }
-            Err(e) => tracing::debug!("event not written: {e}"),
+            // The namespace is going away, or is gone.
+            Err(e) if e.is_terminating() || e.is_not_found() => {}
+            Err(e) => check.failed(describe(&e)),
         }
     }
 }

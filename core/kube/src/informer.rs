@@ -1,11 +1,15 @@
 use crate::{
-    ObjectKey, controller_of,
-    reflector::{Collection, Reflector},
+    ObjectKey,
+    collection::Collection,
+    controller_of,
+    reflector::Reflector,
+    sink::{Sink, Writer},
 };
+use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, Resource, core::PartialObjectMeta, discovery::ApiResource};
-use luthier_core::{Cache, Shared};
-use luthier_env::{Env, Task};
+use luthier_core::{Cache, Delta, Shared};
+use luthier_env::{Env, Impact, Task};
 use serde::de::DeserializeOwned;
 use std::{
     any::Any,
@@ -13,9 +17,14 @@ use std::{
     fmt::Debug,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
+
+/// Bounds [`Cache::observed`] while the server is behind a version that it had reached before: the
+/// write that a loop waits for may be lost.
+const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All objects of a kind, or those that selectors choose.
 ///
@@ -24,7 +33,8 @@ use std::{
 /// [`Cache::observed`] takes a resourceVersion, for instance that of an object one has just written.
 pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
 
-/// The caches of a process, filled by one watch a kind and set of selectors. Clones share them; with the last one the watches end.
+/// The caches of a process, filled by one watch a kind and set of selectors. Clones share them.
+/// A watch ends when the last clone, and the last [`Objects`] and subscription of it, are dropped.
 #[derive(Clone)]
 pub struct Informers(Arc<Inner>);
 
@@ -41,14 +51,79 @@ struct Inner {
 }
 
 struct Started {
+    /// An `Arc<Watched<K>>`.
     cache: Box<dyn Any + Send + Sync>,
-    optional: Arc<AtomicBool>,
-    task: Task<()>,
+    watch: Arc<Watch>,
 }
 
-impl Drop for Started {
+/// The task that fills a cache. It ends with this value.
+#[derive(Debug)]
+struct Watch {
+    task: Task<()>,
+    optional: Arc<AtomicBool>,
+    /// Not 0 while the server is behind a version that it had reached before.
+    lost_version: Arc<AtomicU64>,
+}
+
+impl Drop for Watch {
     fn drop(&mut self) {
         self.task.abort();
+    }
+}
+
+/// A cache that keeps its watch running.
+#[derive(Debug)]
+struct Watched<K> {
+    env: Env,
+    objects: Arc<Shared<ObjectKey, K>>,
+    watch: Arc<Watch>,
+}
+
+impl<K: Kept> Watched<K> {
+    fn keep_watching(&self, deltas: BoxStream<'static, Delta<K>>) -> BoxStream<'static, Delta<K>> {
+        let watch = self.watch.clone();
+        deltas
+            .inspect(move |_| {
+                let _running = &watch;
+            })
+            .boxed()
+    }
+}
+
+impl<K: Kept> Cache<ObjectKey, K> for Watched<K> {
+    fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
+        self.objects.get(key)
+    }
+
+    fn list(&self) -> Vec<Arc<K>> {
+        self.objects.list()
+    }
+
+    fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
+        self.objects.by_index(index, value)
+    }
+
+    fn subscribe(&self) -> BoxStream<'static, Delta<K>> {
+        self.keep_watching(self.objects.subscribe())
+    }
+
+    fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<K>> {
+        self.keep_watching(self.objects.subscribe_index(index, value))
+    }
+
+    fn ready(&self) -> BoxFuture<'static, ()> {
+        self.observed(0)
+    }
+
+    fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
+        let (observed, watch) = (self.objects.observed(version), self.watch.clone());
+        let env = self.env.clone();
+        Box::pin(async move {
+            if watch.lost_version.load(Relaxed) == 0 {
+                return observed.await;
+            }
+            let _ = env.timeout(LOST_WRITE_TIMEOUT, observed).await;
+        })
     }
 }
 
@@ -80,8 +155,22 @@ impl Informers {
     pub fn optional<K: Kept<DynamicType = ()>>(&self) -> Objects<K> {
         let objects = self.all();
         let started = self.started();
-        started[&name_of::<K>("", "")].optional.store(true, Relaxed);
+        started[&name_of::<K>("", "")]
+            .watch
+            .optional
+            .store(true, Relaxed);
         objects
+    }
+
+    /// Returns the objects of a kind in one namespace. A Role there is enough to read them.
+    ///
+    /// For more selectors, pass `metadata.namespace=NAME` among the fields of
+    /// [`selected`](Self::selected).
+    pub fn namespaced<K>(&self, namespace: &str) -> Objects<K>
+    where
+        K: Kept<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
+    {
+        self.fields(&format!("metadata.namespace={namespace}"))
     }
 
     /// The objects that a field selector chooses.
@@ -104,7 +193,9 @@ impl Informers {
     /// Ends the watch that [`metadata`](Self::metadata) started, for a kind that is no longer served.
     pub fn forget(&self, resource: &ApiResource) {
         let name = format!("metadata {}/{}", resource.api_version, resource.plural);
-        self.started().remove(&name);
+        if let Some(started) = self.started().remove(&name) {
+            started.watch.task.abort();
+        }
     }
 
     fn started(&self) -> MutexGuard<'_, BTreeMap<String, Started>> {
@@ -117,30 +208,51 @@ impl Informers {
         if let Some(there) = started.get(&name) {
             let cache = there
                 .cache
-                .downcast_ref::<Arc<Shared<ObjectKey, K>>>()
+                .downcast_ref::<Arc<Watched<K>>>()
                 .expect("the name tells the kind");
             return cache.clone();
         }
-        let cache = Arc::new(indexed::<K>());
-        let optional = Arc::<AtomicBool>::default();
-        let task = Reflector {
+        let objects = Arc::new(indexed::<K>());
+        let watch = self.spawn(&name, collection, objects.clone());
+        let cache = Arc::new(Watched {
             env: self.0.env.clone(),
-            client: self.0.client.clone(),
-            collection,
-            cache: cache.clone(),
-            optional: optional.clone(),
-            name: name.clone(),
-        }
-        .spawn();
+            objects,
+            watch: watch.clone(),
+        });
+        let erased = Box::new(cache.clone());
         started.insert(
             name,
             Started {
-                cache: Box::new(cache.clone()),
-                optional,
-                task,
+                cache: erased,
+                watch,
             },
         );
         cache
+    }
+
+    fn spawn(&self, name: &str, collection: Collection, sink: Arc<dyn Sink>) -> Arc<Watch> {
+        let env = &self.0.env;
+        let (optional, lost_version) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
+        let subject = name.trim_end_matches(['?', '&']);
+        // Metadata is watched for every served kind, and any one definition can break its own.
+        let check = match collection.metadata_only {
+            true => env.check("metadata-watch", subject, Impact::Advisory),
+            false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
+        };
+        let reflector = Reflector {
+            env: env.clone(),
+            client: self.0.client.clone(),
+            collection,
+            cache: Writer::new(env, subject, sink, lost_version.clone()),
+            optional: optional.clone(),
+            name: name.to_owned(),
+            check,
+        };
+        Arc::new(Watch {
+            task: reflector.spawn(),
+            optional,
+            lost_version,
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-use crate::{ApiError, ObjectKey, time};
+use crate::{ApiError, ObjectKey, reflector::describe, time};
 use async_trait::async_trait;
 use k8s_openapi::{
     api::coordination::v1::{Lease, LeaseSpec},
@@ -6,8 +6,11 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{Elector, Leadership};
-use luthier_env::{Env, Mono};
+use luthier_env::{Env, Impact, Mono};
 use std::{fmt::Debug, time::Duration};
+
+/// Bounds the release of a lease, so that a silent server does not hold up a shutdown.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Elects one of several by a Lease of the Kubernetes API.
 ///
@@ -108,23 +111,45 @@ impl LeaseElector {
             .map(Some)
     }
 
-    async fn keep(self, lost: luthier_env::Cancel) {
-        let (every, mut until) = (self.term / 5, self.env.now() + self.term * 2 / 3);
+    /// Renews the lease, which was requested at `taken`, until that fails or `lost` is cancelled.
+    async fn keep(self, taken: Mono, lost: luthier_env::Cancel) {
+        let (every, mut until) = (self.term / 5, taken + self.term * 2 / 3);
         let mut seen = None;
         while !lost.is_cancelled() {
-            self.env.sleep(every).await;
+            // A slow request may have used most of the term.
+            let pause = every.min((until - self.env.now()) / 2).max(every / 10);
+            if self.env.timeout(pause, lost.cancelled()).await.is_ok() {
+                return;
+            }
             let left = until - self.env.now();
             let asked = self.env.now();
             match self.env.timeout(left, self.take(&mut seen)).await {
                 Ok(Ok(Some(_))) => until = asked + self.term * 2 / 3,
                 Ok(Ok(None)) => break, // another holds it
                 Ok(Err(e)) if self.env.now() < until => {
-                    tracing::warn!(lease = %self.key, "lease not renewed: {e}");
+                    tracing::warn!(lease = %self.key, "lease not renewed: {}", describe(&e));
                 }
-                _ => break,
+                _ => {
+                    tracing::warn!(lease = %self.key, "lease not renewed before its deadline");
+                    break;
+                }
             }
         }
         lost.cancel();
+    }
+
+    async fn release(&self) -> Result<(), kube::Error> {
+        let Some(mut lease) = self.api.get_opt(&self.key.name).await? else {
+            return Ok(());
+        };
+        let spec = lease.spec.as_mut();
+        let Some(spec) = spec.filter(|s| s.holder_identity.as_deref() == Some(&self.holder)) else {
+            return Ok(());
+        };
+        (spec.holder_identity, spec.lease_duration_seconds) = (Some(String::new()), Some(1));
+        let params = PostParams::default();
+        self.api.replace(&self.key.name, &params, &lease).await?;
+        Ok(())
     }
 }
 
@@ -133,23 +158,29 @@ impl Elector for LeaseElector {
     async fn elected(&self) -> Leadership {
         let mut rng = self.env.rng(&format!("{} {}", self.key, self.holder));
         let mut seen = None;
+        let subject = format!("election by the Lease {}", self.key);
+        let check = self.env.check("election", subject, Impact::Unhealthy);
+        let limit = self.term * 2 / 3;
         loop {
-            match self.take(&mut seen).await {
-                Ok(Some(lease)) => {
+            let asked = self.env.now();
+            match self.env.timeout(limit, self.take(&mut seen)).await {
+                Ok(Ok(Some(lease))) => {
+                    check.passed();
                     let transitions =
                         lease.spec.and_then(|s| s.lease_transitions).unwrap_or(0) as u64;
                     let term = Leadership::new(self.key.to_string(), &self.holder, transitions);
                     self.env
                         .spawn(
                             format!("renew lease {}", self.key),
-                            self.clone().keep(term.lost.clone()),
+                            self.clone().keep(asked, term.lost.clone()),
                         )
                         .detach();
                     return term;
                 }
-                Ok(None) => {}
-                Err(e) if e.is_conflict() || e.is_already_exists() => {}
-                Err(e) => tracing::debug!(lease = %self.key, "lease not taken: {e}"),
+                Ok(Ok(None)) => check.passed(),
+                Ok(Err(e)) if e.is_conflict() || e.is_already_exists() => check.passed(),
+                Ok(Err(e)) => check.failed(describe(&e)),
+                Err(_) => check.failed(format_args!("no response within {limit:?}")),
             }
             self.env
                 .sleep((self.term / 8).mul_f64(1.0 + rng.unit() / 5.0))
@@ -159,23 +190,10 @@ impl Elector for LeaseElector {
 
     async fn resign(&self, term: Leadership) {
         term.lost.cancel();
-        let Ok(Some(mut lease)) = self.api.get_opt(&self.key.name).await else {
-            return;
-        };
-        let Some(spec) = lease
-            .spec
-            .as_mut()
-            .filter(|s| s.holder_identity.as_deref() == Some(&self.holder))
-        else {
-            return;
-        };
-        (spec.holder_identity, spec.lease_duration_seconds) = (Some(String::new()), Some(1));
-        if let Err(e) = self
-            .api
-            .replace(&self.key.name, &PostParams::default(), &lease)
-            .await
-        {
-            tracing::debug!(lease = %self.key, "lease not given up: {e}");
+        match self.env.timeout(RESIGN_TIMEOUT, self.release()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) => tracing::debug!(lease = %self.key, "lease not given up: {e}"),
+            Err(e) => tracing::debug!(lease = %self.key, "lease not given up: {e}"),
         }
     }
 }

@@ -41,20 +41,48 @@
 //! # Invariants
 //! - A kind with the same selectors is watched once for each [`Informers`], however many loops read it.
 //! - What vanished while a watch was broken is told as deleted once it is back.
+//! - A watch runs as long as its [`Informers`], one of its [`Objects`] or a subscription lives.
+//! - After any failure an informer reads everything again, by a list if the server's initial events
+//!   failed. So it also follows a server whose store was restored from a backup.
+//! - An object that cannot be decoded stops no other. The cache keeps its previous version, if it
+//!   has one. Lone surrogates and deeply nested `managedFields` are repaired instead.
+//!
+//! # Bounds
+//! | what | bound | then |
+//! |---|---|---|
+//! | silence before or during initial events | 15 s | a list |
+//! | silence of a watch | 75 s | a new watch, which the server must end within 60 s |
+//! | one page of a list | 75 s | a failure |
+//! | one event | 64 MiB | a failure |
+//! | back-off after failures | 16 s | |
+//! | one attempt to take a Lease | two thirds of its term | a failure |
+//!
+//! # Health checks
+//! What keeps failing is logged at `warn` and fails a check of
+//! [`Env::health`](luthier_env::Env::health): `watch` and `election` fail `/healthz`;
+//! `metadata-watch`, `undecodable-object` and `events` are advisory.
 //!
 //! # Caveats
-//! An informer keeps whole objects, of all namespaces: its user must be allowed to list and watch them there. A loop does not
-//! begin before all it reads has been read once, so a kind that the server does not know holds it up, unless it is [`Informers::optional`].
+//! An informer keeps whole objects, of all namespaces unless it is [`Informers::namespaced`]: its
+//! user must be allowed to list and watch them there. A loop does not begin before all it reads has
+//! been read once, so a kind that the server does not know holds it up, unless it is
+//! [`Informers::optional`]. An object that has not been decodable since the informer started is
+//! missing from the cache; `kube::core::DeserializeGuard` as the kind lets a loop see it.
 
 mod amount;
+mod collection;
 mod decoders;
 mod error;
 mod events;
 mod fence;
 mod informer;
+#[cfg(test)]
+mod informer_tests;
 mod key;
 mod lease;
 mod reflector;
+mod repair;
+mod sink;
 mod sources;
 
 pub use amount::Amount;

@@ -1,22 +1,21 @@
 //! The list-and-watch loop that fills an informer's cache.
 //!
-//! The loop is compiled once for all kinds: it passes objects to a [`Sink`] as JSON text.
+//! The loop is compiled once for all kinds: it passes objects to a [`Writer`] as JSON text.
 
-use crate::{ApiError, ObjectKey, informer::Kept, key_of, version_of};
-use futures::{AsyncBufReadExt, StreamExt};
+use crate::{ApiError, ObjectKey, collection::Collection, sink::Writer};
+use futures::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResourceList, ListMeta};
 use kube::{
-    Client, Error, Resource,
-    api::{ListParams, WatchParams},
-    core::{Request, Status, watch::Bookmark},
+    Client, Error,
+    core::{Status, watch::Bookmark},
 };
-use luthier_core::{Cache, Shared};
-use luthier_env::{Env, Task};
+use luthier_core::error_chain;
+use luthier_env::{Check, Env, Task};
 use serde::Deserialize;
-use serde_json::{Value, value::RawValue};
+use serde_json::value::RawValue;
 use std::{
     collections::BTreeSet,
-    io::ErrorKind,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -24,129 +23,37 @@ use std::{
     time::Duration,
 };
 
-const PAGE_OBJECTS: u32 = 500;
-/// With the back-off, the first warning comes after about 5 s, and the next ones every 5 minutes.
-const FIRST_WARNING_FAILURES: u32 = 5;
-const FAILURES_PER_WARNING: u32 = 25;
-
-/// A cache, as the reflector writes it. `put` returns the object's key and version.
-pub(crate) trait Sink: Send + Sync {
-    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
-    fn remove(&self, key: &ObjectKey);
-    /// Drops every object but `keys`, and marks the cache as synced.
-    fn complete(&self, keys: &BTreeSet<ObjectKey>);
-    fn advance(&self, version: u64);
-}
-
-impl<K: Kept> Sink for Shared<ObjectKey, K> {
-    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
-        let mut object: K = serde_json::from_str(json)?;
-        object.meta_mut().managed_fields = None;
-        let (key, version) = (key_of(&object), version_of(&object));
-        // After a relist most objects are unchanged, and must not trigger a reconcile.
-        let old = self.get(&key);
-        if old.is_none_or(|old| old.meta().resource_version != object.meta().resource_version) {
-            Shared::put(self, key.clone(), object);
-        }
-        Ok((key, version))
-    }
-
-    fn remove(&self, key: &ObjectKey) {
-        Shared::remove(self, key);
-    }
-
-    fn complete(&self, keys: &BTreeSet<ObjectKey>) {
-        self.retain(keys);
-        self.set_synced();
-    }
-
-    fn advance(&self, version: u64) {
-        Shared::advance(self, version);
-    }
-}
-
-/// The objects of one resource that the selectors match, in all namespaces.
-pub(crate) struct Collection {
-    requests: Request,
-    metadata_only: bool,
-    fields: Option<String>,
-    labels: Option<String>,
-}
-
-impl Collection {
-    /// An empty selector matches every object.
-    pub(crate) fn of<K: Resource>(kind: &K::DynamicType, fields: &str, labels: &str) -> Self {
-        let selector = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        Self {
-            requests: Request::new(K::url_path(kind, None)),
-            metadata_only: K::metadata_api(),
-            fields: selector(fields),
-            labels: selector(labels),
-        }
-    }
-
-    fn list(&self, continue_token: Option<String>) -> Result<http::Request<Vec<u8>>, Error> {
-        let params = ListParams {
-            label_selector: self.labels.clone(),
-            field_selector: self.fields.clone(),
-            limit: Some(PAGE_OBJECTS),
-            continue_token,
-            ..ListParams::default()
-        };
-        let request = if self.metadata_only {
-            self.requests.list_metadata(&params)
-        } else {
-            self.requests.list(&params)
-        };
-        let mut request = request.map_err(Error::BuildRequest)?;
-        request.extensions_mut().insert("list");
-        Ok(request)
-    }
-
-    /// Without a version, the watch begins with an event for each object.
-    fn watch(&self, version: Option<&str>) -> Result<http::Request<Vec<u8>>, Error> {
-        let mut params = WatchParams {
-            label_selector: self.labels.clone(),
-            field_selector: self.fields.clone(),
-            ..WatchParams::default()
-        };
-        if version.is_none() {
-            params = params.initial_events();
-        }
-        let version = version.unwrap_or_default();
-        let request = if self.metadata_only {
-            self.requests.watch_metadata(&params, version)
-        } else {
-            self.requests.watch(&params, version)
-        };
-        let mut request = request.map_err(Error::BuildRequest)?;
-        request.extensions_mut().insert("watch");
-        // kube's gzip layer decodes only the first member of a stream.
-        let identity = http::HeaderValue::from_static("identity");
-        let headers = request.headers_mut();
-        headers.insert(http::header::ACCEPT_ENCODING, identity);
-        Ok(request)
-    }
-}
+/// API servers send a bookmark every 60 s, and end other requests after 60 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// For the headers of a watch, and for each part of its initial events.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Bookmarks are optional, so the watch after a silent one asks the server to end it in time.
+const PROBE_SECONDS: u32 = 60;
+/// A watch that ends sooner has failed; one that lasts longer has recovered.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
+const MAX_EVENT_BYTES: usize = 64 << 20;
 
 pub(crate) struct Reflector {
     pub(crate) env: Env,
     pub(crate) client: Client,
     pub(crate) collection: Collection,
-    pub(crate) cache: Arc<dyn Sink>,
+    pub(crate) cache: Writer,
     /// Whether a resource that is not served counts as empty.
     pub(crate) optional: Arc<AtomicBool>,
     pub(crate) name: String,
+    pub(crate) check: Check,
 }
 
-/// The reason for which a watch ended without an error.
-enum End {
-    /// The next watch continues from the last version.
-    Resume,
-    /// The version was compacted, so everything is read again.
-    Expired,
-    /// The server does not support `sendInitialEvents`.
-    NoInitialEvents,
+#[derive(Default)]
+struct Progress {
+    /// Where the next watch resumes. Without it everything is read again.
+    version: Option<String>,
+    /// Failures since a watch last worked.
+    failures: u32,
+    /// Whether initial events failed, so that the next read is a list.
+    must_list: bool,
+    /// Whether the last watch reached the idle timeout.
+    was_silent: bool,
 }
 
 #[derive(Deserialize)]
@@ -174,282 +81,262 @@ struct Page<'a> {
     items: Option<Vec<&'a RawValue>>,
 }
 
+enum Read {
+    Line,
+    End,
+    Silence,
+}
+
 impl Reflector {
     pub(crate) fn spawn(self) -> Task<()> {
         let env = self.env.clone();
         env.spawn(format!("watch {}", self.name), self.run())
     }
 
-    async fn run(self) {
+    async fn run(mut self) {
         let mut rng = self.env.rng(&self.name);
-        let mut version: Option<String> = None;
-        let mut streaming = true;
-        let mut failures = 0u32;
+        let mut progress = Progress::default();
         loop {
-            let end = if version.is_some() || streaming {
-                self.watch(&mut version).await
-            } else {
+            let error = if progress.must_list {
                 // A list does not reset the back-off: the watch after it may be what keeps failing.
                 match self.list().await {
-                    Ok(listed) => {
-                        version = Some(listed);
+                    Ok(version) => {
+                        (progress.version, progress.must_list) = (Some(version), false);
                         continue;
                     }
-                    Err(e) => Err(e),
+                    Err(error) => error,
+                }
+            } else {
+                match self.watch(&mut progress).await {
+                    Ok(()) => continue,
+                    Err(error) if progress.version.is_none() => {
+                        tracing::debug!(watch = self.name, %error, "no initial events; listing");
+                        progress.must_list = true;
+                        continue;
+                    }
+                    Err(error) => error,
                 }
             };
-            match end {
-                Ok(End::Resume) => failures = 0,
-                Ok(End::Expired) => version = None,
-                Ok(End::NoInitialEvents) => streaming = false,
-                Err(e) => {
-                    failures = failures.wrapping_add(1);
-                    if self.optional.load(Relaxed) && self.is_unserved().await {
-                        version = None;
-                        self.cache.complete(&BTreeSet::new());
-                    } else if failures % FAILURES_PER_WARNING == FIRST_WARNING_FAILURES {
-                        tracing::warn!(watch = self.name, failures, "watch keeps failing: {e}");
-                    } else {
-                        tracing::debug!(watch = self.name, failures, "watch failed: {e}");
-                    }
-                    let longest = Duration::from_millis(250 << failures.min(6));
-                    let wait = longest.mul_f64(0.5 + rng.unit() / 2.0);
-                    self.env.sleep(wait).await;
-                }
+            // The server that comes back may have been restored, and a watch from a version that
+            // it has lost would skip changes without an error.
+            if error.status() != Some(429) {
+                progress.version = None;
             }
+            progress.failures = progress.failures.saturating_add(1);
+            if error.status() == Some(410) && progress.failures == 1 {
+                continue; // compaction is routine
+            }
+            if self.optional.load(Relaxed) && self.is_unserved().await {
+                self.cache.complete(&BTreeSet::new(), 0);
+                self.check.passed();
+            } else {
+                self.check.failed(describe(&error));
+            }
+            let longest = Duration::from_millis(250 << progress.failures.min(6));
+            let wait = longest.mul_f64(0.5 + rng.unit() / 2.0);
+            self.env.sleep(wait).await;
         }
     }
 
     /// Uses discovery, because a request for an unknown resource may get 403 rather than 404.
     async fn is_unserved(&self) -> bool {
-        let path = &self.collection.requests.url_path;
-        let (group, plural) = path.rsplit_once('/').unwrap_or_default();
+        let (group, plural) = self.collection.path.rsplit_once('/').unwrap_or_default();
         let Ok(request) = http::Request::get(group).body(vec![]) else {
             return false;
         };
-        match self.client.request::<APIResourceList>(request).await {
+        let served = self.client.request::<APIResourceList>(request);
+        match self.within(RESPONSE_TIMEOUT, served).await {
             Ok(served) => served.resources.iter().all(|r| r.name != plural),
             Err(e) => e.is_not_found(),
         }
     }
 
-    async fn watch(&self, version: &mut Option<String>) -> Result<End, Error> {
-        let initial = version.is_none();
-        let request = self.collection.watch(version.as_deref())?;
-        let body = match self.client.request_stream(request).await {
-            Ok(body) => body,
-            Err(e)
-                if initial
-                    && matches!(e.status(), Some(400 | 403 | 422))
-                    && e.reason() != "Forbidden" =>
-            {
-                return Ok(End::NoInitialEvents);
-            }
-            Err(e) if e.status() == Some(410) => return Ok(End::Expired),
-            Err(e) => return Err(e),
-        };
-        let mut lines = std::pin::pin!(body.lines());
-        let begun = self.env.now();
-        let mut initial_keys = initial.then(BTreeSet::new);
-        while let Some(line) = lines.next().await {
-            let line = match line {
-                Ok(line) => line,
-                Err(e) if matches!(e.kind(), ErrorKind::TimedOut | ErrorKind::UnexpectedEof) => {
-                    break;
+    /// Runs one watch. After `Ok`, the next one resumes at once.
+    async fn watch(&mut self, progress: &mut Progress) -> Result<(), Error> {
+        let mut initial_keys = progress.version.is_none().then(BTreeSet::new);
+        let timeout = progress.was_silent.then_some(PROBE_SECONDS);
+        let request = self
+            .collection
+            .watch(progress.version.as_deref(), timeout)?;
+        let response = self.client.request_stream(request);
+        let mut body = pin!(self.within(RESPONSE_TIMEOUT, response).await?);
+        let (begun, mut line) = (self.env.now(), Vec::new());
+        loop {
+            let is_recovering = progress.failures > 0 && !progress.was_silent;
+            let limit = match initial_keys {
+                Some(_) => RESPONSE_TIMEOUT,
+                None if is_recovering => MIN_WATCH_DURATION,
+                None => IDLE_TIMEOUT,
+            };
+            match read_line(&self.env, &mut body, &mut line, limit).await? {
+                Read::Line => {}
+                Read::End => break,
+                Read::Silence if initial_keys.is_some() => return Err(silent(limit)),
+                Read::Silence if is_recovering => {
+                    self.recovered(progress);
+                    continue;
                 }
-                Err(e) => return Err(Error::ReadEvents(e)),
-            };
-            let event = match serde_json::from_str::<Event>(&line) {
-                Ok(event) => event,
-                // An empty line, or the last one of a stream that was cut off.
-                Err(e) if e.is_eof() => continue,
-                Err(e) => return Err(Error::SerdeError(e)),
-            };
-            if let EventType::Error = event.r#type {
-                let status: Box<Status> =
-                    serde_json::from_str(event.object.get()).map_err(Error::SerdeError)?;
-                return match status.code {
-                    410 => Ok(End::Expired),
-                    _ => Err(Error::Api(status)),
-                };
+                Read::Silence if progress.was_silent => return Err(silent(limit)),
+                Read::Silence => {
+                    progress.was_silent = true;
+                    return Ok(());
+                }
             }
-            let at = self.apply(&event, &mut initial_keys);
-            let at = at.map_err(Error::SerdeError)?;
-            if initial_keys.is_none() && at > 0 {
-                *version = Some(at.to_string());
-                self.cache.advance(at);
+            let was_initial = initial_keys.is_some();
+            let version = self.apply(&String::from_utf8_lossy(&line), &mut initial_keys)?;
+            line = Vec::new(); // one large object must not pin its size for each watch
+            if initial_keys.is_none() && version > 0 {
+                progress.version = Some(version.to_string());
+                self.cache.advance(version);
+                if !was_initial {
+                    self.recovered(progress);
+                }
             }
         }
-        if initial_keys.is_some() {
-            return Err(Error::Service(
-                "the watch ended before its initial events".into(),
-            ));
+        if initial_keys.is_some() || progress.version.is_none() {
+            return Err(failure("the watch ended before its initial events"));
         }
         // A server that is shutting down closes every watch at once; retrying at once would spin.
-        if self.env.now() - begun < Duration::from_secs(1) {
-            return Err(Error::Service("the watch ended at once".into()));
+        if self.env.now() - begun < MIN_WATCH_DURATION {
+            return Err(failure("the watch ended at once"));
         }
-        Ok(End::Resume)
+        self.recovered(progress);
+        Ok(())
     }
 
-    /// Applies an event to the cache and returns its version. `initial_keys` collects the keys
-    /// until the initial events end, and is `None` afterwards.
+    fn recovered(&self, progress: &mut Progress) {
+        (progress.failures, progress.was_silent) = (0, false);
+        self.check.passed();
+    }
+
+    /// Applies the event in `line` to the cache and returns its version, or 0. `initial_keys`
+    /// collects the keys until the initial events end, and is `None` afterwards.
     fn apply(
-        &self,
-        event: &Event,
+        &mut self,
+        line: &str,
         initial_keys: &mut Option<BTreeSet<ObjectKey>>,
-    ) -> serde_json::Result<u64> {
+    ) -> Result<u64, Error> {
+        if line.trim().is_empty() {
+            return Ok(0);
+        }
+        let event: Event = serde_json::from_str(line).map_err(Error::SerdeError)?;
         let json = event.object.get();
-        match event.r#type {
+        Ok(match event.r#type {
             EventType::Added | EventType::Modified => {
-                let (key, version) = self.put(json)?;
+                let Some((key, version)) = self.cache.put(json) else {
+                    return Ok(0);
+                };
                 if let Some(keys) = initial_keys {
                     keys.insert(key);
                 }
-                Ok(version)
+                version
             }
             EventType::Deleted => {
-                let (key, version) = identify(json)?;
-                self.cache.remove(&key);
+                let Some((key, version)) = self.cache.remove(json) else {
+                    return Ok(0);
+                };
                 if let Some(keys) = initial_keys {
                     keys.remove(&key);
                 }
-                Ok(version)
+                version
             }
             EventType::Bookmark => {
-                let mark = serde_json::from_str::<Bookmark>(json)?.metadata;
+                let mark = serde_json::from_str::<Bookmark>(json);
+                let mark = mark.map_err(Error::SerdeError)?.metadata;
+                let version = mark.resource_version.parse().unwrap_or(0);
                 if mark.annotations.contains_key("k8s.io/initial-events-end")
                     && let Some(keys) = initial_keys.take()
                 {
-                    self.cache.complete(&keys);
+                    self.cache.complete(&keys, version);
                 }
-                Ok(mark.resource_version.parse().unwrap_or(0))
+                version
             }
-            EventType::Error => Ok(0),
-        }
-    }
-
-    /// Stores an object. One that cannot be decoded must not stop the watch for all others: the
-    /// cache keeps its previous version, if there is one.
-    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
-        let stored = self.cache.put(json);
-        let stored = stored.or_else(|_| self.cache.put(&with_transition_times(json)?));
-        stored.or_else(|error| {
-            let (key, version) = identify(json)?;
-            tracing::warn!(
-                watch = self.name,
-                "skipped {key}: cannot decode it: {error}"
-            );
-            Ok((key, version))
+            EventType::Error => {
+                let status = serde_json::from_str::<Box<Status>>(json);
+                return Err(status.map_or_else(Error::SerdeError, Error::Api));
+            }
         })
     }
 
     /// Fills the cache from a list, and returns its version.
-    async fn list(&self) -> Result<String, Error> {
+    async fn list(&mut self) -> Result<String, Error> {
         let mut keys = BTreeSet::new();
         let mut continue_token = None;
         loop {
             let request = self.collection.list(continue_token)?;
-            let text = self.client.request_text(request).await?;
+            let (client, mut bytes) = (&self.client, Vec::new());
+            let read = async {
+                let mut body = pin!(client.request_stream(request).await?);
+                body.read_to_end(&mut bytes)
+                    .await
+                    .map_err(Error::ReadEvents)
+            };
+            self.within(IDLE_TIMEOUT, read).await?;
+            let text = String::from_utf8_lossy(&bytes);
             let page: Page = serde_json::from_str(&text).map_err(Error::SerdeError)?;
             for item in page.items.into_iter().flatten() {
-                keys.insert(self.put(item.get()).map_err(Error::SerdeError)?.0);
+                keys.extend(self.cache.put(item.get()).map(|(key, _)| key));
             }
             continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if continue_token.is_none() {
                 let listed = page.metadata.resource_version.unwrap_or_default();
-                self.cache.complete(&keys);
-                self.cache.advance(listed.parse().unwrap_or(0));
+                self.cache.complete(&keys, listed.parse().unwrap_or(0));
                 return Ok(listed);
             }
         }
     }
+
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let response = self.env.timeout(limit, request).await;
+        response.unwrap_or_else(|_| Err(silent(limit)))
+    }
 }
 
-/// Returns an object's key and version, without decoding anything else of it.
-fn identify(json: &str) -> serde_json::Result<(ObjectKey, u64)> {
-    #[derive(Deserialize)]
-    struct Object {
-        metadata: Metadata,
-    }
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "camelCase")]
-    struct Metadata {
-        namespace: String,
-        name: String,
-        resource_version: String,
-    }
-    let metadata = serde_json::from_str::<Object>(json)?.metadata;
-    let version = metadata.resource_version.parse().unwrap_or(0);
-    Ok((ObjectKey::new(metadata.namespace, metadata.name), version))
-}
-
-/// Gives Go's zero time to status conditions without a `lastTransitionTime`. Kubernetes stores such
-/// conditions, and k8s-openapi's `Condition` requires the field.
-fn with_transition_times(json: &str) -> serde_json::Result<String> {
-    let mut object: Value = serde_json::from_str(json)?;
-    let conditions = object.pointer_mut("/status/conditions");
-    for condition in conditions
-        .and_then(Value::as_array_mut)
-        .into_iter()
-        .flatten()
-    {
-        if condition.is_object() && condition["lastTransitionTime"].is_null() {
-            condition["lastTransitionTime"] = "0001-01-01T00:00:00Z".into();
+/// Appends to `line` up to the next newline. `limit` bounds each wait for more bytes.
+async fn read_line(
+    env: &Env,
+    body: &mut (impl AsyncBufRead + Unpin),
+    line: &mut Vec<u8>,
+    limit: Duration,
+) -> Result<Read, Error> {
+    loop {
+        let Ok(chunk) = env.timeout(limit, body.fill_buf()).await else {
+            return Ok(Read::Silence);
+        };
+        let mut chunk = chunk.map_err(Error::ReadEvents)?;
+        if chunk.is_empty() {
+            // The last event may lack its newline, or the stream was cut off inside it.
+            let is_whole = serde_json::from_slice::<&RawValue>(line).is_ok();
+            return Ok(if is_whole { Read::Line } else { Read::End });
+        }
+        let taken = std::io::BufRead::read_until(&mut chunk, b'\n', line);
+        body.consume_unpin(taken.map_err(Error::ReadEvents)?);
+        if line.ends_with(b"\n") {
+            return Ok(Read::Line);
+        }
+        if line.len() > MAX_EVENT_BYTES {
+            return Err(failure("an event is larger than 64 MiB"));
         }
     }
-    Ok(object.to_string())
 }
 
-#[cfg(test)]
-mod tests {
-    use crate::{Informers, ObjectKey};
-    use k8s_openapi::api::core::v1::Service;
-    use luthier_env::Env;
-    use serde_json::{Value, json};
-    use std::{convert::Infallible, time::Duration};
+fn failure(text: impl Into<String>) -> Error {
+    Error::Service(text.into().into())
+}
 
-    fn event(kind: &str, name: &str, version: u64, mut object: Value) -> String {
-        let version = version.to_string();
-        object["metadata"] = json!({ "namespace": "a", "name": name, "resourceVersion": version });
-        format!("{}\n", json!({ "type": kind, "object": object }))
-    }
+fn silent(limit: Duration) -> Error {
+    failure(format!("the server sent nothing for {limit:?}"))
+}
 
-    #[tokio::test(start_paused = true)]
-    async fn undecodable_object_does_not_stop_the_watch() {
-        let broken = || json!({ "spec": { "ports": "none" } });
-        let condition = json!({ "type": "A", "status": "True", "lastTransitionTime": null });
-        let end = json!({ "resourceVersion": "3", "annotations": { "k8s.io/initial-events-end": "true" } });
-        let end = json!({ "apiVersion": "v1", "kind": "Service", "metadata": end });
-        let events = [
-            event("ADDED", "kept", 1, json!({})),
-            event("ADDED", "deleted", 2, json!({})),
-            event("ADDED", "never", 3, broken()),
-            format!("{}\n", json!({ "type": "BOOKMARK", "object": end })),
-            event("MODIFIED", "kept", 4, broken()),
-            event("DELETED", "deleted", 5, broken()),
-            event(
-                "ADDED",
-                "no-time",
-                6,
-                json!({ "status": { "conditions": [condition] } }),
-            ),
-        ]
-        .concat();
-        let server = tower::service_fn(move |_| {
-            let body = kube::client::Body::from(events.clone().into_bytes());
-            async { Ok::<_, Infallible>(http::Response::new(body)) }
-        });
-        let env = Env::simulated(1);
-        let informers = Informers::new(env.clone(), kube::Client::new(server, "a"));
-        let services = informers.all::<Service>();
-        env.sleep(Duration::from_millis(10)).await;
-
-        let version = |name| {
-            let service = services.get(&ObjectKey::new("a", name))?;
-            Some(crate::version_of(&*service))
-        };
-        let versions = ["kept", "deleted", "never", "no-time"].map(version);
-        assert_eq!(versions, [Some(1), None, None, Some(6)]);
+/// Returns the cause chain. kube's own text for a Status is Rust's debug format.
+pub(crate) fn describe(error: &Error) -> String {
+    match error {
+        Error::Api(status) => format!("{} {}: {}", status.code, status.reason, status.message),
+        Error::Service(source) => error_chain(&**source),
+        other => error_chain(other),
     }
 }

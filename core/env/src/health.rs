@@ -1,0 +1,358 @@
+//! Named health checks, and the rate-limited log of what keeps failing.
+
+use crate::{Clock, Mono};
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Display},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// How long failures must go on, without a success between them, before they are reported.
+const DEFAULT_GRACE: Duration = Duration::from_secs(5);
+/// How often a failure that goes on is logged again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(300);
+/// Bounds the log of one check name, whose subjects often fail together.
+const LINES_PER_WINDOW: u32 = 5;
+const LOG_WINDOW: Duration = Duration::from_secs(30);
+const MAX_CAUSE_BYTES: usize = 1024;
+
+/// The endpoints that a failing [`Check`] fails, beside its own.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Impact {
+    /// None. For failures that one object or one peer causes, and that leave the rest working.
+    Advisory,
+    /// `/healthz`: the process cannot do some of its work.
+    Unhealthy,
+    /// `/healthz` and `/readyz`: the process should get no requests.
+    Unready,
+}
+
+/// The health checks of one node, from [`Env::health`](crate::Env::health).
+///
+/// [`Display`] writes them in Prometheus' text format: the gauge `luthier_check_failing` counts the
+/// subjects that keep failing, and `luthier_check_failures_total` every failure.
+#[derive(Clone, Debug, Default)]
+pub struct Health(Arc<Mutex<Registry>>);
+
+#[derive(Debug, Default)]
+struct Registry {
+    groups: BTreeMap<&'static str, Group>,
+    next_id: u64,
+}
+
+/// The checks that share a name.
+#[derive(Debug, Default)]
+struct Group {
+    failures: BTreeMap<u64, Failure>,
+    total: u64,
+    window_start: Mono,
+    lines_in_window: u32,
+}
+
+#[derive(Debug)]
+struct Failure {
+    since: Mono,
+    /// The impact and the message, once the grace period is over.
+    reported: Option<(Impact, String)>,
+    logged_at: Option<Mono>,
+}
+
+/// One activity that can keep failing: a watch, a connection, the reconciles of a key.
+///
+/// # Guarantees
+/// - Once failures have gone on for 5 s without a success, the check fails and the cause is logged
+///   at `warn`, and again every 5 minutes. The recovery from a logged failure is logged at `info`.
+/// - Checks of one name log at most 5 warnings in 30 s.
+/// - Dropping a check withdraws its failure.
+///
+/// ```
+/// use luthier_env::{Env, Impact};
+/// use std::time::Duration;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+/// let env = Env::simulated(1);
+/// let check = env.check("database", "db.example:5432", Impact::Unhealthy);
+/// check.failed("connection refused");
+/// assert!(env.health().failure("database").is_none());
+/// env.sleep(Duration::from_secs(5)).await;
+/// check.failed("connection refused");
+/// assert_eq!(env.health().respond("/healthz", "", false).unwrap().0, 500);
+/// check.passed();
+/// assert!(env.health().failure("database").is_none());
+/// # });
+/// ```
+#[derive(Debug)]
+pub struct Check {
+    health: Health,
+    clock: Arc<dyn Clock>,
+    id: u64,
+    name: &'static str,
+    subject: String,
+    impact: Impact,
+    grace: Duration,
+    /// Keeps [`passed`](Self::passed) free of the lock while nothing fails.
+    has_failed: AtomicBool,
+}
+
+impl Health {
+    pub(crate) fn register(
+        &self,
+        clock: Arc<dyn Clock>,
+        name: &'static str,
+        subject: String,
+        impact: Impact,
+    ) -> Check {
+        let mut registry = self.lock();
+        registry.groups.entry(name).or_default();
+        registry.next_id += 1;
+        Check {
+            health: self.clone(),
+            clock,
+            id: registry.next_id,
+            name,
+            subject,
+            impact,
+            grace: DEFAULT_GRACE,
+            has_failed: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the subject and cause of the gravest failure under the check `name`, if it fails.
+    pub fn failure(&self, name: &str) -> Option<String> {
+        let registry = self.lock();
+        let (_, message) = registry.groups.get(name)?.gravest()?;
+        Some(message.clone())
+    }
+
+    /// Returns the HTTP status and the text for a health endpoint, or `None` for any other path.
+    ///
+    /// The paths are `/livez`, `/readyz` and `/healthz`, and `/NAME` below each, in the format of
+    /// Kubernetes. `/livez` has only the check `ping`. `query` may have `verbose` and
+    /// `exclude=NAME`. Causes can name objects and addresses, so they appear only below `/NAME`,
+    /// and only with `show_causes`.
+    pub fn respond(&self, path: &str, query: &str, show_causes: bool) -> Option<(u16, String)> {
+        let path = path.strip_prefix('/')?;
+        let (endpoint, only) = match path.split_once('/') {
+            Some((endpoint, name)) => (endpoint, Some(name)),
+            None => (path, None),
+        };
+        let threshold = match endpoint {
+            "livez" => None,
+            "healthz" => Some(Impact::Unhealthy),
+            "readyz" => Some(Impact::Unready),
+            _ => return None,
+        };
+        let registry = self.lock();
+        let groups = registry.groups.iter().filter(|_| threshold.is_some());
+        let groups = groups.map(|(name, group)| (*name, group.gravest()));
+        let mut checks = [("ping", None)].into_iter().chain(groups);
+        if let Some(only) = only {
+            return Some(match checks.find(|(name, _)| *name == only)?.1 {
+                None => (200, "ok".to_owned()),
+                Some((_, cause)) if show_causes => (500, format!("{only} failed: {cause}\n")),
+                Some(_) => (500, format!("{only} failed: reason withheld\n")),
+            });
+        }
+        let parameters = || {
+            let pairs = query.split('&');
+            pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+        };
+        let (mut text, mut failed) = (String::new(), false);
+        for (name, failure) in checks {
+            text += &match failure {
+                _ if parameters().any(|p| p == ("exclude", name)) => {
+                    format!("[+]{name} excluded: ok\n")
+                }
+                None => format!("[+]{name} ok\n"),
+                Some((impact, _)) if Some(*impact) >= threshold => {
+                    failed = true;
+                    format!("[-]{name} failed: reason withheld\n")
+                }
+                Some(_) => format!("[-]{name} failed: reason withheld (ignored by {endpoint})\n"),
+            };
+        }
+        Some(if failed {
+            (500, format!("{text}{endpoint} check failed\n"))
+        } else if parameters().any(|(key, _)| key == "verbose") {
+            (200, format!("{text}{endpoint} check passed\n"))
+        } else {
+            (200, "ok".to_owned())
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Registry> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let registry = self.lock();
+        writeln!(f, "# TYPE luthier_check_failing gauge")?;
+        for (name, group) in &registry.groups {
+            let failing = group.reported().count();
+            writeln!(f, "luthier_check_failing{{check=\"{name}\"}} {failing}")?;
+        }
+        writeln!(f, "# TYPE luthier_check_failures_total counter")?;
+        for (name, Group { total, .. }) in &registry.groups {
+            writeln!(
+                f,
+                "luthier_check_failures_total{{check=\"{name}\"}} {total}"
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn reported(&self) -> impl Iterator<Item = &(Impact, String)> {
+        self.failures.values().filter_map(|f| f.reported.as_ref())
+    }
+
+    fn gravest(&self) -> Option<&(Impact, String)> {
+        self.reported().max_by_key(|(impact, _)| *impact)
+    }
+}
+
+impl Check {
+    /// Sets how long failures must go on before they are reported. With zero the first one is.
+    #[must_use]
+    pub fn with_grace(mut self, grace: Duration) -> Self {
+        self.grace = grace;
+        self
+    }
+
+    /// Records a failure. `cause` should hold the whole chain of errors; 1 KiB of it is kept.
+    pub fn failed(&self, cause: impl Display) {
+        let mut cause = cause.to_string();
+        cause.truncate(cause.floor_char_boundary(MAX_CAUSE_BYTES));
+        // A cause can quote an object, which must not forge log lines.
+        let message = format!("{}: {cause}", self.subject).replace(char::is_control, " ");
+        match self.record(&message) {
+            Some(lasted) => {
+                let seconds = lasted.as_secs();
+                tracing::warn!(
+                    check = self.name,
+                    failing_for_seconds = seconds,
+                    "{message}"
+                );
+            }
+            None => tracing::debug!(check = self.name, "{message}"),
+        }
+    }
+
+    /// Records a success, which ends the failure.
+    pub fn passed(&self) {
+        if self.withdraw().is_some_and(|f| f.logged_at.is_some()) {
+            tracing::info!(check = self.name, "{}: recovered", self.subject);
+        }
+    }
+
+    /// Returns how long the failure has lasted, if a warning is due.
+    fn record(&self, message: &str) -> Option<Duration> {
+        let now = self.clock.now();
+        let mut registry = self.health.lock();
+        self.has_failed.store(true, Relaxed);
+        let group = registry.groups.entry(self.name).or_default();
+        group.total += 1;
+        let failure = group.failures.entry(self.id).or_insert(Failure {
+            since: now,
+            reported: None,
+            logged_at: None,
+        });
+        let lasted = now - failure.since;
+        if lasted < self.grace {
+            return None;
+        }
+        failure.reported = Some((self.impact, message.to_owned()));
+        if now - group.window_start >= LOG_WINDOW {
+            (group.window_start, group.lines_in_window) = (now, 0);
+        }
+        let is_recent = |at| now - at < REMINDER_INTERVAL;
+        if failure.logged_at.is_some_and(is_recent) || group.lines_in_window >= LINES_PER_WINDOW {
+            return None;
+        }
+        group.lines_in_window += 1;
+        failure.logged_at = Some(now);
+        Some(lasted)
+    }
+
+    fn withdraw(&self) -> Option<Failure> {
+        if !self.has_failed.load(Relaxed) {
+            return None;
+        }
+        let mut registry = self.health.lock();
+        self.has_failed.store(false, Relaxed);
+        let group = registry.groups.get_mut(self.name)?;
+        group.failures.remove(&self.id)
+    }
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Env;
+
+    #[tokio::test(start_paused = true)]
+    async fn impact_decides_which_endpoints_fail() {
+        for (impact, expected) in [
+            (Impact::Advisory, [200, 200, 200, 500]),
+            (Impact::Unhealthy, [200, 200, 500, 500]),
+            (Impact::Unready, [200, 500, 500, 500]),
+        ] {
+            let env = Env::simulated(1);
+            let check = env.check("a", "subject", impact).with_grace(Duration::ZERO);
+            check.failed("cause");
+            let get = |path, query| env.health().respond(path, query, false).unwrap();
+            let paths = ["/livez", "/readyz", "/healthz", "/readyz/a"];
+            assert_eq!(paths.map(|path| get(path, "").0), expected, "{impact:?}");
+            assert!(get("/readyz", "verbose").1.contains("[-]a failed"));
+            assert!(!get("/readyz/a", "").1.contains("cause"));
+            assert_eq!(get("/healthz", "exclude=a").0, 200);
+            assert_eq!(env.health().respond("/readyz/unknown", "", true), None);
+            drop(check);
+            assert_eq!(paths.map(|path| get(path, "").0), [200; 4]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn success_between_failures_restarts_the_grace_period() {
+        let env = Env::simulated(1);
+        let check = env.check("a", "subject", Impact::Unready);
+        for _ in 0..3 {
+            check.failed("cause");
+            env.sleep(DEFAULT_GRACE).await;
+            assert_eq!(env.health().failure("a"), None);
+            check.passed();
+        }
+        let metrics = env.health().to_string();
+        assert!(metrics.contains("luthier_check_failures_total{check=\"a\"} 3"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn warnings_are_limited_for_each_name_and_each_subject() {
+        let env = Env::simulated(1);
+        let new = |_| {
+            env.check("a", "", Impact::Advisory)
+                .with_grace(Duration::ZERO)
+        };
+        let checks: Vec<_> = (0..7).map(new).collect();
+        let warnings = || checks.iter().filter_map(|c| c.record("")).count();
+        assert_eq!((warnings(), warnings()), (5, 0));
+        env.sleep(LOG_WINDOW).await;
+        assert_eq!(warnings(), 2);
+        env.sleep(REMINDER_INTERVAL).await;
+        assert_eq!(warnings(), 5);
+    }
+}

@@ -1,0 +1,323 @@
+//! Informers and the elector against a scripted server, in virtual time.
+
+use crate::{Informers, LeaseElector, ObjectKey, Objects, version_of};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use k8s_openapi::api::core::v1::Service;
+use luthier_core::Elector;
+use luthier_env::Env;
+use serde_json::json;
+use std::{
+    convert::Infallible,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+enum Reply {
+    /// The body, and then silence.
+    Open(String),
+    Closed(String),
+    Status(u16),
+    Never,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Call {
+    Initial,
+    Resume,
+    List,
+}
+
+struct World {
+    env: Env,
+    client: kube::Client,
+    uris: Arc<Mutex<Vec<String>>>,
+}
+
+impl World {
+    /// `script` gets the kind of each request and the number of requests before it.
+    fn new(script: impl Fn(Call, usize) -> Reply + Send + 'static) -> Self {
+        let uris = Arc::<Mutex<Vec<String>>>::default();
+        let seen = uris.clone();
+        let server = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let (uri, mut seen) = (request.uri().to_string(), seen.lock().unwrap());
+            let call = match (uri.contains("sendInitialEvents"), uri.contains("watch=")) {
+                (true, _) => Call::Initial,
+                (_, true) => Call::Resume,
+                _ => Call::List,
+            };
+            let reply = script(call, seen.len());
+            seen.push(uri);
+            async move {
+                let (code, text, silence) = match reply {
+                    Reply::Open(text) => (200, text, 1),
+                    Reply::Closed(text) => (200, text, 0),
+                    Reply::Status(code) => (code, status(code), 0),
+                    Reply::Never => std::future::pending().await,
+                };
+                let frame = Ok::<_, Infallible>(Frame::data(Bytes::from(text)));
+                let frames = stream::iter([frame]).chain(stream::pending().take(silence));
+                http::Response::builder()
+                    .status(code)
+                    .body(StreamBody::new(frames))
+            }
+        });
+        Self {
+            env: Env::simulated(1),
+            client: kube::Client::new(server, "a"),
+            uris,
+        }
+    }
+
+    /// The `Informers` is dropped at once, so every test shows that `Objects` keeps its watch.
+    fn services(&self) -> Objects<Service> {
+        Informers::new(self.env.clone(), self.client.clone()).all()
+    }
+
+    async fn wait(&self, seconds: u64) {
+        self.env.sleep(Duration::from_secs(seconds)).await;
+    }
+}
+
+fn status(code: u16) -> String {
+    json!({ "kind": "Status", "code": code, "reason": "Forbidden", "message": "the cause" })
+        .to_string()
+}
+
+/// `rest` follows the name and version inside `metadata`, and may close it to add other fields.
+fn object(name: &str, version: u64, rest: &str) -> String {
+    format!(
+        r#"{{"metadata":{{"namespace":"a","name":"{name}","resourceVersion":"{version}"{rest}}}}}"#
+    )
+}
+
+const BROKEN: &str = r#"},"spec":{"ports":"none""#;
+
+fn event(kind: &str, object: &str) -> String {
+    format!("{{\"type\":\"{kind}\",\"object\":{object}}}\n")
+}
+
+fn initial(objects: &[String], version: u64) -> String {
+    let annotations = json!({ "k8s.io/initial-events-end": "true" });
+    let metadata = json!({ "resourceVersion": version.to_string(), "annotations": annotations });
+    let end = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata });
+    let added = objects.iter().map(|object| event("ADDED", object));
+    added.collect::<String>() + &event("BOOKMARK", &end.to_string())
+}
+
+fn list(objects: &[String], version: u64) -> Reply {
+    let items = objects.join(",");
+    Reply::Closed(format!(
+        r#"{{"metadata":{{"resourceVersion":"{version}"}},"items":[{items}]}}"#
+    ))
+}
+
+fn contents(services: &Objects<Service>) -> Vec<String> {
+    let entry =
+        |s: &Arc<Service>| format!("{}@{}", s.metadata.name.as_ref().unwrap(), version_of(&**s));
+    services.list().iter().map(entry).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn undecodable_object_is_skipped_and_counted_and_keeps_its_previous_version() {
+    let w = World::new(|_, _| {
+        let objects = [
+            object("kept", 1, ""),
+            object("deleted", 2, ""),
+            object("replaced", 2, r#","uid":"1""#),
+            object("never", 3, BROKEN),
+        ];
+        let no_time = r#"},"status":{"conditions":[{"type":"A","status":"True"}]"#;
+        let events = [
+            initial(&objects, 3),
+            event("MODIFIED", &object("kept", 4, BROKEN)),
+            event("DELETED", &object("deleted", 5, BROKEN)),
+            event(
+                "MODIFIED",
+                &object("replaced", 6, &format!(r#","uid":"2"{BROKEN}"#)),
+            ),
+            event("ADDED", r#"{"metadata":{"name":7}}"#),
+            event("ADDED", &object("no-time", 7, no_time)),
+        ];
+        Reply::Open(events.concat())
+    });
+    let services = w.services();
+    w.wait(1).await;
+    assert_eq!(contents(&services), ["kept@1", "no-time@7"]);
+    let metrics = w.env.health().to_string();
+    let expected = "luthier_check_failures_total{check=\"undecodable-object\"} 4";
+    assert!(metrics.contains(expected), "{metrics}");
+    assert_eq!(
+        w.env.health().respond("/healthz", "", false).unwrap().0,
+        200
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_surrogates_and_deep_managed_fields_are_decoded_in_lists_and_watches() {
+    for streams in [true, false] {
+        let w = World::new(move |call, _| {
+            let deep = r#"{"f:a":"#.repeat(400) + "{}" + &"}".repeat(400);
+            let objects = [
+                object(
+                    "deep",
+                    1,
+                    &format!(r#","managedFields":[{{"fieldsV1":{deep}}}]"#),
+                ),
+                object("half", 2, r#","annotations":{"a":"\ud800"}"#),
+            ];
+            match call {
+                Call::Initial if streams => Reply::Open(initial(&objects, 2)),
+                Call::Initial => Reply::Status(422),
+                Call::List => list(&objects, 2),
+                Call::Resume => Reply::Open("\n".into()),
+            }
+        });
+        let services = w.services();
+        w.wait(1).await;
+        assert_eq!(contents(&services), ["deep@1", "half@2"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_failure_of_initial_events_leads_to_a_list() {
+    let failures: [fn() -> Reply; 7] = [
+        || Reply::Status(500),
+        || Reply::Status(410),
+        || Reply::Open(event("ERROR", &status(500))),
+        || Reply::Open("not JSON\n".into()),
+        || Reply::Closed(event("ADDED", &object("gone", 1, ""))),
+        || Reply::Open(event("ADDED", &object("gone", 1, ""))),
+        || Reply::Never,
+    ];
+    for (number, failure) in failures.into_iter().enumerate() {
+        let w = World::new(move |call, _| match call {
+            Call::Initial => failure(),
+            Call::List => list(&[object("listed", 2, "")], 2),
+            Call::Resume => Reply::Open("\n".into()),
+        });
+        let services = w.services();
+        w.wait(16).await;
+        assert_eq!(contents(&services), ["listed@2"], "failure {number}");
+        assert!(services.ready().now_or_never().is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_watch_is_resumed_after_the_idle_timeout() {
+    let w = World::new(|call, _| match call {
+        Call::Initial => Reply::Open(initial(&[], 1)),
+        _ => Reply::Open(event("ADDED", &object("new", 2, ""))),
+    });
+    let services = w.services();
+    w.wait(76).await;
+    assert_eq!(contents(&services), ["new@2"]);
+    assert!(w.uris.lock().unwrap()[1].contains("resourceVersion=1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_stays_silent_fails_the_watch_check() {
+    let w = World::new(|_, before| match before {
+        0 => Reply::Open(initial(&[], 1)),
+        _ => Reply::Never,
+    });
+    let _services = w.services();
+    w.wait(200).await;
+    assert!(
+        w.env
+            .health()
+            .failure("watch")
+            .unwrap()
+            .contains("sent nothing")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn forbidden_watch_fails_healthz_until_it_is_allowed() {
+    let w = World::new(|_, before| match before {
+        0..8 => Reply::Status(403),
+        8 => list(&[], 1),
+        _ => Reply::Open("\n".into()),
+    });
+    let _services = w.services();
+    w.wait(16).await;
+    let expected = "watch /api/v1/services: 403 Forbidden: the cause";
+    assert_eq!(w.env.health().failure("watch").as_deref(), Some(expected));
+    assert_eq!(
+        w.env.health().respond("/healthz", "", false).unwrap().0,
+        500
+    );
+    w.wait(40).await;
+    assert_eq!(w.env.health().failure("watch"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_that_always_expires_backs_off() {
+    let w = World::new(|_, _| Reply::Open(initial(&[], 1) + &event("ERROR", &status(410))));
+    let _services = w.services();
+    w.wait(60).await;
+    assert!(w.uris.lock().unwrap().len() < 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_comes_back_with_older_data_is_read_again() {
+    let w = World::new(|call, before| match (call, before) {
+        (_, 0) => Reply::Open(initial(&[object("lost", 9, "")], 9)),
+        (_, 1) => Reply::Status(503),
+        (Call::Initial, _) => Reply::Open(initial(&[object("old", 2, "")], 3)),
+        _ => Reply::Open("\n".into()),
+    });
+    let services = w.services();
+    w.wait(80).await;
+    assert_eq!(contents(&services), ["old@2"]);
+    let lost_write = w.env.timeout(Duration::from_secs(3), services.observed(9));
+    assert!(
+        lost_write.await.is_ok(),
+        "a loop must not wait for a lost write"
+    );
+    assert!(
+        services.observed(4).now_or_never().is_none(),
+        "but for a new one"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespaced_informer_requests_only_its_namespace_and_ends_with_its_last_user() {
+    let w = World::new(|_, _| Reply::Open(initial(&[], 1)));
+    let services = Informers::new(w.env.clone(), w.client.clone()).namespaced::<Service>("a");
+    let subscription = services.subscribe();
+    drop(services);
+    w.wait(1).await;
+    assert!(w.uris.lock().unwrap()[0].starts_with("/api/v1/namespaces/a/services?"));
+    assert_eq!(w.env.stragglers().len(), 1);
+    drop(subscription);
+    w.wait(1).await;
+    assert!(w.env.stragglers().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn election_without_a_response_is_retried_and_fails_its_check() {
+    let w = World::new(|_, _| Reply::Never);
+    let elector = LeaseElector::new(
+        w.env.clone(),
+        w.client.clone(),
+        ObjectKey::new("a", "b"),
+        "me",
+    );
+    let mut election = elector.elected();
+    assert!(
+        w.env
+            .timeout(Duration::from_secs(30), &mut election)
+            .await
+            .is_err()
+    );
+    assert!(
+        w.env
+            .health()
+            .failure("election")
+            .unwrap()
+            .contains("no response")
+    );
+}

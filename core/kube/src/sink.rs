@@ -1,0 +1,183 @@
+//! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
+
+use crate::{ObjectKey, informer::Kept, key_of, repair, version_of};
+use luthier_core::{Cache, Shared};
+use luthier_env::{Check, Env, Impact};
+use serde::Deserialize;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+const CHECK: &str = "undecodable-object";
+
+/// A cache of any kind. `put` returns the object's key and version.
+pub(crate) trait Sink: Send + Sync {
+    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
+    fn uid(&self, key: &ObjectKey) -> Option<String>;
+    fn remove(&self, key: &ObjectKey);
+    /// Drops every object but `keys`, and marks the cache as synced.
+    fn complete(&self, keys: &BTreeSet<ObjectKey>);
+    fn advance(&self, version: u64);
+    fn rewind(&self, version: u64);
+}
+
+impl<K: Kept> Sink for Shared<ObjectKey, K> {
+    fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
+        let mut object: K = serde_json::from_str(json)?;
+        object.meta_mut().managed_fields = None;
+        let (key, version) = (key_of(&object), version_of(&object));
+        // After a relist most objects are unchanged, and must not trigger a reconcile. The version
+        // alone does not show that: a restored store gives it out a second time.
+        if self.get(&key).is_none_or(|old| old.meta() != object.meta()) {
+            Shared::put(self, key.clone(), object);
+        }
+        Ok((key, version))
+    }
+
+    fn uid(&self, key: &ObjectKey) -> Option<String> {
+        self.get(key)?.meta().uid.clone()
+    }
+
+    fn remove(&self, key: &ObjectKey) {
+        Shared::remove(self, key);
+    }
+
+    fn complete(&self, keys: &BTreeSet<ObjectKey>) {
+        self.retain(keys);
+        self.set_synced();
+    }
+
+    fn advance(&self, version: u64) {
+        Shared::advance(self, version);
+    }
+
+    fn rewind(&self, version: u64) {
+        Shared::rewind(self, version);
+    }
+}
+
+/// Writes objects, given as JSON text, to a [`Sink`].
+pub(crate) struct Writer {
+    env: Env,
+    name: String,
+    sink: Arc<dyn Sink>,
+    /// The newest version that the cache has.
+    version: u64,
+    /// The newest version that the server has lost, until it has given that out again; else 0.
+    lost_version: Arc<AtomicU64>,
+    undecodable: BTreeMap<ObjectKey, Check>,
+    /// Objects that lack even a readable name.
+    nameless: Check,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Identity {
+    namespace: Option<String>,
+    name: String,
+    uid: Option<String>,
+    resource_version: String,
+}
+
+impl Writer {
+    pub(crate) fn new(env: &Env, name: &str, sink: Arc<dyn Sink>, lost: Arc<AtomicU64>) -> Self {
+        Self {
+            env: env.clone(),
+            name: name.to_owned(),
+            sink,
+            version: 0,
+            lost_version: lost,
+            undecodable: BTreeMap::new(),
+            nameless: env
+                .check(CHECK, name, Impact::Advisory)
+                .with_grace(Duration::ZERO),
+        }
+    }
+
+    /// Stores an object, and returns its key and version. If it cannot be decoded, the cache keeps
+    /// its previous version: a loop would take a missing object for a deleted one.
+    pub(crate) fn put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
+        let stored = self.sink.put(json).or_else(|_| {
+            let repaired = repair::text(json);
+            let stored = self.sink.put(&repaired);
+            stored.or_else(|_| self.sink.put(&repair::transition_times(&repaired)?))
+        });
+        let error = match stored {
+            Ok((key, version)) => {
+                self.undecodable.remove(&key);
+                return Some((key, version));
+            }
+            Err(error) => error,
+        };
+        let (key, version, uid) = self.identify(json)?;
+        if self.sink.uid(&key) != uid {
+            self.sink.remove(&key); // the cached one was deleted, and its name used again
+        }
+        let check = self.undecodable.entry(key.clone()).or_insert_with(|| {
+            let subject = format!("{key} of {}", self.name);
+            let check = self.env.check(CHECK, subject, Impact::Advisory);
+            check.with_grace(Duration::ZERO)
+        });
+        check.failed(format_args!("skipped, cannot decode it: {error}"));
+        Some((key, version))
+    }
+
+    /// Removes an object, and returns its key and version.
+    pub(crate) fn remove(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
+        let (key, version, _) = self.identify(json)?;
+        self.sink.remove(&key);
+        self.undecodable.remove(&key);
+        Some((key, version))
+    }
+
+    /// Ends a read of all objects, which found `keys` at `version`. 0 is an unknown version.
+    pub(crate) fn complete(&mut self, keys: &BTreeSet<ObjectKey>, version: u64) {
+        self.sink.complete(keys);
+        self.undecodable.retain(|key, _| keys.contains(key));
+        if 0 < version && version < self.version {
+            let (watch, before) = (&self.name, self.version);
+            tracing::warn!(
+                watch,
+                "the server went back from version {before} to {version}"
+            );
+            self.lost_version.fetch_max(before, Relaxed);
+            self.version = version;
+            self.sink.rewind(version);
+        }
+        self.advance(version);
+    }
+
+    pub(crate) fn advance(&mut self, version: u64) {
+        self.version = self.version.max(version);
+        if version > self.lost_version.load(Relaxed) {
+            self.lost_version.store(0, Relaxed);
+        }
+        self.sink.advance(version);
+    }
+
+    /// Returns an object's key, version and uid, without decoding anything else of it.
+    fn identify(&self, json: &str) -> Option<(ObjectKey, u64, Option<String>)> {
+        #[derive(Deserialize)]
+        struct Object {
+            metadata: Identity,
+        }
+        let object = serde_json::from_str::<Object>(json);
+        match object.or_else(|_| serde_json::from_str(&repair::text(json))) {
+            Ok(Object { metadata }) => Some((
+                ObjectKey::new(metadata.namespace.unwrap_or_default(), metadata.name),
+                metadata.resource_version.parse().unwrap_or(0),
+                metadata.uid,
+            )),
+            Err(error) => {
+                let cause = format!("skipped an object, cannot decode its name: {error}");
+                self.nameless.failed(cause);
+                None
+            }
+        }
+    }
+}
