@@ -16,7 +16,7 @@ use crate::{
 use async_trait::async_trait;
 pub use channel::Channel;
 use futures::StreamExt;
-use luthier_env::Env;
+use luthier_env::{Check, Env, Impact};
 use luthier_store::{
     Backup, BackupStream, Error, ErrorKind, Keys, Leases, RangeRequest, RangeResponse, Result,
     Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
@@ -44,6 +44,10 @@ const ANEW: usize = 3;
 ///   nothing of it was sent; otherwise its outcome is told as [`Indeterminate`](ErrorKind::Indeterminate), and the next one goes
 ///   to another endpoint.
 /// - A watch goes on where it was when its connection is lost, at another endpoint if need be.
+/// - If etcd has meanwhile lost revisions that the watch had seen, as after a restore, the watch
+///   ends: with [`Future`](ErrorKind::Future), or with [`Compacted`](ErrorKind::Compacted) if etcd
+///   has given those revisions to other writes.
+/// - Requests that keep failing are logged, and fail the health check `etcd-connection`.
 ///
 /// # Caveats
 /// [`Store::progress`] needs an etcd that answers it truly: 3.4.31, 3.5.13 or later. [`Leases::keep_alive`] does not say which
@@ -57,6 +61,7 @@ struct Shared {
     env: Env,
     options: ClientOptions,
     channel: Channel,
+    connection: Check,
     /// Compaction has come at least so far.
     compacted: AtomicU64,
     /// The server answers questions for progress, and truly.
@@ -132,6 +137,7 @@ impl EtcdStore {
             .map_err(|why| Error::new(ErrorKind::Invalid, "connect to etcd").with_subject(why))?;
         let mut shared = Shared {
             env: env.clone(),
+            connection: connection_check(env, &options),
             options,
             channel,
             compacted: AtomicU64::new(0),
@@ -148,6 +154,11 @@ impl EtcdStore {
         shared.progress = status.is_none_or(|status| reports_progress(&status.version));
         Ok(Self(Arc::new(shared)))
     }
+}
+
+fn connection_check(env: &Env, options: &ClientOptions) -> Check {
+    let subject = format!("etcd at {}", options.endpoints.join(", "));
+    env.check("etcd-connection", subject, Impact::Unhealthy)
 }
 
 /// Earlier versions told of progress that had not been made.
@@ -190,8 +201,29 @@ impl Shared {
         self.send(op, false, request, send).await
     }
 
-    /// Sends a request, again where that does no harm.
+    /// Sends a request, and reports to the health check whether etcd served it.
     async fn send<R: Clone, T, F>(
+        &self,
+        op: &'static str,
+        writes: bool,
+        request: R,
+        send: impl Fn(Channel, R) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Answered<T>>,
+    {
+        let sent = self.send_with_retries(op, writes, request, send).await;
+        match &sent {
+            Err(e) if matches!(e.kind(), ErrorKind::Unavailable | ErrorKind::Indeterminate) => {
+                self.connection.failed(e);
+            }
+            _ => self.connection.passed(),
+        }
+        sent
+    }
+
+    /// Sends a request, again where that does no harm.
+    async fn send_with_retries<R: Clone, T, F>(
         &self,
         op: &'static str,
         writes: bool,

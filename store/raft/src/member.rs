@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 pub(crate) use driver::{Driver, Parked, STREAK};
 use driver::{Pace, TICK};
-use luthier_env::{Cancel, Disk, DiskFile, DiskLock, Env, Mono, Task};
+use luthier_env::{Cancel, Check, Disk, DiskFile, DiskLock, Env, Impact, Mono, Task};
 use luthier_store::{
     Answer, ClusterStatus, Command, Error, ErrorKind, Machine, MemberRefusal, Result, State,
 };
@@ -89,6 +89,8 @@ pub(crate) struct Member {
     term: Arc<AtomicU64>,
     /// The last term in which a leader was known.
     led_term: u64,
+    /// Fails while no leader is known.
+    quorum: Check,
     /// What is counted since the start; the rest is filled in for whoever asks.
     counted: ClusterStatus,
     next_ticket: u64,
@@ -204,6 +206,9 @@ impl Member {
             leads: parts.leads,
             term: parts.term,
             led_term: 0,
+            quorum: env
+                .check("store-quorum", "quorum of the store", Impact::Unready)
+                .with_grace(driver::ELECTION_GRACE),
             counted: ClusterStatus::default(),
             next_ticket: 0,
             waiting: BTreeMap::new(),

@@ -1,6 +1,7 @@
 use crate::{Inbox, Letter, Peer, Transport};
 use bytes::{Bytes, BytesMut};
-use luthier_env::{Cancel, Env};
+use futures::FutureExt;
+use luthier_env::{Cancel, Check, Env, Impact};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -86,6 +87,8 @@ const BUFFER: usize = 256 << 10;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Before a member that could not be reached is tried again.
 const PAUSE: Duration = Duration::from_millis(200);
+/// A peer to which nothing was sent for so long is no longer reported: it may have been removed.
+const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// Handshakes at a time. The oldest makes way, so that strangers neither use up the file descriptors nor keep members waiting.
 const HANDSHAKES: usize = 128;
 
@@ -257,12 +260,29 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
 /// Writes letters to an address, over one connection after the other.
 async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<Letter>) {
     let (mut batch, mut warned) = (Vec::new(), false);
+    // The others may still have a quorum, so one lost peer fails no endpoint.
+    let new_check = || {
+        env.check(
+            "store-peer",
+            format!("store member {address}"),
+            Impact::Advisory,
+        )
+    };
+    let mut check = new_check();
     loop {
         // a connection is made when there is something to say
-        if letters.recv_many(&mut batch, QUEUE).await == 0 {
-            return;
+        match env
+            .timeout(FORGET_AFTER, letters.recv_many(&mut batch, QUEUE))
+            .await
+        {
+            Ok(0) => return,
+            Ok(_) => {}
+            Err(_) => {
+                check = new_check();
+                continue;
+            }
         }
-        let spoken = converse(&env, &tls, &address, &mut batch, &mut letters).await;
+        let spoken = converse(&env, &tls, &address, &check, &mut batch, &mut letters).await;
         match spoken {
             Ok(()) => return,
             // how rustls reports a certificate that either side refuses
@@ -270,7 +290,7 @@ async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<
                 warned = true;
                 tracing::warn!(error = %e, address, "TLS with another member fails");
             }
-            Err(e) => tracing::debug!(error = %e, address, "another member cannot be reached"),
+            Err(e) => check.failed(format_args!("unreachable: {e}")),
         }
         batch.clear();
         env.sleep(PAUSE).await;
@@ -282,6 +302,7 @@ async fn converse(
     env: &Env,
     tls: &Tls,
     address: &str,
+    check: &Check,
     batch: &mut Vec<Letter>,
     letters: &mut mpsc::Receiver<Letter>,
 ) -> io::Result<()> {
@@ -298,6 +319,7 @@ async fn converse(
     let connect = TlsConnector::from(tls.client.clone()).connect(name, stream);
     let mut stream = in_time(env, connect).await?;
     let mut buffer = Vec::with_capacity(BUFFER);
+    let mut settled = env.sleep(PAUSE).fuse();
     loop {
         for letter in batch.drain(..) {
             let letter = letter.encode();
@@ -312,9 +334,13 @@ async fn converse(
         stream.flush().await?;
         buffer.clear();
         // Followers write to each other only in elections: a connection that ended unnoticed would swallow the next votes
-        let count = luthier_env::select! {
-            read = stream.read_u8() => return read.and(Err(io::ErrorKind::ConnectionReset.into())),
-            count = letters.recv_many(batch, QUEUE) => count,
+        let count = loop {
+            luthier_env::select! {
+                read = stream.read_u8() => return read.and(Err(io::ErrorKind::ConnectionReset.into())),
+                count = letters.recv_many(batch, QUEUE) => break count,
+                // Not at the handshake: TLS 1.3 reports a rejected client certificate after it.
+                () = &mut settled => check.passed(),
+            }
         };
         if count == 0 {
             return stream.shutdown().await;

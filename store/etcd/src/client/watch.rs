@@ -9,8 +9,8 @@ use crate::{
 };
 use futures::{future::BoxFuture, stream};
 use luthier_store::{
-    Changes, Error, ErrorKind, Event, Keys, RangeRequest, Result, Revision, WatchRequest,
-    WatchStream,
+    Changes, Error, ErrorKind, Event, EventKind, KeyValue, Keys, RangeRequest, Result, Revision,
+    WatchRequest, WatchStream,
 };
 use std::{
     collections::VecDeque,
@@ -53,6 +53,10 @@ struct Watch {
     wanted: Arc<Wanted>,
     /// Up to where progress was reported.
     reported: Revision,
+    /// Whether etcd has had the revision `seen`. A watch may begin after one that is still to come.
+    has_begun: bool,
+    /// The last put that was seen, unless its key was deleted since.
+    last_put: Option<KeyValue>,
 }
 
 struct Open {
@@ -128,6 +132,8 @@ impl Watch {
             ready: VecDeque::new(),
             wanted: Arc::default(),
             reported: Revision(0),
+            has_begun: false,
+            last_put: None,
         }
     }
 
@@ -137,8 +143,24 @@ impl Watch {
         // renews a token that has expired, which a watch is not told in a way to rely on.
         let probe = probe(&self.request).with_revision(self.seen).with_stale();
         match self.shared.range(probe).await {
+            Ok(_) => {
+                self.has_begun = true;
+                self.verify_history().await?;
+            }
             Err(e) if !matches!(e.kind(), ErrorKind::Future { .. }) => return Err(e),
-            _ => {}
+            Err(_) if self.has_begun => {
+                // One member may be behind; a linearizable read shows whether the cluster is.
+                let current = self
+                    .shared
+                    .range(self::probe(&self.request))
+                    .await?
+                    .revision;
+                if current < self.seen {
+                    return Err(self.lost_history(ErrorKind::Future { current }));
+                }
+                self.verify_history().await?;
+            }
+            Err(_) => {}
         }
         let (key, range_end) = wire::range_of(self.request.keys.clone());
         let mut create = WatchCreateRequest {
@@ -157,6 +179,29 @@ impl Watch {
         }
         self.stream = Some(self.shared.ask("watch", create, open).await?);
         Ok(())
+    }
+
+    /// Fails if etcd went back and has since passed `seen` again, with other writes.
+    async fn verify_history(&self) -> Result<()> {
+        let Some(put) = &self.last_put else {
+            return Ok(());
+        };
+        let request = RangeRequest::new(Keys::One(put.key.clone())).with_revision(self.seen);
+        let found = self.shared.range(request).await?;
+        let is_same = |kv: &KeyValue| kv.modified == put.modified && kv.value == put.value;
+        if found.kvs.first().is_some_and(is_same) {
+            return Ok(());
+        }
+        let oldest = Revision::default();
+        Err(self.lost_history(ErrorKind::Compacted { oldest }))
+    }
+
+    fn lost_history(&self, kind: ErrorKind) -> Error {
+        self.shared.compacted.store(0, Ordering::Release);
+        let (endpoints, seen) = (self.shared.options.endpoints.join(", "), self.seen);
+        let lost = format!("etcd at {endpoints} went back in time and has lost revision {seen}");
+        tracing::warn!("{lost}");
+        Error::new(kind, "watch").with_subject(format!("({lost})"))
     }
 
     async fn next(&mut self) -> Result<Changes> {
@@ -234,6 +279,7 @@ impl Watch {
         }
         if response.events.is_empty() {
             let at = super::requests::revision(response.header);
+            self.has_begun |= at >= self.seen;
             self.seen = self.seen.max(at);
             if wanted > self.reported && at >= wanted {
                 self.reported = at;
@@ -246,6 +292,12 @@ impl Watch {
             let at = event.kv.modified;
             if at <= self.seen && self.ready.back().is_none_or(|c| c.revision != at) {
                 continue; // a server repeats itself
+            }
+            self.has_begun = true;
+            if event.kind == EventKind::Put {
+                self.last_put = Some(event.kv.clone());
+            } else {
+                self.last_put.take_if(|put| put.key == event.kv.key);
             }
             match self.ready.back_mut() {
                 Some(changes) if changes.revision == at => changes.events.push(event),
@@ -274,6 +326,7 @@ mod tests {
         );
         let shared = Arc::new(Shared {
             channel: Channel::new(&env, &options.endpoints, None).unwrap(),
+            connection: super::super::connection_check(&env, &options),
             env,
             options,
             compacted: AtomicU64::new(0),

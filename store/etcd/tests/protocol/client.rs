@@ -499,3 +499,28 @@ async fn a_write_goes_past_an_endpoint_that_never_ends_its_handshake() {
     }
     client.put("k", "v").await.expect("the third answers");
 }
+
+#[tokio::test]
+async fn watch_ends_when_etcd_comes_back_without_the_revisions_it_had() {
+    use futures::StreamExt;
+    // The second endpoint plays the restored etcd, with fewer and with more revisions.
+    for restored_writes in [1, 5] {
+        let (first, restored) = (
+            serve(ServerOptions::default()).await,
+            serve(ServerOptions::default()).await,
+        );
+        for _ in 0..restored_writes {
+            restored.store.put("k", "other").await.unwrap();
+        }
+        let options = ClientOptions::new([first.url(), restored.url()]);
+        let client = EtcdStore::connect(&first.env, options).await.unwrap();
+        let mut watch = client.watch(WatchRequest::new("k")).await.unwrap();
+        for _ in 0..3 {
+            client.put("k", "lost").await.unwrap();
+            watch.next().await.unwrap().unwrap();
+        }
+        drop(first);
+        let error = watch.next().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("went back in time"), "{error}");
+    }
+}

@@ -83,6 +83,12 @@ impl Fixture for Theirs {
         connect(&self.env, &url).await
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
+        let url = self.now.lock().expect("not poisoned").as_ref()?.url.clone();
+        // A single etcd 3.5.1 can acknowledge a write before it is in the WAL (etcd#14370), and
+        // takes the next one only after that. A lease grant is such a write, and uses no revision.
+        let store = connect(&self.env, &url).await;
+        let barrier = store.leases()?.grant(Duration::from_secs(60), None).await;
+        barrier.expect("granted");
         let url = {
             let mut now = self.now.lock().expect("not poisoned");
             let etcd = now.as_mut().expect("opened");

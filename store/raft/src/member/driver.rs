@@ -19,6 +19,8 @@ use tokio::sync::mpsc;
 const BATCH: usize = 1024;
 /// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
 pub(super) const TICK: Duration = Duration::from_millis(50);
+/// An election takes up to 1 s, so a member that has had no leader for this long lacks a quorum.
+pub(super) const ELECTION_GRACE: Duration = Duration::from_secs(3);
 /// Records that last within this time of each other show a fast disk and a writer in a hurry,
 const QUICK: Duration = Duration::from_millis(2);
 /// if there are so many of them. A slow one undoes half as many.
@@ -185,7 +187,8 @@ impl Member {
             self.read(letter, &mut inputs).await;
         }
         inputs.extend(self.take(&mut arrivals.asks).await);
-        if ticks && self.env.now() >= self.next_tick {
+        let ticked = ticks && self.env.now() >= self.next_tick;
+        if ticked {
             // after what came in: whoever was held up must not take that for silence
             self.next_tick = self.env.now() + TICK;
             inputs.push(Input::Tick);
@@ -195,8 +198,24 @@ impl Member {
             }
         }
         self.turn(inputs).await?;
+        self.check_quorum(ticked);
         self.begin_checkpoint();
         self.check_network()
+    }
+
+    fn check_quorum(&self, ticked: bool) {
+        if self.node.has_leader() {
+            self.quorum.passed();
+        } else if ticked {
+            let peers = self.node.place().peers.iter();
+            let others = peers.filter(|peer| peer.id != self.node.id());
+            let addresses: Vec<&str> = others.map(|peer| peer.address.as_str()).collect();
+            self.quorum.failed(format_args!(
+                "no leader is elected until a majority of the members is reachable; the others \
+                 are at {}",
+                addresses.join(", ")
+            ));
+        }
     }
 
     /// One that leads alone has nobody to hear from, and nobody waits for its heartbeat.

@@ -174,3 +174,10 @@ impl Node {
         2 * others().filter(|other| self.answers(**other)).count() > others().count()
     }
 }
+
+impl Node {
+    /// Returns whether this member leads, or follows a leader.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.raft.raft.leader_id != raft::INVALID_ID
+    }
+}

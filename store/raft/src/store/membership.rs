@@ -143,6 +143,8 @@ pub(super) async fn join(
     let begins = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
     let mut may_have_data: BTreeSet<_> = network.join.iter().cloned().collect();
     may_have_data.remove(&me.address);
+    let subject = format!("joining the store at {}", network.join.join(", "));
+    let check = env.check("store-quorum", subject, luthier_env::Impact::Unready);
     loop {
         network.knock(&question, &[]);
         let answer = async {
@@ -159,7 +161,7 @@ pub(super) async fn join(
         };
         match env.timeout(ASK, answer).await {
             Ok(found) => return found,
-            Err(_) => tracing::info!("no member of the store answers yet"),
+            Err(_) => check.failed("no member with a leader answers yet"),
         }
     }
 }
