@@ -30,6 +30,7 @@
 mod background;
 mod cancel;
 mod clock;
+pub mod contract;
 mod disk;
 mod hash;
 mod health;
