@@ -1,11 +1,14 @@
 //! Control groups, of either version and both at once: limits, members, what they used.
 
-use crate::shim::wire::Limits;
+use crate::{Feature, shim::wire::Limits};
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
+
+const MAX_CREATE_ATTEMPTS: u32 = 8;
 
 /// One tree of control groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +64,17 @@ impl Group {
 
     /// Makes it wherever something is limited or counted.
     pub fn create(&self) -> io::Result<()> {
+        // A pod that ends removes the parents that it finds empty, also one that was just created
+        for _ in 1..MAX_CREATE_ATTEMPTS {
+            match self.create_once() {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                other => return other,
+            }
+        }
+        self.create_once()
+    }
+
+    fn create_once(&self) -> io::Result<()> {
         for tree in &self.trees {
             if tree.v2 {
                 self.create_v2(tree)?;
@@ -94,24 +108,90 @@ impl Group {
         Ok(())
     }
 
-    /// Sets what is said in `limits`; answers what was refused, for people.
-    pub(crate) fn limit(&self, limits: &Limits) -> Vec<String> {
-        let mut refused = Vec::new();
-        for (what, controller, v1, v2) in settings(limits) {
-            let done = self.trees.iter().find_map(|tree| {
-                let (file, value) = if tree.v2 { &v2 } else { &v1 };
-                if !tree.controls(controller) {
-                    return None;
-                }
-                Some(fs::write(tree.at.join(&self.name).join(file), value))
-            });
-            match done {
-                Some(Ok(())) => {}
-                Some(Err(e)) => refused.push(format!("{what} is not limited: {e}")),
-                None => refused.push(format!("{what} is not limited: no {controller} controller")),
+    /// Returns the limits whose files this group has.
+    pub(crate) fn enforceable(&self) -> BTreeSet<Feature> {
+        let all = [
+            (
+                Feature::MemoryLimit,
+                "memory",
+                "memory.limit_in_bytes",
+                "memory.max",
+            ),
+            (Feature::CpuLimit, "cpu", "cpu.cfs_quota_us", "cpu.max"),
+            (Feature::PidsLimit, "pids", "pids.max", "pids.max"),
+        ];
+        let all = all.into_iter();
+        all.filter(|(_, controller, v1, v2)| self.read(controller, v1, v2).is_some())
+            .map(|(feature, ..)| feature)
+            .collect()
+    }
+
+    /// Sets `limits`, and returns a notice if the CPU weight could not be set.
+    ///
+    /// # Errors
+    /// A limit could not be set.
+    pub(crate) fn limit(&self, limits: &Limits) -> Result<Option<String>, String> {
+        let fail = |feature: Feature| move |e| format!("{feature} cannot be set: {e}");
+        if let Some(bytes) = limits.memory.filter(|bytes| *bytes > 0) {
+            self.limit_memory(bytes)
+                .map_err(fail(Feature::MemoryLimit))?;
+        }
+        if let Some(quota) = limits.cpu_quota.filter(|quota| *quota > 0) {
+            let period = limits.cpu_period.unwrap_or(100_000);
+            self.limit_cpu(quota, period)
+                .map_err(fail(Feature::CpuLimit))?;
+        }
+        if let Some(pids) = limits.pids.filter(|pids| *pids > 0) {
+            let set = self
+                .directory("pids")
+                .and_then(|(dir, _)| set(&dir, "pids.max", pids));
+            set.map_err(fail(Feature::PidsLimit))?;
+        }
+        let weighed = limits.cpu_shares.map(|shares| self.weigh(shares));
+        let refused = weighed.and_then(Result::err);
+        Ok(refused.map(|e| format!("the CPU weight is not set: {e}")))
+    }
+
+    /// Limits memory so that swap does not add to it, where the kernel accounts for swap.
+    fn limit_memory(&self, bytes: u64) -> io::Result<()> {
+        let (dir, v2) = self.directory("memory")?;
+        let swap = |file, value| match dir.join(file).exists() {
+            true => set(&dir, file, value),
+            false => Ok(()),
+        };
+        if v2 {
+            return set(&dir, "memory.max", bytes).and_then(|()| swap("memory.swap.max", 0));
+        }
+        // The limit with swap may never be below the other: it rises first, and falls last
+        let with_swap = || swap("memory.memsw.limit_in_bytes", bytes);
+        let raised = with_swap();
+        set(&dir, "memory.limit_in_bytes", bytes)?;
+        raised.or_else(|_| with_swap())
+    }
+
+    fn limit_cpu(&self, quota: i64, period: u64) -> io::Result<()> {
+        match self.directory("cpu")? {
+            (dir, true) => set(&dir, "cpu.max", format!("{quota} {period}")),
+            (dir, false) => {
+                set(&dir, "cpu.cfs_period_us", period)?;
+                set(&dir, "cpu.cfs_quota_us", quota)
             }
         }
-        refused
+    }
+
+    fn weigh(&self, shares: u64) -> io::Result<()> {
+        let shares = shares.clamp(2, 262_144);
+        match self.directory("cpu")? {
+            (dir, true) => set(&dir, "cpu.weight", weight(shares)),
+            (dir, false) => set(&dir, "cpu.shares", shares),
+        }
+    }
+
+    /// Returns its directory in the tree that has `controller`, and whether that is of version 2.
+    fn directory(&self, controller: &str) -> io::Result<(PathBuf, bool)> {
+        let missing = || io::Error::other(format!("no cgroup has the {controller} controller"));
+        let tree = self.tree(controller).ok_or_else(missing)?;
+        Ok((tree.at.join(&self.name), tree.v2))
     }
 
     /// Moves a process into it; 0 is the caller.
@@ -225,53 +305,18 @@ fn tree(line: &str) -> Option<Tree> {
     }
 }
 
-type Setting = (&'static str, String);
+fn set(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
+    let value = value.to_string();
+    fs::write(dir.join(file), &value)
+        .map_err(|e| io::Error::new(e.kind(), format!("write {value} to {file}: {e}")))
+}
 
-/// What is limited, by which controller, and the file and value in version 1 and 2.
-fn settings(l: &Limits) -> Vec<(&'static str, &'static str, Setting, Setting)> {
-    let mut all = Vec::new();
-    if let Some(shares) = l.cpu_shares.map(|s| s.clamp(2, 262_144)) {
-        // The mapping that Kubernetes and runc use
-        let weight = 1 + (shares - 2) * 9999 / 262_142;
-        all.push((
-            "processor weight",
-            "cpu",
-            ("cpu.shares", shares.to_string()),
-            ("cpu.weight", weight.to_string()),
-        ));
-    }
-    if let Some(quota) = l.cpu_quota.filter(|q| *q > 0) {
-        let period = l.cpu_period.unwrap_or(100_000);
-        all.push((
-            "processor time",
-            "cpu",
-            ("cpu.cfs_period_us", period.to_string()),
-            ("cpu.max", format!("{quota} {period}")),
-        ));
-        all.push((
-            "processor time",
-            "cpu",
-            ("cpu.cfs_quota_us", quota.to_string()),
-            ("cpu.max", format!("{quota} {period}")),
-        ));
-    }
-    if let Some(bytes) = l.memory.filter(|b| *b > 0) {
-        all.push((
-            "memory",
-            "memory",
-            ("memory.limit_in_bytes", bytes.to_string()),
-            ("memory.max", bytes.to_string()),
-        ));
-    }
-    if let Some(pids) = l.pids.filter(|p| *p > 0) {
-        all.push((
-            "number of processes",
-            "pids",
-            ("pids.max", pids.to_string()),
-            ("pids.max", pids.to_string()),
-        ));
-    }
-    all
+/// Converts shares to a weight of version 2 as runc and Kubernetes do. The curve passes through the
+/// minimum, the default and the maximum of both scales.
+fn weight(shares: u64) -> u64 {
+    let log = (shares as f64).log2();
+    let exponent = (log - 1.0) * (log + 126.0) / 612.0;
+    (10f64.powf(exponent).ceil() as u64).clamp(1, 10_000)
 }
 
 /// The number behind `name` in lines of `name number`.
@@ -349,7 +394,7 @@ mod tests {
         ];
         let group = group(&trees, dir.path());
         group.create().unwrap();
-        assert_eq!(group.limit(&limits()), Vec::<String>::new());
+        assert_eq!(group.limit(&limits()), Ok(None));
         let read = |f: &str| fs::read_to_string(dir.path().join(f)).unwrap();
         assert_eq!(read("cpu/luthier-1/pod/c/cpu.shares"), "1024");
         assert_eq!(read("cpu/luthier-1/pod/c/cpu.cfs_quota_us"), "50000");
@@ -380,10 +425,11 @@ mod tests {
         .unwrap();
         let group = group(&[("all", "cgroup2", "nsdelegate")], dir.path());
         group.create().unwrap();
-        assert_eq!(group.limit(&limits()), Vec::<String>::new());
+        assert_eq!(group.limit(&limits()), Ok(None));
         let own = dir.path().join("all/luthier-1/pod/c");
         let read = |f: &str| fs::read_to_string(own.join(f)).unwrap();
-        assert_eq!(read("cpu.weight"), "39");
+        assert_eq!(read("cpu.weight"), "100");
+        assert_eq!([2, 262_144].map(weight), [1, 10_000]);
         assert_eq!(read("cpu.max"), "50000 100000");
         assert_eq!(read("memory.max"), "67108864");
         assert!(
@@ -400,12 +446,12 @@ mod tests {
     }
 
     #[test]
-    fn what_no_tree_controls_is_said() {
+    fn limit_without_its_controller_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let group = group(&[("cpu", "cgroup", "cpu")], dir.path());
         group.create().unwrap();
-        let refused = group.limit(&limits());
-        assert_eq!(refused.len(), 2);
-        assert!(refused[0].starts_with("memory is not limited"));
+        let error = group.limit(&limits()).unwrap_err();
+        assert!(error.starts_with("resources.limits.memory cannot be set"));
+        assert!(group.enforceable().is_empty());
     }
 }

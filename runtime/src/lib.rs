@@ -33,6 +33,8 @@
 //!
 //! # Invariants
 //! - This crate never decides what a pod should do: restarts, probes and order are the node agent's.
+//! - A restriction is in force, or the call fails and names the field. [`Capabilities::supports`]
+//!   returns in advance which [`Feature`]s an image's containers can have.
 //! - A view is the truth; a hint is never more than a reason to look.
 #![cfg_attr(
     not(all(feature = "simulated", feature = "process", feature = "testing")),
@@ -44,6 +46,8 @@
 
 #[cfg(feature = "process")]
 pub mod cgroup;
+#[cfg(feature = "process")]
+pub mod confine;
 mod container;
 mod error;
 mod feature;

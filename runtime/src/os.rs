@@ -5,6 +5,7 @@
 )]
 
 use nix::{
+    NixPath,
     errno::Errno,
     fcntl::{FcntlArg, OFlag, fcntl},
     libc,
@@ -23,6 +24,7 @@ use std::{
             process::{CommandExt, ExitStatusExt},
         },
     },
+    path::Path,
     process::{Command, ExitStatus},
 };
 
@@ -67,15 +69,96 @@ pub(crate) fn run_in_child(f: impl FnOnce()) -> io::Result<i32> {
 pub(crate) fn close_all_and(f: fn()) -> ! {
     // SAFETY: this never returns, so no owner of a descriptor uses or closes it again.
     unsafe {
-        if libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0) != 0 {
-            // Before Linux 5.9
-            for fd in 0..libc::sysconf(libc::_SC_OPEN_MAX) {
-                libc::close(fd as i32);
-            }
-        }
+        close_from(0);
         f();
         libc::_exit(0)
     }
+}
+
+/// Closes all descriptors but the standard streams. Only for the start of `main`.
+pub(crate) fn close_inherited() {
+    // SAFETY: nothing in this process owns a descriptor yet.
+    unsafe { close_from(3) }
+}
+
+/// # Safety
+/// No owner of a descriptor from `first` on may use or close it again.
+unsafe fn close_from(first: i32) {
+    // SAFETY: the calls take integers, and the caller answers for the descriptors.
+    unsafe {
+        if libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) != 0 {
+            // Before Linux 5.9
+            for fd in first.into()..libc::sysconf(libc::_SC_OPEN_MAX) {
+                libc::close(fd as i32);
+            }
+        }
+    }
+}
+
+/// Installs a seccomp filter in the calling thread.
+pub(crate) fn install_seccomp(program: &[libc::sock_filter], flags: u32) -> io::Result<()> {
+    let header = libc::sock_fprog {
+        len: program.len().try_into().map_err(|_| Errno::EINVAL)?,
+        filter: program.as_ptr().cast_mut(),
+    };
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    // SAFETY: it copies the header and the program, which live until it returns.
+    let done = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const header) };
+    Ok(Errno::result(done).map(drop)?)
+}
+
+/// Drops each capability from the bounding set whose bit is not in `kept`.
+pub(crate) fn limit_bounding_set(kept: u64) -> io::Result<()> {
+    for number in (0..64).filter(|number| kept >> number & 1 == 0) {
+        // SAFETY: it takes integers and touches no memory.
+        let done = unsafe { libc::prctl(libc::PR_CAPBSET_DROP, number as libc::c_ulong, 0, 0, 0) };
+        match Errno::result(done) {
+            // The kernel has no more
+            Err(Errno::EINVAL) => break,
+            other => drop(other?),
+        }
+    }
+    Ok(())
+}
+
+/// Sets the permitted and effective capabilities, and clears the inheritable and ambient ones.
+pub(crate) fn set_capabilities(permitted: u64, effective: u64) -> io::Result<()> {
+    const VERSION_3: u32 = 0x2008_0522;
+    let mut header = [VERSION_3, 0];
+    let data = [0, 32].map(|shift| [(effective >> shift) as u32, (permitted >> shift) as u32, 0]);
+    // SAFETY: both arrays have the layout of capset(2), and live until it returns.
+    let done = unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), data.as_ptr()) };
+    Ok(Errno::result(done).map(drop)?)
+}
+
+/// Returns a detached bind mount of `path`.
+pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    // SAFETY: it reads one string, which lives until it returns.
+    let fd = path.with_nix_path(|path| unsafe {
+        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags)
+    })?;
+    let fd = Errno::result(fd)?;
+    // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+}
+
+/// Makes the mount at `path` and all below it read-only, and keeps later mounts out of them.
+pub(crate) fn set_read_only_recursively(path: &Path) -> io::Result<()> {
+    // struct mount_attr: set, clear, propagation, user namespace
+    let attributes = [libc::MOUNT_ATTR_RDONLY, 0, libc::MS_PRIVATE as _, 0];
+    // SAFETY: it reads one string and the attributes, which live until it returns.
+    let done = path.with_nix_path(|path| unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            libc::AT_RECURSIVE,
+            attributes.as_ptr(),
+            size_of_val(&attributes),
+        )
+    })?;
+    Ok(Errno::result(done).map(drop)?)
 }
 
 /// Restores the default action of a signal, also of those that libc reserves for itself.

@@ -1,6 +1,7 @@
 //! Containers of this machine without a daemon: each pod has a [shim](crate::shim).
 
 mod client;
+mod features;
 mod isolation;
 mod kind;
 mod leftovers;
@@ -16,15 +17,15 @@ mod verbs;
 pub use kind::{Kind, Prepared, Preparing};
 
 use crate::{
-    Capabilities, Error, ErrorKind, Hints, NetworkOwner, Result, SandboxId, Shim, cgroup::Group,
-    options::options, os,
+    Capabilities, Error, ErrorKind, Feature, Hints, NetworkOwner, Result, SandboxId, Shim,
+    options::options, os, shim::ShimProgram,
 };
 use kind::AllImages;
 use luthier_env::Env;
 use programs::HostPrograms;
 use record::private_dir;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -55,8 +56,13 @@ options! {
 ///
 /// The image `host:/bin/sh` is the program `/bin/sh`; command, arguments, environment, working directory, user and limits
 /// are as in any container. It has the host's files and processes, and its sandbox's network. As root its limits are control groups and its mounts are
-/// at their own paths, unseen by the host; otherwise memory is limited for each process alone, mounts are found below
-/// `$CONTAINER_SANDBOX_MOUNT_POINT`, and the view says so.
+/// at their own paths, unseen by the host; otherwise limits are refused, and mounts are found below
+/// `$CONTAINER_SANDBOX_MOUNT_POINT`.
+///
+/// A host program starts from the agent's capabilities, and can have fewer, `no_new_privileges` and
+/// a seccomp profile. Without root, dropped capabilities and a profile imply `no_new_privileges`.
+/// None of that hides the node's files, the agent's keys among them, from the program's user:
+/// [`deny_host_programs`](ProcessOptions::deny_host_programs) turns host programs off.
 ///
 /// # Guarantees
 /// - Containers outlive the agent, and [`open`](Self::open) finds them again. None is started twice.
@@ -65,6 +71,10 @@ options! {
 ///   [`pod_network`](ProcessOptions::pod_network), `lo` is up, and the path of the network
 ///   namespace stays valid until `remove_sandbox`. Port-forward and `dial` connect from inside it.
 /// - A sysctl is set in the pod's own network or IPC namespace, or the sandbox is rejected.
+/// - A container that needs a [`Feature`] that this machine lacks is rejected.
+/// - A shim of an earlier release starts no container whose restrictions it would ignore. Its
+///   sandbox is stopped, so that the caller creates a new one; but the first attempt of a container
+///   beside running ones is only rejected.
 /// - [`purge`](Self::purge) leaves nothing.
 ///
 /// # Assumptions
@@ -82,6 +92,7 @@ struct Inner {
     limitations: Vec<String>,
     /// Whether this process may create namespaces.
     may_isolate: bool,
+    shim: Arc<ShimProgram>,
     kinds: Arc<[Arc<dyn Kind>]>,
     images: AllImages,
     hints: Hints,
@@ -131,12 +142,23 @@ impl ProcessRuntime {
             capabilities.images.push(String::new());
         }
         let mut limitations = options.limitations.clone();
-        match probe_groups(&options) {
-            Ok(()) => (capabilities.limits, capabilities.resize) = (true, true),
-            Err(e) => limitations.push(format!(
-                "no control groups ({e}): memory is limited for each process alone, processors and processes are not"
-            )),
-        }
+        let limits = match features::probe_limits(&group_root(&dir)) {
+            Ok(limits) => {
+                (capabilities.limits, capabilities.resize) = (true, true);
+                let all = [Feature::MemoryLimit, Feature::CpuLimit, Feature::PidsLimit];
+                let missing = all.iter().filter(|limit| !limits.contains(limit));
+                limitations.extend(missing.map(|limit| {
+                    format!("{limit} is refused: its cgroup controller is not available")
+                }));
+                limits
+            }
+            Err(e) => {
+                limitations.push(format!(
+                    "no control groups ({e}): containers with limits are refused"
+                ));
+                BTreeSet::new()
+            }
+        };
         let mounts = os::may_unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok();
         if !mounts {
             limitations.push(programs::EXPOSED.into());
@@ -153,13 +175,25 @@ impl ProcessRuntime {
                 )),
             }
         }
+        let of_host = features::of_host_programs(&limits, mounts);
+        capabilities = capabilities.with_features(programs::SCHEME, of_host);
+        if !kinds.is_empty() {
+            let declared: Vec<_> = kinds.iter().map(|kind| kind.features()).collect();
+            capabilities = capabilities.with_features("", features::of_images(&limits, &declared));
+        }
+        let denied = options.deny_host_programs;
+        if denied {
+            let refused = &mut capabilities.refused_images;
+            refused.insert(programs::SCHEME.into(), programs::DENIED.into());
+        }
         let kinds: Arc<[Arc<dyn Kind>]> = kinds
             .into_iter()
-            .chain([Arc::new(HostPrograms { mounts }) as Arc<dyn Kind>])
+            .chain([Arc::new(HostPrograms { mounts, denied }) as Arc<dyn Kind>])
             .collect();
         let runtime = Self {
             inner: Arc::new(Inner {
                 env,
+                shim: Arc::new(ShimProgram::new(&options.shim, may_isolate)),
                 options,
                 capabilities,
                 limitations,
@@ -254,15 +288,4 @@ fn group_root(run_dir: &Path) -> PathBuf {
 fn has_user_namespaces() -> bool {
     let limit = std::fs::read_to_string("/proc/sys/user/max_user_namespaces");
     limit.is_ok_and(|limit| limit.trim() != "0") && os::has_mount_setattr()
-}
-
-/// Whether control groups may be made.
-fn probe_groups(options: &ProcessOptions) -> io::Result<()> {
-    let name = group_root(&options.run_dir).join("probe");
-    let group = Group::find(name);
-    let group = group.ok_or_else(|| io::Error::other("this machine has none"))?;
-    group.create()?;
-    group.remove()?;
-    group.remove_empty_parents();
-    Ok(())
 }

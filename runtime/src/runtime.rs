@@ -1,6 +1,7 @@
 use crate::{
     ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
-    PodStats, PodView, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
+    PodStats, PodView, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
+    StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};

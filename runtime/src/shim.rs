@@ -15,6 +15,8 @@ pub(crate) mod log;
 mod mounts;
 mod namespaces;
 mod pipes;
+mod privileges;
+mod program;
 mod supervisor;
 pub(crate) mod wire;
 
@@ -22,6 +24,7 @@ pub(crate) use host::HostSpec;
 pub(crate) use mounts::HostMount;
 pub use namespaces::Namespaces;
 pub use pipes::{chown_pipes, is_pipe};
+pub(crate) use program::ShimProgram;
 
 use crate::{cgroup::Group, os};
 use nix::sys::{
@@ -33,10 +36,9 @@ use std::{
     fs,
     os::{
         fd::{AsFd, BorrowedFd, OwnedFd},
-        unix::{net::UnixListener, process::CommandExt},
+        unix::net::UnixListener,
     },
     path::{Path, PathBuf},
-    process::{Command, Stdio as ProcessStdio},
 };
 
 /// What a shim calls itself: its first argument. The second is its pod's folder.
@@ -45,7 +47,8 @@ pub(crate) const NAME: &str = "luthier-shim";
 /// The highest signal number, `SIGRTMAX`.
 pub(crate) const LAST_SIGNAL: i32 = 64;
 
-/// Which program is the shim.
+/// Which program is the shim. As root it is executed through a read-only mount that no process can
+/// make writable, because containers can reach its `/proc/PID/exe`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Shim {
     /// This very program, which calls [`run_if_asked`] first thing in `main`.
@@ -53,32 +56,6 @@ pub enum Shim {
     Reexec,
     /// Another one that does so. A small one saves memory in each pod.
     Path(PathBuf),
-}
-
-impl Shim {
-    /// Starts one that serves `listener` for the pod whose folder is `dir`. It is nobody's child.
-    pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> std::io::Result<()> {
-        let program = match self {
-            Self::Reexec => Path::new("/proc/self/exe"),
-            Self::Path(path) => path,
-        };
-        let status = Command::new(program)
-            .arg0(NAME)
-            .arg(dir)
-            .env_clear()
-            .current_dir("/")
-            .stdin(listener)
-            .stdout(ProcessStdio::null())
-            .stderr(ProcessStdio::null())
-            .status()?;
-        match status.success() {
-            true => Ok(()),
-            false => Err(std::io::Error::other(format!(
-                "the shim {} ended with {status}",
-                program.display()
-            ))),
-        }
-    }
 }
 
 /// Becomes a shim, and does not return, if this process was started as one. Otherwise returns at once.
@@ -109,6 +86,8 @@ fn become_shim(
     dir: &Path,
     launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
+    // What the agent inherited without close-on-exec would reach host programs
+    os::close_inherited();
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     os::go_on_in_child()?;
     nix::unistd::setsid()?;

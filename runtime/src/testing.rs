@@ -4,6 +4,7 @@
 //! not have is [`Verdict::NotClaimed`]. That each clause bites is shown by [`lying`]: the same fixture, whose runtime breaks it.
 
 mod clauses;
+mod isolation;
 mod liar;
 #[cfg(feature = "simulated")]
 mod pretend;
@@ -37,6 +38,14 @@ pub trait Fixture: Debug + Send + Sync {
 
     /// A container that behaves so.
     fn container(&self, name: &str, script: Script) -> ContainerConfig;
+
+    /// Returns a container that runs a script in a POSIX shell at `/bin/sh`, with `grep`, `head`,
+    /// `sleep` and `tr`. The `isolation` clauses need it, and a runtime that declares its
+    /// [`Feature`](crate::Feature)s.
+    fn shell(&self, name: &str, script: &str) -> Option<ContainerConfig> {
+        let _ = (name, script);
+        None
+    }
 
     /// A program, for containers that run, that behaves so.
     fn program(&self, script: Script) -> Option<Vec<String>>;
@@ -92,7 +101,8 @@ impl Script {
 pub struct Clause {
     /// What must hold.
     pub name: &'static str,
-    /// What part of the contract it belongs to: `core`, `exec`, `streams`, `logs`, `restart` or `images`.
+    /// What part of the contract it belongs to: `core`, `exec`, `streams`, `logs`, `restart`, `images`
+    /// or `isolation`.
     pub level: &'static str,
     /// How a runtime breaks it.
     pub lie: Lie,

@@ -1,6 +1,6 @@
 use crate::{ContainerId, SandboxId, SandboxNetwork};
 use luthier_env::Wall;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// All that a runtime knows of one pod, at one moment. Empty for a pod it does not know.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -107,6 +107,9 @@ pub struct ContainerView {
     pub state: State,
     /// What the machine refused and was clamped or left out, in words for people.
     pub notices: Vec<String>,
+    /// The directory of the host that has only what it wrote to its root file system, if there is
+    /// one. The container controls all that is in it.
+    pub writable_layer: Option<PathBuf>,
     /// Of its config.
     pub labels: BTreeMap<String, String>,
     /// Of its config.
@@ -132,6 +135,7 @@ impl ContainerView {
             created,
             state: State::Created,
             notices: Vec::new(),
+            writable_layer: None,
             labels: BTreeMap::new(),
             annotations: BTreeMap::new(),
         }

@@ -5,7 +5,8 @@ mod place;
 
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Mount,
-    Output, ProcessRuntime, Resources, Result, SandboxConfig, SandboxId, StreamRequest,
+    Output, ProcessRuntime, Resources, Result, SandboxConfig, SandboxId, SeLinux, Seccomp,
+    StreamRequest,
 };
 use place::Place;
 use std::{fs, os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
@@ -347,6 +348,59 @@ async fn a_missing_program_is_an_image_error() {
         let config = ContainerConfig::new("main", image);
         let refused = runtime.create(&sandbox, &config).await.unwrap_err();
         assert!(matches!(refused.kind, ErrorKind::Image(..)), "{refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_programs_can_be_turned_off() {
+    let place = Place::new();
+    let options = place.options().with_deny_host_programs(true);
+    let runtime = ProcessRuntime::open(place.env.clone(), options);
+    let runtime = runtime.await.unwrap();
+    let error = run(&place, &runtime, "true", |c| c).await.unwrap_err();
+    assert!(error.to_string().contains("turned off"), "{error}");
+    assert!(runtime.capabilities().check("host:/bin/sh", []).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restricted_host_program_with_a_generated_volume_runs_confined() {
+    let place = Place::new();
+    let runtime = place.open().await;
+    let token = Mount::new(place.logs(), "/run/token").with_read_only(true);
+    let restricted = |c: ContainerConfig| {
+        c.with_drop_capabilities(["ALL".to_owned()])
+            .with_seccomp(Seccomp::RuntimeDefault)
+            .with_mounts([token.with_generated(true)])
+    };
+    let script = "grep -E '^(CapEff|Seccomp):' /proc/self/status";
+    let (_, id) = run(&place, &runtime, script, restricted).await.unwrap();
+    ended(&runtime, &id).await;
+    assert_eq!(said(&place), ["CapEff:\t0000000000000000", "Seccomp:\t2"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
+    let place = Place::new();
+    let runtime = place.open().await;
+    let mut cases: Vec<(_, fn(&mut ContainerConfig))> = vec![
+        ("readOnlyRootFilesystem", |c| c.read_only_root = true),
+        ("capabilities.drop", |c| {
+            c.drop_capabilities.push("X".into())
+        }),
+        ("seLinuxOptions", |c| c.se_linux = Some(SeLinux::new())),
+    ];
+    if !nix::unistd::geteuid().is_root() {
+        cases.push(("runAsUser", |c| c.user.uid = Some(4242)));
+        cases.push(("fsGroup", |c| c.user.supplemental_groups.push(4242)));
+        cases.push(("memory", |c| c.resources.memory_limit = Some(1 << 30)));
+    }
+    for (field, change) in cases {
+        let with = |mut config| {
+            change(&mut config);
+            config
+        };
+        let error = run(&place, &runtime, "true", with).await.unwrap_err();
+        assert!(error.to_string().contains(field), "{error}");
     }
 }
 

@@ -2,13 +2,9 @@
 //! `/etc/group` make of that.
 
 use luthier_runtime::User;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use std::{
-    fs::File,
-    io::Read,
-    os::unix::fs::FileTypeExt,
-    path::{Path, PathBuf},
-};
+
+/// The highest ID that Kubernetes accepts. The kernel takes 4294967295 to mean "unchanged".
+const MAX_ID: u32 = i32::MAX as u32;
 
 /// A user as the kernel wants it, and his home.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,9 +19,10 @@ impl Identity {
     /// `image` is a number or name, perhaps with `:group`. `passwd` and `group` are the image's files.
     ///
     /// # Errors
-    /// A name that the image's files do not have.
+    /// A name that the image's files do not have, or an ID out of range.
     pub(crate) fn find(
         wanted: &User,
+        strict_groups: bool,
         image: &str,
         passwd: &str,
         group: &str,
@@ -34,12 +31,12 @@ impl Identity {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (image, None),
         };
-        let users: Vec<Vec<&str>> = passwd.lines().map(|l| l.split(':').collect()).collect();
-        let groups: Vec<Vec<&str>> = group.lines().map(|l| l.split(':').collect()).collect();
+        let (users, groups) = (rows(passwd), rows(group));
         let number = |line: &Vec<&str>, field: usize| line.get(field)?.parse::<u32>().ok();
-        let uid = match (wanted.uid, user.parse(), user) {
+        let uid = match (wanted.uid, numeric(user), user) {
             (Some(uid), ..) => uid,
-            (None, Ok(uid), _) => uid,
+            (None, Err(why), _) => return Err(why),
+            (None, Ok(Some(uid)), _) => uid,
             (None, _, "") => 0,
             (None, _, name) => {
                 let line = users.iter().find(|l| l[0] == name);
@@ -52,9 +49,9 @@ impl Identity {
         let its_group = its_group.filter(|_| wanted.uid.is_none());
         let gid = match (wanted.gid, its_group) {
             (Some(gid), _) => gid,
-            (None, Some(name)) => match name.parse() {
-                Ok(gid) => gid,
-                Err(_) => {
+            (None, Some(name)) => match numeric(name)? {
+                Some(gid) => gid,
+                None => {
                     let line = groups.iter().find(|l| l[0] == name);
                     let gid = line.and_then(|l| number(l, 2));
                     gid.ok_or_else(|| format!("the image has no group {name}"))?
@@ -62,7 +59,7 @@ impl Identity {
             },
             (None, None) => line.and_then(|l| number(l, 3)).unwrap_or(0),
         };
-        let name = line.map(|l| l[0]);
+        let name = line.map(|l| l[0]).filter(|_| !strict_groups);
         let is_member = |l: &&Vec<&str>| {
             let members = l.get(3).unwrap_or(&"");
             name.is_some_and(|name| members.split(',').any(|m| m == name))
@@ -75,6 +72,9 @@ impl Identity {
         all.push(gid);
         all.sort_unstable();
         all.dedup();
+        if let Some(id) = all.iter().chain([&uid]).find(|id| **id > MAX_ID) {
+            return Err(out_of_range(id));
+        }
         let home = line.and_then(|l| l.get(5)).filter(|home| !home.is_empty());
         Ok(Self {
             uid,
@@ -85,28 +85,27 @@ impl Identity {
     }
 }
 
-/// A small file of an image whose unpacked layers are these, highest first. Empty if there is none.
-pub(crate) fn read(layers: &[PathBuf], path: &str) -> String {
-    for layer in layers {
-        let how = OpenHow::new()
-            .flags(OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)
-            .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        let Ok(root) = File::open(layer) else {
-            continue;
-        };
-        // A device stands for a file that was deleted, and must not be opened
-        let deleted = std::fs::symlink_metadata(layer.join(path));
-        if deleted.is_ok_and(|m| m.file_type().is_char_device()) {
-            return String::new();
-        }
-        if let Ok(file) = openat2(&root, Path::new(path), how) {
-            let mut bytes = Vec::new();
-            let _ = File::from(file).take(1 << 20).read_to_end(&mut bytes);
-            // Full names may be in any encoding
-            return String::from_utf8_lossy(&bytes).into_owned();
-        }
+/// Splits `/etc/passwd` or `/etc/group` into the fields of each line that has an ID.
+fn rows(text: &str) -> Vec<Vec<&str>> {
+    let rows = text
+        .lines()
+        .map(|l| l.split(':').take(6).collect::<Vec<_>>());
+    rows.filter(|row| row.get(2).is_some_and(|id| !id.is_empty()))
+        .collect()
+}
+
+/// Parses a numeric user or group, and returns `None` for a name. A number out of range must not
+/// be looked up as a name: a check of `runAsNonRoot` has taken it for a user other than root.
+fn numeric(text: &str) -> Result<Option<u32>, String> {
+    let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return Ok(None);
     }
-    String::new()
+    text.parse().map(Some).map_err(|_| out_of_range(text))
+}
+
+fn out_of_range(id: impl std::fmt::Display) -> String {
+    format!("the user or group {id} is not in 0 to {MAX_ID}")
 }
 
 #[cfg(test)]
@@ -118,7 +117,7 @@ mod tests {
     const GROUP: &str = "root:x:0:\nwww:x:34:\nlogs:x:50:web,other\n";
 
     fn find(wanted: &User, image: &str) -> Result<(u32, u32, Vec<u32>, String), String> {
-        let i = Identity::find(wanted, image, PASSWD, GROUP)?;
+        let i = Identity::find(wanted, false, image, PASSWD, GROUP)?;
         Ok((i.uid, i.gid, i.groups, i.home))
     }
 
@@ -139,12 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn passwd_that_is_not_utf_8_is_read() {
-        let layer = tempfile::tempdir().unwrap();
-        std::fs::write(layer.path().join("passwd"), b"web:x:33:34:Ren\xe9:/:\n").unwrap();
-        let passwd = read(&[layer.path().to_owned()], "passwd");
-        let found = Identity::find(&User::default(), "web", &passwd, "");
-        assert_eq!(found.map(|identity| identity.uid), Ok(33));
+    fn id_that_would_wrap_or_leave_the_user_root_is_rejected() {
+        let passwd = "4294967296:x:0:0::/:\n-1:x:0:0::/:\nhuge:x:4294967295:0::/:\n";
+        for image in ["4294967295", "4294967296", "-1", "huge", "1:4294967295"] {
+            let error = Identity::find(&User::default(), false, image, passwd, "").unwrap_err();
+            assert!(error.contains("is not in 0 to"), "{image}: {error}");
+        }
     }
 
     #[test]

@@ -7,16 +7,18 @@ use crate::{
     folder::Folder,
     import, prepare,
     pull::Puller,
+    removal::remove_tree,
     store::open_content,
 };
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_runtime::{
-    Error, FsUsage, Image, ImageFailure, ImageReference, ImageService, Kind, Prepared, Preparing,
-    PullRequest, Result,
+    Error, Feature, FsUsage, Image, ImageFailure, ImageReference, ImageService, Kind, Prepared,
+    Preparing, PullRequest, Result,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -90,7 +92,7 @@ impl Images {
         for entry in all.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if !containers.contains(&name) {
-                let _ = fs::remove_dir_all(entry.path());
+                let _ = remove_tree(&entry.path());
             }
         }
     }
@@ -166,6 +168,10 @@ impl Kind for Images {
         !image.starts_with("host:")
     }
 
+    fn features(&self) -> Option<BTreeSet<Feature>> {
+        Some(prepare::features())
+    }
+
     async fn prepare(&self, p: &Preparing<'_>) -> Result<Prepared> {
         let name = &p.container.image;
         let id = &p.container.image_id;
@@ -193,7 +199,7 @@ impl Kind for Images {
         };
         let own = self.content.containers().join(id);
         self.in_store(move |content| {
-            match fs::remove_dir_all(&own) {
+            match remove_tree(&own) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(Error::failed("remove", own.display().to_string(), e)),
                 // It may have been the last user of a removed image's layers

@@ -1,10 +1,14 @@
 //! Starts containers with libcontainer, inside the shim: never in a process with threads.
 
+mod device_filter;
 mod diagnosis;
 mod exec;
 mod program;
 mod rootfs;
 mod stdio;
+mod volumes;
+
+pub(crate) use device_filter::is_unified;
 
 use diagnosis::ErrorLog;
 use libcontainer::{
@@ -12,7 +16,10 @@ use libcontainer::{
     oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Spec},
     syscall::syscall::SyscallType,
 };
-use luthier_runtime::shim::{Io, Launcher, Place, Started, chown_pipes, set_oom_score};
+use luthier_runtime::{
+    confine::SeccompFilter,
+    shim::{Io, Launcher, Place, Started, chown_pipes, set_oom_score},
+};
 use nix::sched::{CloneFlags, unshare};
 use rootfs::{Detour, SharedMemory};
 use serde::{Deserialize, Serialize};
@@ -23,6 +30,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stdio::Console;
+use volumes::Bidirectional;
 
 /// What the launcher needs to know besides the `config.json` in the container's folder.
 ///
@@ -44,6 +52,8 @@ pub(crate) struct Bundle {
     pub(crate) sysctls: Vec<(String, String)>,
     /// Made in the container if it is missing.
     pub(crate) working_dir: PathBuf,
+    #[serde(default)]
+    pub(crate) seccomp: Option<SeccompFilter>,
 }
 
 /// Starts OCI containers.
@@ -67,22 +77,31 @@ impl Launcher for Oci {
                 none.insert(SharedMemory::create(&bundle).context("create /dev/shm")?)
             }
         };
-        let _detour = Detour::begin().context("create a mount namespace")?;
-        shared_memory.mount().context("mount /dev/shm")?;
         let config = place.dir.join("config.json");
         let mut spec = Spec::load(&config).map_err(|e| causes(&e))?;
+        let group = place.group.ok_or("it has no cgroup")?.name();
+        let unified = is_unified();
+        if unified {
+            confine_unified(group, &spec)?;
+        }
+        let bidirectional = Bidirectional::open(&spec)?;
+        let _detour = Detour::begin().context("create a mount namespace")?;
+        shared_memory.mount().context("mount /dev/shm")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
         rootfs::create_working_dir_in_volume(&bundle, &spec)?;
+        let assembled = volumes::assemble(&mut spec, &place.dir.join("stage"))?;
         let root = match place.namespaces.user() {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
         };
-        if add_shared_namespaces(place, &mut spec) {
+        if add_shared_namespaces(place, &mut spec) || assembled {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
         let uid = host_uid(place, &spec);
         let log = ErrorLog::new().context("memfd_create")?;
-        let (mut container, console) = log.during(|| create(place, io, uid)).map_err(|why| {
+        let program = program::Program(bundle.seccomp);
+        let created = log.during(|| create(place, io, uid, program));
+        let (mut container, console) = created.map_err(|why| {
             let is_mount = why.contains("rootfs");
             match (diagnosis::faulty_mount(&mounts, &root), log.first()) {
                 (Some(fault), _) if is_mount => fault,
@@ -91,8 +110,16 @@ impl Launcher for Oci {
             }
         })?;
         let pid = container.pid().ok_or("it has no process")?;
+        let finish = || {
+            if !unified {
+                device_filter::deny_console(group, &spec).context("set the device filter")?;
+            }
+            let mounted = bidirectional.mount(pid.as_raw());
+            mounted.context("mount the volumes with mountPropagation Bidirectional")?;
+            begin(place, &mut container, pid.as_raw(), console, uid)
+        };
         // The process waits for its start, and would do so for ever
-        begin(place, &mut container, pid.as_raw(), console, uid).inspect_err(|_| {
+        finish().inspect_err(|_| {
             let pid = nix::unistd::Pid::from_raw(pid.as_raw());
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         })
@@ -105,11 +132,25 @@ impl Launcher for Oci {
         command: &[String],
         io: Io,
     ) -> Result<Started, String> {
-        exec::run(place, main, command, io)
+        let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
+        exec::run(place, main, command, io, bundle.seccomp)
     }
 
     fn clean(&mut self, place: &Place<'_>) {
         let _ = fs::remove_dir_all(place.dir.join("state"));
+    }
+}
+
+/// Sets what libcontainer leaves out on cgroup v2.
+fn confine_unified(group: &Path, spec: &Spec) -> Result<(), String> {
+    device_filter::attach(group, spec).context("attach the device filter")?;
+    // As in Kubernetes, the OOM killer ends a container as a whole
+    let together = Path::new(crate::spec::CGROUPS)
+        .join(group)
+        .join("memory.oom.group");
+    match together.exists() {
+        true => fs::write(together, "1").context("set memory.oom.group"),
+        false => Ok(()),
     }
 }
 
@@ -156,13 +197,18 @@ fn add_shared_namespaces(place: &Place<'_>, spec: &mut Spec) -> bool {
 }
 
 /// Creates the container's process, which waits to be started.
-fn create(place: &Place<'_>, io: Io, uid: u32) -> Result<(Container, Option<Console>), String> {
+fn create(
+    place: &Place<'_>,
+    io: Io,
+    uid: u32,
+    program: program::Program,
+) -> Result<(Container, Option<Console>), String> {
     let state = place.dir.join("state");
     fs::create_dir_all(&state).context(state.display())?;
     let builder = ContainerBuilder::new(place.id.to_owned(), SyscallType::default())
         .with_root_path(state)
         .map_err(|e| causes(&e))?
-        .with_executor(program::Program);
+        .with_executor(program);
     let (builder, console) = match io {
         Io::Pipes(pipes) => {
             chown_pipes(&pipes, uid).context("chown the pipes")?;

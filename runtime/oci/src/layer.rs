@@ -17,6 +17,7 @@ use crate::{
     space::{Watch, Watched},
 };
 use entries::Records;
+pub(crate) use lower::visible;
 use nix::{
     errno::Errno,
     fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2},
@@ -79,7 +80,10 @@ pub(crate) fn unpack(
 pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
     let parts = (path.components()).filter(|part| matches!(part, Component::Normal(_)));
     let path: PathBuf = parts.collect();
-    make_directories(&File::open(root)?.into(), &path, |_, _| Ok(())).map(drop)
+    // A volume may be a FIFO, whose opening would wait
+    let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let root = nix::fcntl::open(root, flags, Mode::empty())?;
+    make_directories(&root, &path, |_, _| Ok(())).map(drop)
 }
 
 struct Unpacking<'a> {

@@ -7,8 +7,17 @@
 //!
 //! In a user namespace the image and the volumes are idmapped mounts, so files keep their owners
 //! on disk. That needs Linux 6.3 and file systems that support it; otherwise the start fails and
-//! names the path. Mounts never propagate to the node, and the node's `/dev` cannot be mounted at
-//! `/dev`.
+//! names the path.
+//!
+//! # Confinement
+//! Every [`Feature`](luthier_runtime::Feature) is enforced but AppArmor and SELinux, which are
+//! rejected. An unprivileged container also has a cgroup namespace, read-only cgroups and a device
+//! filter, and does not start where the filter cannot be set.
+//!
+//! Nothing that an image or a container can write is trusted. These are rejected: an image whose
+//! `/dev`, `/proc` or `/sys` is not a directory, or whose `/etc/passwd` or `/etc/group` is over
+//! 1 MiB; a user or group ID over 2147483647; a volume at `/`, at `/dev` or in `/proc`, also by way
+//! of a link. A link in a volume leads a mount to a place in that volume.
 //!
 //! ```no_run
 //! use luthier_env::Env;
@@ -55,7 +64,6 @@
 
 mod archive;
 mod attributes;
-mod capabilities;
 mod compression;
 mod config;
 mod content;
@@ -71,10 +79,12 @@ mod import;
 mod launcher;
 mod layer;
 mod manifest;
+mod paths;
 mod platform;
 mod prepare;
 mod pull;
 mod registry;
+mod removal;
 mod section;
 mod space;
 mod spec;
@@ -178,7 +188,7 @@ fn may_run() -> std::result::Result<(), String> {
 pub async fn purge(env: &Env, options: &Options) -> Result<()> {
     ProcessRuntime::purge(env, &options.process).await?;
     let written = options.data_dir.join("containers");
-    match std::fs::remove_dir_all(&written) {
+    match removal::remove_tree(&written) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             let subject = written.display().to_string();
             Err(Error::failed("remove", subject, e))

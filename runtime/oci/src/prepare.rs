@@ -1,15 +1,19 @@
 //! Turns an unpacked image and a container's configuration into a bundle for the shim.
 
 use crate::{
-    capabilities,
     config::Execution,
     devices, flatten,
-    identity::{self, Identity},
-    launcher::Bundle,
-    spec::{CGROUPS, Known, spec, working_dir},
+    identity::Identity,
+    launcher::{Bundle, is_unified},
+    paths::Layers,
+    spec::{CGROUPS, Known, spec, volumes, working_dir},
 };
-use luthier_runtime::{Error, ErrorKind, Prepared, Preparing, Propagation, Result, Seccomp};
+use luthier_runtime::{
+    Error, ErrorKind, Feature, Prepared, Preparing, Propagation, Result,
+    confine::{CapabilitySet, SeccompFilter},
+};
 use std::{
+    collections::BTreeSet,
     fs::{self, Permissions},
     io,
     os::unix::fs::PermissionsExt,
@@ -31,6 +35,27 @@ pub(crate) struct Source {
     pub overlay: bool,
 }
 
+/// Returns the features that containers of images can have here.
+pub(crate) fn features() -> BTreeSet<Feature> {
+    let mut features = BTreeSet::from([
+        Feature::ReadOnlyRoot,
+        Feature::ReadOnlyMounts,
+        Feature::RecursiveReadOnly,
+        Feature::BidirectionalMounts,
+        Feature::AddCapabilities,
+        Feature::DropCapabilities,
+        Feature::NoNewPrivileges,
+        Feature::Privileged,
+        Feature::UnmaskedProc,
+        Feature::StrictGroups,
+        Feature::Devices,
+        Feature::SharedPids,
+        Feature::UserNamespace,
+    ]);
+    features.extend(SeccompFilter::is_supported().then_some(Feature::Seccomp));
+    features
+}
+
 /// Writes the container's bundle and creates the directories of its root file system.
 pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
     let c = p.container;
@@ -45,9 +70,17 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
     let execution = image.execution;
     let unpacked: Vec<_> = image.layers.iter().map(|l| l.1.clone()).collect();
     let user = execution.user.clone().unwrap_or_default();
-    let passwd = identity::read(&unpacked, "etc/passwd");
-    let group = identity::read(&unpacked, "etc/group");
-    let identity = Identity::find(&c.user, &user, &passwd, &group).map_err(invalid)?;
+    let layers = Layers(unpacked.iter().rev().cloned().collect());
+    let passwd = layers.read("/etc/passwd").map_err(invalid)?;
+    let group = layers.read("/etc/group").map_err(invalid)?;
+    let identity = Identity::find(&c.user, c.strict_groups, &user, &passwd, &group);
+    let identity = identity.map_err(invalid)?;
+    let capabilities = CapabilitySet::container_default()
+        .changed_by(c, CapabilitySet::effective())
+        .map_err(invalid)?;
+    let seccomp = SeccompFilter::of(c, capabilities).map_err(invalid)?;
+    let mut volumes = volumes(p);
+    layers.place(&mut volumes).map_err(invalid)?;
     check(p, &identity).map_err(invalid)?;
     share(p).map_err(broken)?;
     let own = image.own;
@@ -77,13 +110,20 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
         image: execution.clone(),
         identity,
         root: own.join("root"),
-        ours: capabilities::ours(),
+        capabilities,
+        has_seccomp: seccomp.is_some(),
+        volumes,
         hierarchies: hierarchies(),
         masked: thermal_throttles(),
         devices,
     };
     let json = spec(p, &known).to_string();
     fs::write(p.dir.join("config.json"), json).map_err(broken)?;
+    let needs_current_shim = seccomp.is_some()
+        || is_unified() && !c.privileged
+        || (c.mounts.iter())
+            .any(|m| m.recursive_read_only || m.propagation == Propagation::Bidirectional);
+    let writable_layer = image.overlay.then(|| own.join("upper"));
     let bundle = Bundle {
         content: image.content,
         layers: names,
@@ -96,25 +136,13 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
         host_ipc: p.sandbox.host_ipc,
         sysctls: sysctls(p).map_err(invalid)?,
         working_dir: working_dir.into(),
+        seccomp,
     };
     let bundle = serde_json::to_string(&bundle).expect("a bundle is plain data");
     let mut prepared = Prepared::new("oci", bundle, &image.id);
     prepared.stop_signal = execution.stop_signal.unwrap_or_default();
-    prepared.notices = capabilities::notices(c, known.ours);
-    for mount in c
-        .mounts
-        .iter()
-        .filter(|m| m.propagation == Propagation::Bidirectional)
-    {
-        let path = mount.container_path.display();
-        prepared
-            .notices
-            .push(format!("mounts below {path} do not propagate to the node"));
-    }
-    if c.seccomp != Seccomp::Unconfined && !c.privileged {
-        let notice = "no seccomp profile is applied: this runtime has none yet";
-        prepared.notices.push(notice.into());
-    }
+    prepared.min_shim_version = if needs_current_shim { 3 } else { 1 };
+    prepared.writable_layer = writable_layer;
     Ok(prepared)
 }
 
@@ -126,10 +154,11 @@ fn check(p: &Preparing<'_>, identity: &Identity) -> std::result::Result<(), Stri
         if let Err(e) = fs::metadata(&mount.host_path) {
             return Err(format!("mount {source} at {target}: {e}"));
         }
-        // libcontainer would create and replace entries in it
-        if mount.container_path == Path::new("/dev") && mount.host_path.join("null").exists() {
+        let may_propagate = c.privileged && p.sandbox.user_namespace.is_none();
+        if mount.propagation == Propagation::Bidirectional && !may_propagate {
             return Err(format!(
-                "mount {source} at /dev: not supported; mount it at another path, such as /host/dev"
+                "mountPropagation of {target}: Bidirectional needs a privileged container in the \
+                 node's user namespace"
             ));
         }
     }

@@ -1,7 +1,7 @@
 //! The runtime specification's `config.json` for a container: a pure function of what is known of it.
 
-use crate::{capabilities, config::Execution, devices::Node, identity::Identity};
-use luthier_runtime::{ContainerConfig, Mount, Preparing, Propagation};
+use crate::{config::Execution, devices::Node, identity::Identity};
+use luthier_runtime::{ContainerConfig, Mount, Preparing, Propagation, confine::CapabilitySet};
 use serde_json::{Value, json};
 use std::path::{Component, Path, PathBuf};
 
@@ -39,8 +39,11 @@ pub(crate) struct Known {
     pub(crate) identity: Identity,
     /// The folder where its root will be mounted.
     pub(crate) root: PathBuf,
-    /// What this process itself may do: nobody can give more.
-    pub(crate) ours: u64,
+    pub(crate) capabilities: CapabilitySet,
+    /// Whether the process installs a seccomp filter before its exec.
+    pub(crate) has_seccomp: bool,
+    /// The [`volumes`], at their resolved targets.
+    pub(crate) volumes: Vec<Mount>,
     pub(crate) devices: Vec<Node>,
     /// The names of the cgroup v1 hierarchies in [`CGROUPS`]; none with cgroup v2.
     pub(crate) hierarchies: Vec<String>,
@@ -65,7 +68,13 @@ pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
     let c = p.container;
     // Also for other users than root: exec clears them, but with no_new_privs a file's
     // capabilities are granted only if they were permitted before
-    let capabilities = capabilities::of(c, known.ours);
+    let mut held = known.capabilities;
+    if known.has_seccomp && !c.no_new_privileges {
+        // For installing the filter. The exec takes it away, as it is not in the bounding set.
+        held = held.with("SYS_ADMIN");
+    }
+    let names =
+        |set: CapabilitySet| -> Vec<_> { set.names().map(|n| format!("CAP_{n}")).collect() };
     let device = |n: &Node| json!({ "path": n.path, "type": n.kind, "major": n.major, "minor": n.minor, "fileMode": n.mode, "uid": n.uid, "gid": n.gid });
     let rule = |n: &Node| json!({ "allow": true, "type": n.kind, "major": n.major, "minor": n.minor, "access": n.access });
     let mut rules = vec![json!({ "allow": c.privileged, "access": "rwm" })];
@@ -76,16 +85,18 @@ pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
     if !p.sandbox.host_pid {
         namespaces.push(json!({ "type": "pid" }));
     }
-    if known.hierarchies.is_empty() && !c.privileged {
+    if !c.privileged {
         namespaces.push(json!({ "type": "cgroup" }));
     }
     let (mut masked, mut read_only) = (Vec::new(), Vec::new());
-    if !c.privileged {
+    if !c.privileged && !c.unmasked_proc {
         masked.extend(MASKED);
         masked.extend(known.masked.iter().map(String::as_str));
         read_only.extend(READ_ONLY);
+    }
+    if !c.privileged && !known.hierarchies.is_empty() {
         // The tmpfs that holds the hierarchies has to be writable while they are mounted
-        read_only.extend((!known.hierarchies.is_empty()).then_some(CGROUPS));
+        read_only.push(CGROUPS);
     }
     json!({
         "ociVersion": "1.0.2",
@@ -104,9 +115,9 @@ pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
             "cwd": working_dir(c, &known.image),
             "noNewPrivileges": c.no_new_privileges,
             "capabilities": {
-                "bounding": capabilities,
-                "effective": capabilities,
-                "permitted": capabilities,
+                "bounding": names(known.capabilities),
+                "effective": names(held),
+                "permitted": names(held),
                 "inheritable": [],
                 "ambient": [],
             },
@@ -143,6 +154,9 @@ fn environment(p: &Preparing<'_>, known: &Known) -> Vec<String> {
     env.extend(known.image.env.clone().unwrap_or_default());
     let own = p.container.env.iter();
     env.extend(own.map(|(name, value)| format!("{name}={value}")));
+    // For an empty HOME libcontainer calls getpwuid, which would load the image's NSS libraries
+    // into a process that still has descriptors of the node and no seccomp filter
+    env.retain(|variable| variable != "HOME" && variable != "HOME=");
     // Of two with one name the later counts
     let mut seen = std::collections::BTreeSet::new();
     env.reverse();
@@ -164,7 +178,8 @@ pub(crate) const SHARED: [(&str, &str); 4] = [
     ("shm", "/dev/shm"),
 ];
 
-fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
+/// Returns the shared files and the container's own mounts, parents first.
+pub(crate) fn volumes(p: &Preparing<'_>) -> Vec<Mount> {
     let own = &p.container.mounts;
     let is_given = |at: &str| own.iter().any(|m| m.container_path == Path::new(at));
     let shared = SHARED.iter().filter(|(_, at)| !is_given(at));
@@ -173,21 +188,27 @@ fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
         Mount::new(p.pod_dir.join(name), at).with_read_only(read_only)
     });
     let mut volumes: Vec<_> = shared.chain(own.iter().cloned()).collect();
-    // Parents first
     volumes.sort_by_key(|m| {
         let parts = m.container_path.components();
         parts.filter(|p| matches!(p, Component::Normal(_))).count()
     });
+    volumes
+}
+
+fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
     let mut mounts = system_mounts(p, known);
-    mounts.extend(volumes.iter().map(|m| {
+    mounts.extend(known.volumes.iter().map(|m| {
         let propagation = match m.propagation {
             Propagation::Private => "rprivate",
             Propagation::HostToContainer => "rslave",
             Propagation::Bidirectional => "rshared",
         };
-        let access = if m.read_only { "ro" } else { "rw" };
-        let at = Path::new("/").join(&m.container_path);
-        bind(&m.host_path, &at, &[propagation, access])
+        let options: &[_] = match (m.recursive_read_only, m.read_only) {
+            (true, _) => &[propagation, "ro", "rro"],
+            (_, true) => &[propagation, "ro"],
+            _ => &[propagation, "rw"],
+        };
+        bind(&m.host_path, &m.container_path, options)
     }));
     mounts
 }

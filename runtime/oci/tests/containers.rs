@@ -1,6 +1,8 @@
 //! Real containers of a busybox image that the test packs itself. As root; otherwise there is nothing to test.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "containers/confinement.rs"]
+mod confinement;
 #[path = "containers/namespaces.rs"]
 mod namespaces;
 #[path = "containers/pod.rs"]
@@ -95,6 +97,11 @@ fn layer(files: &[(&str, &[u8])]) -> Vec<u8> {
 
 /// What `docker save` writes: busybox with a shell, a user and an entry point.
 fn image() -> Vec<u8> {
+    image_with(&[])
+}
+
+/// Returns the image with more files in its top layer.
+fn image_with(more: &[(&str, &[u8])]) -> Vec<u8> {
     let busybox = fs::read(BUSYBOX).unwrap();
     let tools = [
         "sh", "cat", "echo", "sleep", "ls", "id", "hostname", "env", "stty", "mount", "ps", "head",
@@ -111,7 +118,7 @@ fn image() -> Vec<u8> {
     files.push(("tmp/".into(), b""));
     let files: Vec<_> = files.iter().map(|(p, c)| (p.as_str(), *c)).collect();
     let base = layer(&files);
-    let top = layer(&[(".wh.old", b""), ("new", b"new")]);
+    let top = layer(&[&[(".wh.old", &b""[..]), ("new", b"new")], more].concat());
     let sum = |bytes: &[u8]| -> String {
         let sum = digest(&SHA256, bytes);
         sum.as_ref().iter().map(|b| format!("{b:02x}")).collect()

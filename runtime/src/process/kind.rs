@@ -1,11 +1,16 @@
 //! What differs between kinds of containers, on the agent's side.
 
 use crate::{
-    ContainerConfig, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest,
-    Result, SandboxConfig,
+    ContainerConfig, Error, ErrorKind, Feature, FsUsage, Image, ImageFailure, ImageService,
+    PullRequest, Result, SandboxConfig,
 };
 use async_trait::async_trait;
-use std::{fmt::Debug, path::Path, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    fmt::Debug,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// Prepares containers of one kind for a [`Launcher`](crate::shim::Launcher) in the shim to start.
 ///
@@ -14,6 +19,13 @@ use std::{fmt::Debug, path::Path, sync::Arc};
 pub trait Kind: Debug + Send + Sync + 'static {
     /// Whether images of this name are its own. Kinds are asked in order.
     fn takes(&self, image: &str) -> bool;
+
+    /// Returns the features that its containers can have, besides limits, which the runtime sets.
+    /// Containers that need others are rejected before [`prepare`](Self::prepare). `None` declares
+    /// nothing: see [`Capabilities::supports`](crate::Capabilities::supports).
+    fn features(&self) -> Option<BTreeSet<Feature>> {
+        None
+    }
 
     /// Makes a container ready to be started.
     async fn prepare(&self, container: &Preparing<'_>) -> Result<Prepared>;
@@ -65,6 +77,11 @@ pub struct Prepared {
     pub stop_signal: String,
     /// What was left out, for people.
     pub notices: Vec<String>,
+    /// The oldest version of the shim's protocol that enforces all of `spec`. Shims outlive an
+    /// upgrade, and ignore the fields that they do not know.
+    pub min_shim_version: u32,
+    /// See [`ContainerView::writable_layer`](crate::ContainerView::writable_layer).
+    pub writable_layer: Option<PathBuf>,
 }
 
 impl Prepared {

@@ -2,13 +2,14 @@
 
 use super::{
     Prepared, Preparing, ProcessRuntime, client, group_root, isolation, leftovers, missing, netns,
-    record,
+    programs, record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
 };
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind,
-    ImageFailure, Result, Sandbox, SandboxConfig, SandboxId,
+    ImageFailure, Propagation, Resources, Result, Sandbox, SandboxConfig, SandboxId,
+    cgroup::Group,
     shim::{
         LAST_SIGNAL,
         wire::{Launch, Reply, Request, VERSION},
@@ -58,16 +59,26 @@ impl ProcessRuntime {
             false => PathBuf::new(),
         };
         let inner = &self.inner;
+        let reject = |kind| Error::new(kind, "create the sandbox of", &config.pod_uid);
         let isolation = isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
-            .map_err(|kind| Error::new(kind, "create the sandbox of", &config.pod_uid))?;
+            .map_err(reject)?;
+        let mut limits = config.resources.features().into_iter();
+        // Limits are the same for every kind of image
+        if let Some(limit) = limits.find(|f| !inner.capabilities.supports(programs::SCHEME, *f)) {
+            let what = format!("the pod's {limit}, without its cgroup controller");
+            return Err(reject(ErrorKind::Unsupported(what)));
+        }
         let mut record = SandboxRecord::new(&config, inner.env.wall().0, group);
         record.isolated = isolation.is_some();
         record.own_network = isolation.as_ref().is_some_and(|i| i.network);
-        let (shim, at, kept) = (self.inner.options.shim.clone(), dir.clone(), record.clone());
+        let (shim, at, kept) = (inner.shim.clone(), dir.clone(), record.clone());
         let begun = self.blocking(move || {
             private_dir(&at.join("containers"))?;
             if !config.log_directory.as_os_str().is_empty() {
                 std::fs::create_dir_all(&config.log_directory)?;
+            }
+            if !config.resources.is_unlimited() && !kept.group.as_os_str().is_empty() {
+                limit_pod(&kept.group, &config.resources)?;
             }
             // Whoever can connect finds the shim alive, or about to live: the socket is open before and as long as it is
             let listener = UnixListener::bind(client::socket(&at))?;
@@ -157,6 +168,8 @@ impl ProcessRuntime {
                 return fail(ErrorKind::Unsupported(what.into()));
             }
         }
+        self.check(&entry, &config)
+            .map_err(|kind| Error::new(kind, "create", &config.name))?;
         let kinds = self.inner.kinds.iter();
         let kind = kinds.clone().find(|k| k.takes(&config.image));
         let kind = kind.ok_or_else(|| {
@@ -183,6 +196,9 @@ impl ProcessRuntime {
             own_network: entry.record.own_network,
         };
         let done = match kind.prepare(&preparing).await {
+            Ok(prepared) if prepared.min_shim_version > entry.statuses.version.max(1) => {
+                Err(self.retire_old_shim(&sandbox, &entry, &config).await)
+            }
             Ok(prepared) => self.write_down(&entry, &config, &dir, group.clone(), prepared),
             Err(e) => Err(e),
         };
@@ -199,6 +215,46 @@ impl ProcessRuntime {
                 Err(e)
             }
         }
+    }
+
+    /// Rejects a container that asks for more than this machine can enforce.
+    fn check(&self, entry: &Entry, config: &ContainerConfig) -> std::result::Result<(), ErrorKind> {
+        let needed = &config.features() | &entry.config.features();
+        self.inner.capabilities.check(&config.image, needed)?;
+        let mut recursive = config.mounts.iter().filter(|m| m.recursive_read_only);
+        match recursive.find(|m| m.propagation != Propagation::Private) {
+            Some(mount) => Err(ErrorKind::InvalidConfig(format!(
+                "recursiveReadOnly of {} excludes mountPropagation",
+                mount.container_path.display()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the error for a container whose restrictions the pod's shim would ignore.
+    ///
+    /// The sandbox is stopped, so that the agent creates one with a current shim. A new container
+    /// beside running ones, such as a debugger, is not worth their restart.
+    async fn retire_old_shim(
+        &self,
+        sandbox: &SandboxId,
+        entry: &Entry,
+        config: &ContainerConfig,
+    ) -> Error {
+        let mut statuses = entry.statuses.containers.values();
+        let is_idle = !statuses.any(|status| status.state().is_running());
+        let why = "the pod's shim is of an earlier release, and would ignore the seccompProfile or \
+            another restriction";
+        let kind = if is_idle || config.attempt > 0 {
+            tracing::warn!(%sandbox, pod = entry.config.name, "restarting the pod: {why}");
+            if let Err(e) = self.end_sandbox(sandbox.clone()).await {
+                return e;
+            }
+            ErrorKind::WrongState(format!("the sandbox was stopped: {why}"))
+        } else {
+            ErrorKind::Unsupported(format!("{why}; re-create the pod"))
+        };
+        Error::new(kind, "create", &config.name)
     }
 
     pub(super) fn write_down(
@@ -238,6 +294,7 @@ impl ProcessRuntime {
         record.kind = prepared.kind;
         record.stop_signal = signal;
         record.notices = prepared.notices;
+        record.writable_layer = prepared.writable_layer;
         let written = (|| {
             if let Some(parent) = launch.log.parent().filter(|p| !p.as_os_str().is_empty()) {
                 std::fs::create_dir_all(parent)?;
@@ -280,6 +337,15 @@ impl ProcessRuntime {
         self.change(&sandbox, |e| e.containers.remove(&id).is_some());
         Ok(())
     }
+}
+
+/// Creates the pod's cgroup with the limits for all its containers together.
+fn limit_pod(name: &Path, resources: &Resources) -> io::Result<()> {
+    let group = Group::find(name).ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
+    group.create()?;
+    // Each container reports a missing CPU controller itself
+    let set = group.limit(&resources.into());
+    set.map(drop).map_err(io::Error::other)
 }
 
 /// A path without what would lead out of where it is put.

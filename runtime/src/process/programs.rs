@@ -1,12 +1,13 @@
 use super::kind::{Kind, Prepared, Preparing};
 use crate::{
     ContainerConfig, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, Mount,
-    PullRequest, Result, Seccomp,
+    PullRequest, Result,
+    confine::{CapabilitySet, SeccompFilter},
     marked::MARK,
     shim::{HostMount, HostSpec},
 };
 use async_trait::async_trait;
-use nix::unistd::{Uid, User, geteuid};
+use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgroups};
 use std::{
     fs, io,
     os::unix::fs::PermissionsExt,
@@ -18,10 +19,13 @@ use std::{
 pub(super) struct HostPrograms {
     /// Whether they can have mounts that the host does not see.
     pub(super) mounts: bool,
+    /// Whether they are turned off.
+    pub(super) denied: bool,
 }
 
 /// How their images' names begin.
 pub(super) const SCHEME: &str = "host:";
+pub(super) const DENIED: &str = "host programs are turned off on this node";
 
 #[async_trait]
 impl Kind for HostPrograms {
@@ -36,10 +40,10 @@ impl Kind for HostPrograms {
             let kind = ErrorKind::InvalidConfig(format!("unknown extension {key}"));
             return Err(Error::new(kind, "create", &c.name));
         }
-        if p.sandbox.user_namespace.is_some() {
-            let kind = ErrorKind::Unsupported("a host program in a user namespace".into());
-            return Err(Error::new(kind, "create", &c.name));
-        }
+        let reject = |kind| Error::new(kind, "create", &c.name);
+        check_user(&c.user).map_err(|why| reject(ErrorKind::Unsupported(why)))?;
+        let (capabilities, seccomp) =
+            restrictions(c).map_err(|why| reject(ErrorKind::InvalidConfig(why)))?;
         let begin = match c.command.is_empty() {
             true => vec![program.display().to_string()],
             false => c.command.clone(),
@@ -60,6 +64,7 @@ impl Kind for HostPrograms {
             from: m.host_path,
             to: m.container_path,
             read_only: m.read_only,
+            recursive_read_only: m.recursive_read_only,
         });
         let spec = HostSpec {
             command: begin.into_iter().chain(c.args.clone()).collect(),
@@ -69,18 +74,20 @@ impl Kind for HostPrograms {
                 false => c.working_dir.clone().into(),
             },
             uid: c.user.uid,
-            gid: c.user.gid,
+            // With a group given, the shim drops the agent's supplemental groups
+            gid: c.user.gid.or(c.strict_groups.then_some(0)),
             groups: c.user.supplemental_groups.clone(),
             no_new_privileges: c.no_new_privileges,
             mounts: own.collect(),
+            capabilities,
+            seccomp,
         };
+        let is_restricted = spec.capabilities.is_some()
+            || spec.seccomp.is_some()
+            || spec.mounts.iter().any(|m| m.recursive_read_only);
         let spec = serde_json::to_string(&spec).expect("a spec is plain data");
         let mut prepared = Prepared::new("host", spec, &c.image);
-        prepared.notices = left_out(c);
-        if p.sandbox.share_pids || c.pid_target.is_some() {
-            let notice = "a program of the host stays in the node's PID namespace";
-            prepared.notices.push(notice.into());
-        }
+        prepared.min_shim_version = if is_restricted { 3 } else { 1 };
         Ok(prepared)
     }
 
@@ -154,21 +161,39 @@ fn expose(mounts: &[Mount], root: &Path, env: &mut Vec<(String, String)>) -> io:
     Ok(())
 }
 
-/// What a program of the host cannot have.
-fn left_out(c: &ContainerConfig) -> Vec<String> {
-    let asked = [
-        (c.read_only_root, "a read-only root file system"),
-        (
-            !c.add_capabilities.is_empty() || !c.drop_capabilities.is_empty(),
-            "other capabilities than the agent's",
-        ),
-        (c.seccomp != Seccomp::Unconfined, "a seccomp profile"),
-        (!c.devices.is_empty(), "devices of its own"),
-    ];
-    let asked = asked.iter().filter(|(asked, _)| *asked);
-    asked
-        .map(|(_, what)| format!("a program of the host does not get {what}"))
-        .collect()
+/// Returns the capabilities, if they are not the agent's, and the seccomp filter.
+fn restrictions(
+    c: &ContainerConfig,
+) -> std::result::Result<(Option<CapabilitySet>, Option<SeccompFilter>), String> {
+    let ours = CapabilitySet::effective();
+    let is_changed = !c.drop_capabilities.is_empty() && !c.privileged;
+    let kept = ours.changed_by(c, ours)?;
+    // The default profile allows as much as in a container, although the program starts with more
+    let usual = CapabilitySet::container_default().changed_by(c, ours)?;
+    Ok((is_changed.then_some(kept), SeccompFilter::of(c, usual)?))
+}
+
+/// Rejects a user or group that an agent without root cannot switch to.
+fn check_user(user: &crate::User) -> std::result::Result<(), String> {
+    let (uid, gid) = (geteuid(), getegid());
+    if uid.is_root() {
+        return Ok(());
+    }
+    let held = getgroups().map_err(|e| format!("read the agent's groups: {e}"))?;
+    let mut groups = user.supplemental_groups.iter().copied();
+    let foreign = groups.find(|g| *g != gid.as_raw() && !held.contains(&Gid::from_raw(*g)));
+    for (field, id) in [
+        ("runAsUser", user.uid.filter(|id| *id != uid.as_raw())),
+        ("runAsGroup", user.gid.filter(|id| *id != gid.as_raw())),
+        ("supplementalGroups or fsGroup", foreign),
+    ] {
+        if let Some(id) = id {
+            return Err(format!(
+                "{field} {id}: without root, programs run as the agent's user {uid} and its groups"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The program that an image's name means.
@@ -191,10 +216,14 @@ fn program(image: &str) -> Result<PathBuf> {
 #[async_trait]
 impl ImageService for HostPrograms {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
+        if self.denied {
+            let kind = ErrorKind::Unsupported(DENIED.into());
+            return Err(Error::new(kind, "pull", &request.image));
+        }
         program(&request.image).map(|_| request.image.clone())
     }
     async fn status(&self, image: &str) -> Result<Option<Image>> {
-        let found = program(image).ok();
+        let found = program(image).ok().filter(|_| !self.denied);
         let described = Image::new(image).with_tags([image.to_owned()]);
         // Without a user of its own, a program runs as the agent
         Ok(found.map(|_| described.with_user(geteuid().to_string())))

@@ -167,6 +167,7 @@ fn container_view(
     view.labels.clone_from(&record.labels);
     view.annotations.clone_from(&record.annotations);
     view.state = status.state();
+    view.writable_layer.clone_from(&record.writable_layer);
     view.notices.clone_from(&record.notices);
     view.notices.extend(status.notices);
     view

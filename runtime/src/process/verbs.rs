@@ -196,15 +196,14 @@ impl ContainerRuntime for ProcessRuntime {
         let limits = resources.into();
         let set = self.blocking(move || {
             let group = group.and_then(Group::find);
-            Ok(group.map_or(vec!["its control group is gone".into()], |g| {
-                g.limit(&limits)
-            }))
+            let group = group.ok_or_else(|| std::io::Error::other("its cgroup is gone"))?;
+            group.limit(&limits).map_err(std::io::Error::other)
         });
-        let refused = set.await.map_err(|e| Error::failed("update", &id.0, e))?;
-        match refused.is_empty() {
-            true => Ok(()),
-            false => fail(ErrorKind::Failed(refused.join("; "))),
+        let notice = set.await.map_err(|e| Error::failed("update", &id.0, e))?;
+        if let Some(notice) = notice {
+            tracing::warn!(container = %id, notice, "resized in part");
         }
+        Ok(())
     }
 
     async fn view(&self, pod_uid: &str) -> Result<PodView> {

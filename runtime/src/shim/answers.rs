@@ -278,7 +278,7 @@ fn launch_container(
     let launcher = launcher.ok_or_else(|| format!("this shim cannot start {kind}"))?;
     let path = new.launch.log.clone();
     new.log = Log::open(path).map_err(|e| format!("log file {}: {e}", new.launch.log.display()))?;
-    new.limit();
+    new.limit()?;
     let text = |e: std::io::Error| e.to_string();
     if new.launch.tty {
         let started = launcher.start(&new.place(), Io::Terminal)?;

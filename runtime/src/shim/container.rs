@@ -1,7 +1,7 @@
 use super::{
     Launcher, Namespaces, Place,
     log::{Log, Stream},
-    wire::{Ended, Launch, Limits, Status},
+    wire::{Ended, Launch, Status},
 };
 use crate::{
     cgroup::Group,
@@ -81,26 +81,18 @@ impl Container {
         self.status.started.is_some() && self.status.ended.is_none()
     }
 
-    /// Makes its control group, if it is to have one and may.
-    pub(super) fn limit(&mut self) {
+    /// Creates its cgroup, if it is to have one, and sets its limits.
+    pub(super) fn limit(&mut self) -> Result<(), String> {
         if self.launch.group.as_os_str().is_empty() {
-            return;
+            return Ok(());
         }
-        let Some(group) = Group::find(&self.launch.group) else {
-            return;
-        };
-        match group.create() {
-            Ok(()) => {
-                self.status.notices.extend(group.limit(&self.launch.limits));
-                self.group = Some(group);
-            }
-            Err(e) if self.launch.limits != Limits::default() => {
-                self.status.notices.push(format!(
-                    "no control group ({e}): memory is limited for each process alone, processors and processes are not"
-                ));
-            }
-            Err(_) => {}
-        }
+        let group = Group::find(&self.launch.group).ok_or("no cgroups are mounted")?;
+        let group = self.group.insert(group);
+        let created = group.create();
+        created.map_err(|e| format!("create the cgroup {}: {e}", group.name().display()))?;
+        let notices = group.limit(&self.launch.limits)?;
+        self.status.notices.extend(notices);
+        Ok(())
     }
 
     /// Reads an output, logs it and hands it to `each`. At the end of the output it is closed.

@@ -1,11 +1,15 @@
 use super::{
-    HostMount, Io, Launcher, Place, Started, chown_pipes, fresh_signals, mounts, set_oom_score,
+    HostMount, Io, Launcher, Place, Started, chown_pipes, fresh_signals, mounts, privileges,
+    set_oom_score,
 };
-use crate::{marked::MARK, os};
+use crate::{
+    confine::{CapabilitySet, SeccompFilter},
+    marked::MARK,
+    os,
+};
 use nix::{
     sched::{CloneFlags, setns},
     sys::resource::{Resource, setrlimit},
-    unistd::{Gid, Uid, setgid, setgroups, setuid},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -33,6 +37,11 @@ pub(crate) struct HostSpec {
     /// Only where a mount namespace may be made.
     #[serde(default)]
     pub(crate) mounts: Vec<HostMount>,
+    /// The agent's own when `None`.
+    #[serde(default)]
+    pub(crate) capabilities: Option<CapabilitySet>,
+    #[serde(default)]
+    pub(crate) seccomp: Option<SeccompFilter>,
 }
 
 /// Which files a program sees.
@@ -123,6 +132,7 @@ fn run(
     let reason = why.clone();
     // Without a group, each process keeps to the limit by itself
     let memory = place.memory_limit.filter(|_| group.is_none());
+    let ours = CapabilitySet::effective();
     os::before_exec(&mut new, move || {
         fresh_signals()?;
         nix::unistd::setsid()?;
@@ -152,7 +162,7 @@ fn run(
         });
         // Only a number gets out of here by itself
         cwd.inspect_err(|e| drop(fs::write(&reason, e.to_string())))?;
-        become_user(&spec_)
+        privileges::confine(&spec_, ours)
     });
     let child = new.spawn().map_err(|e| {
         let reason = fs::read_to_string(&why);
@@ -163,26 +173,6 @@ fn run(
         started.notices.extend(set_oom_score(started.pid, score));
     }
     Ok(started)
-}
-
-fn become_user(spec: &HostSpec) -> std::io::Result<()> {
-    let root = nix::unistd::geteuid().is_root();
-    let other = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
-    if other && root {
-        // Another user does not keep root's groups
-        let groups: Vec<_> = spec.groups.iter().map(|g| Gid::from_raw(*g)).collect();
-        setgroups(&groups)?;
-    }
-    if let Some(gid) = spec.gid.or((other && root).then_some(0)) {
-        setgid(Gid::from_raw(gid))?;
-    }
-    if let Some(uid) = spec.uid {
-        setuid(Uid::from_raw(uid))?;
-    }
-    if spec.no_new_privileges {
-        nix::sys::prctl::set_no_new_privs()?;
-    }
-    Ok(())
 }
 
 /// The outer end, and the inner one three times.

@@ -39,6 +39,8 @@ impl Log {
         }
         let mut how = File::options();
         how.append(true).create(true).mode(0o640);
+        // A pod with the log directory as a volume can put a link or a FIFO there
+        how.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK);
         self.file = Some(how.open(&self.path)?);
         Ok(())
     }

@@ -4,9 +4,12 @@
 //! must not be made there either: the folder in which it is missing is then covered by an empty one, to which all that is
 //! in it is bound back. What others put into that folder itself later is not seen; what they change further below is.
 
+use crate::os;
 use nix::{
+    fcntl::{OFlag, open},
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
+    sys::{stat::Mode, statvfs::statvfs},
     unistd::chroot,
 };
 use serde::{Deserialize, Serialize};
@@ -27,6 +30,8 @@ pub(crate) struct HostMount {
     pub(crate) from: PathBuf,
     pub(crate) to: PathBuf,
     pub(crate) read_only: bool,
+    #[serde(default)]
+    pub(crate) recursive_read_only: bool,
 }
 
 /// Gives this process a mount namespace of its own with these in it. `scratch` is an empty folder.
@@ -35,7 +40,12 @@ pub(super) fn enter(mounts: &[HostMount], scratch: &Path) -> io::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     let mut covered = Vec::new();
     // Opened before any is mounted, since that may be in the way
-    let sources = mounts.iter().map(|m| fs::File::open(&m.from));
+    let sources = mounts.iter().map(|m| {
+        // Opening a FIFO for reading would wait, and a socket cannot be opened
+        let opened = open(&m.from, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
+        let fail = |e| io::Error::other(format!("mount {}: {e}", m.from.display()));
+        opened.map(fs::File::from).map_err(fail)
+    });
     let sources = sources.collect::<io::Result<Vec<_>>>()?;
     for (m, source) in mounts.iter().zip(&sources) {
         put(m, source, scratch, &mut covered)
@@ -59,8 +69,13 @@ fn put(
         MsFlags::MS_BIND | MsFlags::MS_REC,
         NONE,
     )?;
-    if m.read_only {
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+    if m.recursive_read_only {
+        os::set_read_only_recursively(&at)?;
+    } else if m.read_only {
+        // A remount clears the flags that it does not repeat
+        let kept = MsFlags::from_bits_truncate(statvfs(&at)?.flags().bits())
+            & (MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC);
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept;
         mount(NONE, &at, NONE, flags, NONE)?;
     }
     Ok(())
@@ -99,7 +114,8 @@ fn mount_point(
         covered.extend(new.map(Path::to_owned));
     }
     if !is_folder {
-        fs::File::create(&at)?;
+        // Never through a dangling link, which may lie in a volume
+        fs::File::create_new(&at)?;
     }
     Ok(at)
 }

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// Raised when an older shim could misunderstand. Version 2 added [`Request::Isolate`],
-/// [`Request::NetworkNamespace`] and [`Launch::pid_target`].
-pub(crate) const VERSION: u32 = 2;
+/// [`Request::NetworkNamespace`] and [`Launch::pid_target`]. Version 3 added seccomp filters,
+/// device filters and other restrictions to the launchers' specs.
+pub(crate) const VERSION: u32 = 3;
 /// No payload is longer.
 const LONGEST: usize = 16 << 20;
 

@@ -1,4 +1,4 @@
-use super::{Clause, Fixture, Lie, Outcome, Script, Stop, running, sandbox};
+use super::{Clause, Fixture, Lie, Outcome, Script, Stop, isolation, running, sandbox};
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint,
     PullRequest, SandboxConfig, SandboxId, State, StreamRequest,
@@ -18,7 +18,7 @@ macro_rules! must {
 }
 
 macro_rules! clauses {
-    ($($level:literal $name:literal $lie:ident $run:ident;)*) => {
+    ($($level:literal $name:literal $lie:ident $run:path;)*) => {
         /// All clauses, level by level.
         pub fn clauses() -> Vec<Clause> {
             vec![$(Clause {
@@ -58,6 +58,19 @@ clauses! {
     "logs" "a reopened log begins a new file" OldLog log_reopened;
     "restart" "what runs and what has ended is found by the next agent" Forgetful adopt;
     "images" "an image that does not exist is an image error" AnyImage missing_image;
+    "isolation" "no_new_privileges is in force or rejected" AllowsEscalation isolation::no_new_privileges;
+    "isolation" "dropped capabilities are gone or rejected" KeepsCapabilities isolation::dropped_capabilities;
+    "isolation" "the default seccomp profile is in force or rejected" IgnoresSeccomp isolation::default_seccomp;
+    "isolation" "a seccomp profile in a file is in force or rejected" IgnoresSeccomp isolation::seccomp_from_file;
+    "isolation" "a missing seccomp profile is rejected" IgnoresSeccomp isolation::missing_seccomp_profile;
+    "isolation" "a missing AppArmor profile is rejected" IgnoresAppArmor isolation::missing_app_armor_profile;
+    "isolation" "a read-only root is in force or rejected" WritableRoot isolation::read_only_root;
+    "isolation" "a read-only mount is in force or rejected" WritableMounts isolation::read_only_mount;
+    "isolation" "a recursively read-only mount is in force or rejected" WritableSubmounts isolation::recursive_read_only_mount;
+    "isolation" "a memory limit is in force or rejected" IgnoresLimits isolation::memory_limit;
+    "isolation" "a CPU limit is in force or rejected" IgnoresLimits isolation::cpu_limit;
+    "isolation" "a pids limit is in force or rejected" IgnoresLimits isolation::pids_limit;
+    "isolation" "a pod's memory limit is in force or rejected" IgnoresPodLimits isolation::pod_memory_limit;
 }
 
 async fn ended(f: &dyn Fixture, uid: &str, id: &ContainerId) -> Result<Exit, Stop> {

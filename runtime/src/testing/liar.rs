@@ -47,6 +47,15 @@ pub enum Lie {
     OldLog,
     Forgetful,
     AnyImage,
+    AllowsEscalation,
+    KeepsCapabilities,
+    IgnoresSeccomp,
+    IgnoresAppArmor,
+    WritableRoot,
+    WritableMounts,
+    WritableSubmounts,
+    IgnoresLimits,
+    IgnoresPodLimits,
 }
 
 /// The same fixture, but its runtime tells one lie.
@@ -114,6 +123,9 @@ impl Fixture for LyingFixture {
     fn container(&self, name: &str, script: Script) -> ContainerConfig {
         self.fixture.container(name, script)
     }
+    fn shell(&self, name: &str, script: &str) -> Option<ContainerConfig> {
+        self.fixture.shell(name, script)
+    }
     fn program(&self, script: Script) -> Option<Vec<String>> {
         self.fixture.program(script)
     }
@@ -138,6 +150,9 @@ impl ContainerRuntime for Liar {
         if self.lies(Lie::SandboxTwice) {
             config.attempt += self.calls.fetch_add(1, Relaxed);
         }
+        if self.lies(Lie::IgnoresPodLimits) {
+            config.resources = Resources::default();
+        }
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
@@ -158,6 +173,18 @@ impl ContainerRuntime for Liar {
             Lie::ContainerTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
             Lie::TakesAnything => config.extensions.clear(),
             Lie::NoLog => config.log_path = PathBuf::new(),
+            Lie::AllowsEscalation => config.no_new_privileges = false,
+            Lie::KeepsCapabilities => config.drop_capabilities.clear(),
+            Lie::IgnoresSeccomp => config.seccomp = crate::Seccomp::Unconfined,
+            Lie::IgnoresAppArmor => config.app_armor = crate::AppArmor::Unconfined,
+            Lie::WritableRoot => config.read_only_root = false,
+            Lie::WritableMounts => config.mounts.iter_mut().for_each(|m| m.read_only = false),
+            Lie::WritableSubmounts => {
+                for mount in &mut config.mounts {
+                    (mount.read_only, mount.recursive_read_only) = (false, false);
+                }
+            }
+            Lie::IgnoresLimits => config.resources = Resources::default(),
             _ => {}
         }
         self.inner.create(sandbox, &config).await

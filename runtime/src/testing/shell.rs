@@ -84,6 +84,11 @@ impl Fixture for ShellFixture {
         }
     }
 
+    fn shell(&self, name: &str, script: &str) -> Option<ContainerConfig> {
+        let command = ["/bin/sh", "-c", script].map(str::to_owned);
+        Some(self.container(name, Script::Serve).with_command(command))
+    }
+
     fn program(&self, script: Script) -> Option<Vec<String>> {
         Some(vec!["/bin/sh".into(), "-c".into(), script.shell()])
     }

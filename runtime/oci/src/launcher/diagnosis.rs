@@ -29,6 +29,12 @@ pub(super) fn faulty_mount(mounts: &[Mount], root: &Path) -> Option<String> {
     })
 }
 
+/// Returns why a mount inside one of `earlier` cannot work, if that is evident.
+pub(super) fn nested_fault(source: &Path, target: &Path, earlier: &[Mount]) -> Option<String> {
+    innermost(earlier, target)?;
+    fault(source, target, earlier, Path::new(""))
+}
+
 fn fault(source: &Path, target: &Path, earlier: &[Mount], root: &Path) -> Option<String> {
     let is_dir = match fs::metadata(source) {
         Ok(metadata) => metadata.is_dir(),

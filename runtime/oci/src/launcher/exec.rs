@@ -3,22 +3,26 @@
 //! libcontainer's own exec does not enter the user namespace, so its process would be the node's
 //! root. It also leaves a socket behind each time.
 
-use super::{Context, causes, host_uid, stdio};
+use super::{Context, causes, host_uid, program::execute, stdio};
 use libcontainer::{
     capabilities::{drop_privileges, reset_effective},
     oci_spec::runtime::{Process, Spec},
     syscall::syscall::create_syscall,
     tty::setup_console,
 };
-use luthier_runtime::shim::{
-    Io, Place, Started, chown_pipes, fresh_signals, is_pipe, set_oom_score,
+use luthier_runtime::{
+    confine::SeccompFilter,
+    shim::{Io, Place, Started, chown_pipes, is_pipe, set_oom_score},
 };
 use nix::{
+    fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2},
     libc,
+    poll::{PollFd, PollFlags, poll},
     sched::{CloneFlags, setns},
     sys::{
         prctl,
-        stat::{Mode, umask},
+        signal::{Signal, kill},
+        stat::{Mode, makedev, umask},
         wait::waitpid,
     },
     unistd::{self, ForkResult, Gid, Pid, Uid},
@@ -28,11 +32,10 @@ use std::{
     fs::{self, File},
     io::{self, PipeWriter, Read, Write},
     os::{
-        fd::{IntoRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd},
         unix::{
-            fs::{MetadataExt, OpenOptionsExt, fchown},
+            fs::{FileTypeExt, MetadataExt, fchown},
             net::UnixStream,
-            process::CommandExt,
         },
     },
     process::Command,
@@ -45,18 +48,22 @@ const OWN_NAMESPACES: [(&str, CloneFlags); 3] = [
     ("mnt", CloneFlags::CLONE_NEWNS),
 ];
 
+/// The longest time from the fork to the exec, during which the shim serves nothing else.
+const MAX_START_MILLIS: u16 = 20_000;
+
 enum Streams {
     Pipes([OwnedFd; 3]),
     /// The socket for the outer end of a new terminal.
     Terminal(UnixStream),
 }
 
-/// Runs `command` with the user, capabilities and environment of the container's own program.
+/// Runs `command` with the user, capabilities, filter and environment of the container's program.
 pub(super) fn run(
     place: &Place<'_>,
     main: i32,
     command: &[String],
     io: Io,
+    seccomp: Option<SeccompFilter>,
 ) -> Result<Started, String> {
     let spec = Spec::load(place.dir.join("config.json")).map_err(|e| causes(&e))?;
     let process = spec.process().as_ref().ok_or("its spec has no process")?;
@@ -78,25 +85,41 @@ pub(super) fn run(
     let first = fork(errors_of_children, move || {
         enter(place, main)?;
         let second = fork(errors_of_children, || {
-            become_program(process, command, streams).map(drop)
+            become_program(
+                process,
+                command,
+                streams,
+                seccomp,
+                errors_of_children.as_raw_fd(),
+            )
+            .map(drop)
         })?;
         let pid = second.as_raw().to_ne_bytes();
         pid_writer.write_all(&pid).context("report the PID")
     })?;
     drop(error_writer);
     waitpid(first, None).context("wait for the process that enters the container")?;
-    // A successful exec closes the pipe
-    let mut error = String::new();
-    errors.read_to_string(&mut error).context("read")?;
-    if !error.is_empty() {
-        return Err(error);
-    }
     let mut pid = [0; 4];
-    pids.read_exact(&mut pid)
-        .map_err(|_| "the process was killed while it entered the container")?;
+    let pid = pids.read_exact(&mut pid).map(|()| i32::from_ne_bytes(pid));
+    // A successful exec closes the pipe. The container can stop the process before that.
+    let mut report = [PollFd::new(errors.as_fd(), PollFlags::POLLIN)];
+    if poll(&mut report, MAX_START_MILLIS).context("poll")? == 0 {
+        if let Ok(pid) = pid {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        return Err(format!(
+            "the program did not start in {MAX_START_MILLIS} ms"
+        ));
+    }
+    let mut error = [0; 4096];
+    let length = errors.read(&mut error).context("read")?;
+    if length > 0 {
+        return Err(String::from_utf8_lossy(&error[..length]).into_owned());
+    }
+    let pid = pid.map_err(|_| "the process was killed while it entered the container")?;
     let terminal = console.as_ref().map(stdio::receive_terminal).transpose();
     let terminal = terminal.context("its terminal")?;
-    Ok(Started::new(i32::from_ne_bytes(pid), terminal))
+    Ok(Started::new(pid, terminal))
 }
 
 /// Runs `f` in a child, which writes its error to `errors` and exits. The parent drops `f`.
@@ -159,6 +182,8 @@ fn become_program(
     process: &Process,
     command: &[String],
     streams: Streams,
+    seccomp: Option<SeccompFilter>,
+    errors: RawFd,
 ) -> Result<Infallible, String> {
     let (program, args) = command.split_first().ok_or("no program given")?;
     let (syscall, user) = (create_syscall(), process.user());
@@ -167,12 +192,9 @@ fn become_program(
     unistd::setsid().context("setsid")?;
     match streams {
         Streams::Pipes([stdin, stdout, stderr]) => {
-            // The container gets its own /dev/null, whose mode it may change, not the node's
-            let mut null = File::options();
-            null.read(true).custom_flags(libc::O_NONBLOCK);
             let stdin = match is_pipe(&stdin) {
                 true => stdin,
-                false => null.open("/dev/null").context("open /dev/null")?.into(),
+                false => empty_input().context("open /dev/null")?,
             };
             new.stdin(stdin).stdout(stdout).stderr(stderr);
         }
@@ -201,7 +223,18 @@ fn become_program(
     if process.no_new_privileges() == Some(true) {
         prctl::set_no_new_privs().context("set no_new_privs")?;
     }
-    syscall.close_range(0).context("close descriptors")?;
-    fresh_signals().context("reset signals")?;
-    Err(new.exec()).context(format_args!("exec {program}"))
+    Err(execute(new, seccomp, Some(errors))).context(format_args!("exec {program}"))
+}
+
+/// Opens the container's own `/dev/null`, whose mode it may change, unlike the node's. If it has
+/// put anything else there, which this process would open as root, returns a closed pipe.
+fn empty_input() -> io::Result<OwnedFd> {
+    let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
+    let how = OpenHow::new().flags(flags);
+    let how = how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+    let is_null = |m: fs::Metadata| m.file_type().is_char_device() && m.rdev() == makedev(1, 3);
+    match openat2(AT_FDCWD, "/dev/null", how).map(File::from) {
+        Ok(file) if file.metadata().is_ok_and(is_null) => Ok(file.into()),
+        _ => Ok(io::pipe()?.0.into()),
+    }
 }

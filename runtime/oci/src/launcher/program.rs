@@ -1,21 +1,31 @@
 //! The last step of a container's start: finding its program and executing it.
+#![allow(
+    unsafe_code,
+    reason = "the last steps before exec have no safe wrappers"
+)]
 
 use libcontainer::{
     oci_spec::runtime::Spec,
     workload::{Executor, ExecutorError, ExecutorValidationError},
 };
-use luthier_runtime::shim::fresh_signals;
-use nix::unistd::{AccessFlags, eaccess};
+use luthier_runtime::{confine::SeccompFilter, shim::fresh_signals};
+use nix::{
+    errno::Errno,
+    libc,
+    unistd::{AccessFlags, eaccess},
+};
 use std::{
-    os::unix::process::CommandExt,
+    io,
+    mem::ManuallyDrop,
+    os::{fd::RawFd, unix::process::CommandExt},
     path::{Path, PathBuf},
     process::Command,
 };
 
-/// Executes the program with default signal dispositions. Unlike libcontainer's executor, it
+/// Executes the program with its seccomp filter and default signals. Unlike libcontainer's executor, it
 /// accepts a program that only its owner or group may execute.
 #[derive(Clone)]
-pub(super) struct Program;
+pub(super) struct Program(pub(super) Option<SeccompFilter>);
 
 impl Executor for Program {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
@@ -25,14 +35,41 @@ impl Executor for Program {
 
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let (path, args) = find(spec).map_err(ExecutorError::Other)?;
-        let error = match fresh_signals() {
-            Ok(()) => Command::new(&path).arg0(&args[0]).args(&args[1..]).exec(),
-            Err(e) => e,
-        };
+        let mut command = Command::new(&path);
+        command.arg0(&args[0]).args(&args[1..]);
+        let error = execute(command, self.0.clone(), None);
         // The start has already been reported, so the container's log is the place for this
         eprintln!("exec {}: {error}", path.display());
-        Err(ExecutorError::Execution(error.into()))
+        // SAFETY: _exit has no conditions.
+        unsafe { libc::_exit(255) }
     }
+}
+
+/// Closes all descriptors but the standard streams and `kept`, installs the filter, and executes
+/// `command`. After an error the caller must exit without using or dropping another descriptor.
+///
+/// Close-on-exec is not enough: the kernel resolves the program and its interpreter first, and
+/// `/proc/self/fd` would lead them to the node's files (CVE-2024-21626).
+pub(super) fn execute(
+    command: Command,
+    seccomp: Option<SeccompFilter>,
+    kept: Option<RawFd>,
+) -> io::Error {
+    let confine = move || {
+        fresh_signals()?;
+        let kept = kept.unwrap_or(2) as u32;
+        for (first, last) in [(3, kept - 1), (kept + 1, u32::MAX)] {
+            if first <= last {
+                // SAFETY: no owner of these descriptors runs again.
+                Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) })?;
+            }
+        }
+        let installed = seccomp.iter().try_for_each(SeccompFilter::install);
+        installed.map_err(|e| io::Error::other(format!("install the seccomp filter: {e}")))
+    };
+    let mut command = ManuallyDrop::new(command);
+    // SAFETY: exec does not fork, so the closure runs like any other code of this process.
+    unsafe { command.pre_exec(confine) }.exec()
 }
 
 /// Returns the program's path and its arguments, the first of which is its name.

@@ -55,6 +55,16 @@ impl Detour {
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
         Ok(detour)
     }
+
+    /// Enters an existing namespace instead of a new one.
+    pub(super) fn enter(namespace: &File) -> io::Result<Self> {
+        let detour = Self {
+            previous: File::open("/proc/self/ns/mnt")?,
+            umask: umask(Mode::from_bits_truncate(0o022)),
+        };
+        setns(namespace, CloneFlags::CLONE_NEWNS)?;
+        Ok(detour)
+    }
 }
 
 impl Drop for Detour {
@@ -203,7 +213,7 @@ pub(super) fn open_in(root: &Path, path: &Path) -> io::Result<File> {
     open_as(root, path, OFlag::O_PATH)
 }
 
-fn open_as(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> {
+pub(super) fn open_as(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> {
     let how = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -245,7 +255,7 @@ fn overlay(bundle: &Bundle, layers: &Path, at: &Path) -> io::Result<()> {
 }
 
 /// Returns a detached copy of the mounts at and below `path`.
-fn clone_tree(path: &Path) -> io::Result<OwnedFd> {
+pub(super) fn clone_tree(path: &Path) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | AT_RECURSIVE;
     let tree = create_syscall().open_tree(AT_FDCWD.as_raw_fd(), path.to_str(), flags);
     tree.map_err(io::Error::other)
@@ -264,7 +274,7 @@ fn idmap(tree: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
         .map_err(io::Error::other)
 }
 
-fn attach(tree: &impl AsFd, at: &Path) -> io::Result<()> {
+pub(super) fn attach(tree: &impl AsFd, at: &Path) -> io::Result<()> {
     let flags = MOVE_MOUNT_F_EMPTY_PATH;
     create_syscall()
         .move_mount(tree.as_fd(), None, AT_FDCWD, at.to_str(), flags)

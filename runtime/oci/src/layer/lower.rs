@@ -17,7 +17,7 @@ pub(super) fn is_opaque(directory: &Path) -> bool {
 
 /// Finds the file that is visible at a relative path without `..`. No symbolic link is followed.
 /// `layers` are lowest first.
-pub(super) fn visible(layers: &[PathBuf], path: &Path) -> Option<(PathBuf, Metadata)> {
+pub(crate) fn visible(layers: &[PathBuf], path: &Path) -> Option<(PathBuf, Metadata)> {
     for layer in layers.iter().rev() {
         let (mut at, mut opaque) = (layer.clone(), false);
         let mut parts = path.iter().peekable();

@@ -313,7 +313,7 @@ async fn user_namespace_rejects_what_it_cannot_confine() {
     let Some(place) = Place::new() else { return };
     let pod = Pod::new(&place, with_users).await;
     for (config, fault) in [
-        (ContainerConfig::new("h", "host:/bin/sh"), "host program"),
+        (ContainerConfig::new("h", "host:/bin/sh"), "hostUsers"),
         (idle().with_user(user(65536)), "65536 is outside"),
         (
             idle().with_mounts([Mount::new("/proc", "/p")]),

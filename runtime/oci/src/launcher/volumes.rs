@@ -1,0 +1,178 @@
+//! The parts of volume mounts that libcontainer cannot do: it ignores propagation, and it resolves
+//! a mount point inside another volume through links that a running container can change.
+
+use super::{
+    Context, diagnosis,
+    rootfs::{Detour, attach, bind_source, clone_tree, is_read_only, open_as, open_in},
+};
+use crate::layer::make_folder;
+use libcontainer::{
+    oci_spec::runtime::{Mount, Spec},
+    syscall::{
+        linux::{AT_EMPTY_PATH, AT_RECURSIVE, MountAttr},
+        syscall::create_syscall,
+    },
+};
+use nix::{
+    errno::Errno,
+    fcntl::OFlag,
+    libc,
+    sys::stat::{Mode, SFlag, mknodat},
+};
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::{AsFd, AsRawFd, OwnedFd},
+    path::{Path, PathBuf},
+};
+
+/// Mounts each volume that lies inside another into a copy of that one, in the directory `stage`,
+/// and leaves only the outer ones in `spec`. So no link in a volume leads a mount out of it.
+/// Volumes that are recursively read-only are copied too, to keep the node's later mounts out.
+///
+/// Returns whether `spec` was changed. The caller must be in a [`Detour`].
+pub(super) fn assemble(spec: &mut Spec, stage: &Path) -> Result<bool, String> {
+    let all = spec.mounts().clone().unwrap_or_default();
+    let mut outer = Vec::<Mount>::new();
+    let mut changed = false;
+    for (i, mount) in all.iter().enumerate() {
+        let mut mount = mount.clone();
+        let Some(source) = bind_source(&mount).map(Path::to_owned) else {
+            outer.push(mount);
+            continue;
+        };
+        let target = mount.destination().clone();
+        let fail = |e: io::Error| {
+            let fault = diagnosis::nested_fault(&source, &target, &all[..i]);
+            let why = fault.unwrap_or_else(|| e.to_string());
+            format!("mount {} at {}: {why}", source.display(), target.display())
+        };
+        let mut covering = outer.iter_mut().enumerate();
+        let parent = covering.rfind(|(_, other)| target.starts_with(other.destination()));
+        // The container's cgroups do not exist yet, and no container can create links in sysfs
+        let is_volume = |m: &Mount| bind_source(m).is_some_and(|s| !s.starts_with("/sys"));
+        if let Some((number, parent)) = parent.filter(|(_, parent)| is_volume(parent)) {
+            let root = copy_to_stage(parent, &stage.join(number.to_string())).map_err(fail)?;
+            let rest = target.strip_prefix(parent.destination()).unwrap_or(&target);
+            mount_inside(&root, rest, &mount).map_err(fail)?;
+            changed = true;
+            continue;
+        }
+        if has_option(&mount, "rro") && has_option(&mount, "rprivate") {
+            copy_to_stage(&mut mount, &stage.join(outer.len().to_string())).map_err(fail)?;
+            changed = true;
+        }
+        outer.push(mount);
+    }
+    spec.set_mounts(Some(outer));
+    Ok(changed)
+}
+
+/// Mounts a volume at `at` and makes that its source, once. Returns `at`.
+fn copy_to_stage(mount: &mut Mount, at: &Path) -> io::Result<PathBuf> {
+    if bind_source(mount) != Some(at) {
+        let tree = File::from(tree_of(mount)?);
+        fs::create_dir_all(at.parent().unwrap_or(at))?;
+        match tree.metadata()?.is_dir() {
+            true => fs::create_dir(at)?,
+            false => drop(File::create_new(at)?),
+        }
+        attach(&tree, at)?;
+        mount.set_source(Some(at.to_owned()));
+        // It would cover the volumes inside too
+        let options = mount.options().iter().flatten().filter(|o| *o != "rro");
+        mount.set_options(Some(options.cloned().collect()));
+    }
+    Ok(at.to_owned())
+}
+
+/// Mounts a volume at `path`, which is resolved as if `root` were the root directory.
+fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
+    let tree = File::from(tree_of(mount)?);
+    if open_in(root, path).is_err() {
+        match (tree.metadata()?.is_dir(), path.parent(), path.file_name()) {
+            (false, Some(parent), Some(name)) => {
+                make_folder(root, parent)?;
+                let parent = open_as(root, parent, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
+                let mode = Mode::from_bits_truncate(0o644);
+                match mknodat(parent, name, SFlag::S_IFREG, mode, 0) {
+                    Ok(()) | Err(Errno::EEXIST) => {}
+                    Err(e) => return Err(e.into()),
+                }
+            }
+            _ => make_folder(root, path)?,
+        }
+    }
+    let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
+    let point = open_in(root, path)?;
+    create_syscall()
+        .move_mount(tree.as_fd(), None, point.as_fd(), None, flags)
+        .map_err(io::Error::other)
+}
+
+/// Returns a detached copy of a volume's source, read-only as far as its options say.
+fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
+    let tree = clone_tree(bind_source(mount).ok_or(io::ErrorKind::InvalidInput)?)?;
+    let (flags, propagation) = match (has_option(mount, "rro"), is_read_only(mount)) {
+        (true, _) => (AT_EMPTY_PATH | AT_RECURSIVE, libc::MS_PRIVATE as _),
+        (_, true) => (AT_EMPTY_PATH, 0),
+        _ => return Ok(tree),
+    };
+    let attributes = MountAttr {
+        attr_set: libc::MOUNT_ATTR_RDONLY,
+        attr_clr: 0,
+        propagation,
+        userns_fd: 0,
+    };
+    let size = size_of::<MountAttr>();
+    create_syscall()
+        .mount_setattr(tree.as_fd(), Path::new(""), flags, &attributes, size)
+        .map_err(io::Error::other)?;
+    Ok(tree)
+}
+
+fn has_option(mount: &Mount, option: &str) -> bool {
+    mount.options().iter().flatten().any(|o| o == option)
+}
+
+/// The volumes whose mounts propagate to the node: peers of the node's mounts, and their targets.
+pub(super) struct Bidirectional(Vec<(OwnedFd, PathBuf)>);
+
+impl Bidirectional {
+    /// Copies them. The caller must be in the node's mount namespace.
+    pub(super) fn open(spec: &Spec) -> Result<Self, String> {
+        let mounts = spec.mounts().iter().flatten();
+        let shared = mounts.filter(|mount| has_option(mount, "rshared"));
+        let open = |mount: &Mount| {
+            let source = bind_source(mount).unwrap_or(Path::new(""));
+            let what = format!("mountPropagation of {}", source.display());
+            if !is_on_shared_mount(source).context(&what)? {
+                return Err(format!(
+                    "{what}: it is not on a shared mount; see `mount --make-rshared`"
+                ));
+            }
+            Ok((tree_of(mount).context(what)?, mount.destination().clone()))
+        };
+        shared.map(open).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Mounts them over libcontainer's copies, which only receive, in the container of `pid`.
+    pub(super) fn mount(&self, pid: i32) -> io::Result<()> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let _inside = Detour::enter(&File::open(format!("/proc/{pid}/ns/mnt"))?)?;
+        self.0.iter().try_for_each(|(tree, at)| attach(tree, at))
+    }
+}
+
+fn is_on_shared_mount(path: &Path) -> io::Result<bool> {
+    let file = nix::fcntl::open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+    let mounts = fs::read("/proc/self/mountinfo")?;
+    Ok(String::from_utf8_lossy(&mounts).lines().any(|line| {
+        let mut fields = line.split(' ').take_while(|field| *field != "-");
+        fields.next() == id.map(str::trim) && fields.any(|field| field.starts_with("shared:"))
+    }))
+}

@@ -1,0 +1,202 @@
+//! Resolves paths in an unpacked image as its container will, without opening anything on the way.
+
+use crate::layer::visible;
+use luthier_runtime::{Mount, Propagation};
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+/// The most components that are visited for one path, those of link targets included.
+const MAX_STEPS: usize = 1024;
+/// The largest `/etc/passwd` or `/etc/group`.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The mounts that every container has.
+const SYSTEM: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// The files of `/proc` that a volume may replace, as lxcfs does.
+const REPLACEABLE: [&str; 8] = [
+    "cpuinfo",
+    "diskstats",
+    "loadavg",
+    "meminfo",
+    "slabinfo",
+    "stat",
+    "swaps",
+    "uptime",
+];
+
+/// The directories of an image's layers, lowest first.
+pub(crate) struct Layers(pub(crate) Vec<PathBuf>);
+
+impl Layers {
+    /// Reads a small text file. Anything but a regular file counts as empty: a device node in a
+    /// layer is a device of the node.
+    pub(crate) fn read(&self, path: &str) -> Result<String, String> {
+        let fail = |e: io::Error| format!("the image's {path}: {e}");
+        let resolved = self.resolve(Path::new(path), &[]).map_err(fail)?;
+        let Some((file, metadata)) = self.find(&resolved).filter(|(_, m)| m.is_file()) else {
+            return Ok(String::new());
+        };
+        if metadata.len() > MAX_FILE_BYTES {
+            return Err(format!("the image's {path} is larger than 1 MiB"));
+        }
+        let mut bytes = Vec::new();
+        let read = File::open(file).and_then(|f| f.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
+        read.map_err(fail)?;
+        // Full names may be in any encoding
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Replaces the target of each volume with the path that it has once the image's links are
+    /// followed, and rejects those that would take over what the runtime sets up.
+    ///
+    /// libcontainer fills `/dev` before it changes the root, by paths that follow links. A link at
+    /// `/dev`, or a volume there or at `/`, would direct those writes to the node.
+    pub(crate) fn place(&self, volumes: &mut [Mount]) -> Result<(), String> {
+        for path in SYSTEM {
+            if self.find(Path::new(path)).is_some_and(|(_, m)| !m.is_dir()) {
+                return Err(format!("the image's {path} is not a directory"));
+            }
+        }
+        let mut covered: Vec<_> = SYSTEM.iter().map(PathBuf::from).collect();
+        let mut shared = Vec::<PathBuf>::new();
+        for volume in volumes {
+            let (source, target) = (volume.host_path.display(), volume.container_path.display());
+            let fail = |why: String| format!("mount {source} at {target}: {why}");
+            let at = self.resolve(&volume.container_path, &covered);
+            let at = at.map_err(|e| fail(e.to_string()))?;
+            if is_reserved(&at) {
+                let at = at.display();
+                return Err(fail(format!(
+                    "a volume cannot replace {at}; use another path, such as /host{at}"
+                )));
+            }
+            if let Some(parent) = shared.iter().find(|parent| at.starts_with(parent)) {
+                let parent = parent.display();
+                return Err(fail(format!(
+                    "it lies in {parent}, whose mountPropagation would mount it on the node"
+                )));
+            }
+            if volume.propagation == Propagation::Bidirectional {
+                shared.push(at.clone());
+            }
+            covered.push(at.clone());
+            volume.container_path = at;
+        }
+        Ok(())
+    }
+
+    /// Returns the absolute path without links and `..`. Below `covered`, the image is hidden.
+    fn resolve(&self, path: &Path, covered: &[PathBuf]) -> io::Result<PathBuf> {
+        let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+        let (mut pending, mut at) = (reversed(path), PathBuf::from("/"));
+        for _ in 0..MAX_STEPS {
+            let Some(part) = pending.pop() else {
+                return Ok(at);
+            };
+            match part.as_encoded_bytes() {
+                b"." => continue,
+                b".." => {
+                    at.pop();
+                    continue;
+                }
+                // The root replaces the path
+                _ => at.push(part),
+            }
+            if !covered.iter().any(|mount| at.starts_with(mount))
+                && let Some((link, _)) = self.find(&at).filter(|(_, m)| m.is_symlink())
+            {
+                at.pop();
+                pending.extend(reversed(&fs::read_link(link)?));
+            }
+        }
+        Err(io::Error::other("too many levels of symbolic links"))
+    }
+
+    fn find(&self, absolute: &Path) -> Option<(PathBuf, fs::Metadata)> {
+        visible(&self.0, absolute.strip_prefix("/").ok()?)
+    }
+}
+
+fn is_reserved(path: &Path) -> bool {
+    match path.strip_prefix("/proc") {
+        Ok(rest) => !REPLACEABLE.iter().any(|name| rest == Path::new(name)),
+        Err(_) => path == Path::new("/") || path == Path::new("/dev"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+    use tempfile::TempDir;
+
+    /// Returns two layers. The upper one has these links.
+    fn image(links: &[(&str, &str)]) -> (TempDir, Layers) {
+        let dir = TempDir::new().unwrap();
+        let layers = ["lower", "upper"].map(|name| dir.path().join(name));
+        for layer in &layers {
+            fs::create_dir_all(layer.join("etc")).unwrap();
+        }
+        for (path, target) in links {
+            symlink(target, layers[1].join(path)).unwrap();
+        }
+        (dir, Layers(layers.into()))
+    }
+
+    fn placed(layers: &Layers, targets: &[&str]) -> Result<Vec<String>, String> {
+        let mut volumes: Vec<_> = targets.iter().map(|at| Mount::new("/v", at)).collect();
+        layers.place(&mut volumes)?;
+        let paths = volumes.iter().map(|v| v.container_path.display());
+        Ok(paths.map(|path| path.to_string()).collect())
+    }
+
+    #[test]
+    fn file_is_read_through_a_link_to_another_layer_and_never_from_the_node() {
+        let (_dir, layers) = image(&[("etc/passwd", "../../../users"), ("etc/group", "/bin/sh")]);
+        fs::write(layers.0[0].join("users"), b"Ren\xe9").unwrap();
+        assert_eq!(layers.read("/etc/passwd").unwrap(), "Ren\u{fffd}");
+        assert_eq!(layers.read("/etc/group").unwrap(), "");
+    }
+
+    #[test]
+    fn fifo_is_not_opened_and_a_huge_file_or_a_loop_is_rejected() {
+        let (_dir, layers) = image(&[("loop", "loop")]);
+        nix::unistd::mkfifo(&layers.0[1].join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert_eq!(layers.read("/fifo").unwrap(), "");
+        let huge = File::create(layers.0[1].join("huge")).unwrap();
+        huge.set_len(1 << 30).unwrap();
+        assert!(layers.read("/huge").unwrap_err().contains("1 MiB"));
+        assert!(layers.read("/loop").unwrap_err().contains("symbolic links"));
+    }
+
+    #[test]
+    fn targets_follow_the_images_links_unless_a_volume_hides_them() {
+        let (_dir, layers) = image(&[("run", "/var/run"), ("etc/link", "/dev")]);
+        let targets = placed(&layers, &["/etc", "run/./x", "/etc/link", "/proc/meminfo"]);
+        let wanted = ["/etc", "/var/run/x", "/etc/link", "/proc/meminfo"];
+        assert_eq!(targets.unwrap(), wanted);
+    }
+
+    #[test]
+    fn volume_or_link_that_replaces_the_root_dev_or_proc_is_rejected() {
+        let (_dir, layers) = image(&[("up", ".."), ("devices", "dev"), ("p", "/proc/sys")]);
+        for target in [
+            "/",
+            "/up",
+            "/dev/",
+            "/devices",
+            "/a/../dev",
+            "/proc",
+            "/p/x",
+        ] {
+            let error = placed(&layers, &[target]).unwrap_err();
+            assert!(error.contains("cannot replace"), "{target}: {error}");
+        }
+        let (_dir, layers) = image(&[("dev", "/tmp")]);
+        let error = placed(&layers, &[]).unwrap_err();
+        assert_eq!(error, "the image's /dev is not a directory");
+    }
+}

@@ -1,0 +1,64 @@
+//! Finds out which features containers can have on this machine.
+
+use crate::{
+    Feature,
+    cgroup::Group,
+    confine::{CapabilitySet, SeccompFilter},
+    os,
+};
+use std::{collections::BTreeSet, io, path::Path};
+
+/// Creates a cgroup below `root`, and returns the limits that it offers.
+pub(super) fn probe_limits(root: &Path) -> io::Result<BTreeSet<Feature>> {
+    let group = Group::find(root.join("probe"));
+    let group = group.ok_or_else(|| io::Error::other("this machine has none"))?;
+    group.create()?;
+    let limits = group.enforceable();
+    group.remove()?;
+    group.remove_empty_parents();
+    Ok(limits)
+}
+
+/// Returns the features of `host:` programs, given the `limits` that cgroups offer and whether
+/// mount namespaces can be created.
+pub(super) fn of_host_programs(limits: &BTreeSet<Feature>, mounts: bool) -> BTreeSet<Feature> {
+    let is_root = nix::unistd::geteuid().is_root();
+    let has_any = CapabilitySet::effective() != CapabilitySet::default();
+    let own = [
+        (Feature::PodLimits, !limits.is_empty()),
+        (Feature::ReadOnlyMounts, mounts),
+        (
+            Feature::RecursiveReadOnly,
+            mounts && os::has_mount_setattr(),
+        ),
+        (Feature::AddCapabilities, is_root && has_any),
+        (Feature::DropCapabilities, true),
+        (Feature::NoNewPrivileges, true),
+        (Feature::Privileged, is_root),
+        (Feature::Seccomp, SeccompFilter::is_supported()),
+        (Feature::UnmaskedProc, true),
+        (Feature::StrictGroups, is_root),
+    ];
+    let own = own.into_iter().filter(|(_, has)| *has);
+    own.map(|(feature, _)| feature)
+        .chain(limits.iter().copied())
+        .collect()
+}
+
+/// Returns the features of the other kinds of containers. Limits and the pod's namespaces come from
+/// this runtime; any other feature needs each kind to declare it.
+pub(super) fn of_images(
+    limits: &BTreeSet<Feature>,
+    declared: &[Option<BTreeSet<Feature>>],
+) -> BTreeSet<Feature> {
+    let all = Feature::ALL.iter().copied();
+    all.filter(|feature| match feature {
+        Feature::MemoryLimit | Feature::CpuLimit | Feature::PidsLimit => limits.contains(feature),
+        Feature::PodLimits => !limits.is_empty(),
+        _ => declared.iter().all(|of_kind| match of_kind {
+            Some(features) => features.contains(feature),
+            None => feature.is_assumed(),
+        }),
+    })
+    .collect()
+}

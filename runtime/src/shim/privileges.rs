@@ -1,0 +1,60 @@
+//! Gives a host program its user, capabilities and seccomp filter, between fork and exec.
+
+use super::HostSpec;
+use crate::{confine::CapabilitySet, os};
+use nix::{
+    sys::prctl,
+    unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid},
+};
+use std::io;
+
+/// Applies the spec. `ours` is the shim's effective set. Only the exec may follow.
+pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
+    // Without these capabilities, no_new_privs is the only way to keep a set-user-ID program from
+    // regaining dropped capabilities, and the kernel demands it for a filter
+    let no_new_privileges = spec.no_new_privileges
+        || spec.capabilities.is_some() && !ours.contains("SETPCAP")
+        || spec.seccomp.is_some() && !ours.contains("SYS_ADMIN");
+    let needs_admin = spec.seccomp.is_some() && !no_new_privileges;
+    let sets_capabilities = spec.capabilities.is_some() || needs_admin;
+    if let Some(kept) = spec.capabilities.filter(|_| ours.contains("SETPCAP")) {
+        os::limit_bounding_set(kept.0)?;
+    }
+    prctl::set_keepcaps(sets_capabilities)?;
+    become_user(spec)?;
+    if sets_capabilities {
+        // The exec recomputes both sets from the bounding set, so SYS_ADMIN does not outlast it
+        let admin = match needs_admin {
+            true => CapabilitySet::default().with("SYS_ADMIN").0,
+            false => 0,
+        };
+        let permitted = spec.capabilities.unwrap_or(ours).0 & ours.0 | admin;
+        let effective = if geteuid().is_root() {
+            permitted
+        } else {
+            admin
+        };
+        os::set_capabilities(permitted, effective)?;
+    }
+    if no_new_privileges {
+        prctl::set_no_new_privs()?;
+    }
+    spec.seccomp.iter().try_for_each(|filter| filter.install())
+}
+
+fn become_user(spec: &HostSpec) -> io::Result<()> {
+    let root = geteuid().is_root();
+    let other = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
+    if other && root {
+        // Another user does not keep root's groups
+        let groups: Vec<_> = spec.groups.iter().map(|g| Gid::from_raw(*g)).collect();
+        setgroups(&groups)?;
+    }
+    if let Some(gid) = spec.gid.or((other && root).then_some(0)) {
+        setgid(Gid::from_raw(gid))?;
+    }
+    if let Some(uid) = spec.uid {
+        setuid(Uid::from_raw(uid))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! The file that shims are executed from.
+//!
+//! A container's processes are forked from the shim, so until they exec, their `/proc/PID/exe` is
+//! the shim's file; that of a shared PID namespace's init process stays so. A container that could
+//! write to it would run its code as the node's root (CVE-2019-5736).
+
+use super::{NAME, Shim};
+use crate::os;
+use nix::{
+    errno::Errno,
+    fcntl::{FcntlArg, SealFlag, fcntl},
+    libc,
+    sys::memfd::{MFdFlags, memfd_create},
+};
+use std::{
+    fs::File,
+    io,
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::process::CommandExt,
+    },
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::{Mutex, PoisonError},
+};
+
+/// Starts the shims of one runtime.
+#[derive(Debug)]
+pub(crate) struct ShimProgram {
+    path: PathBuf,
+    /// False without the privilege to isolate: programs then have the node's files anyway.
+    seal: bool,
+    /// Opened for the first shim and shared by all, so it outlasts a replacement of the file.
+    sealed: Mutex<Option<File>>,
+}
+
+impl ShimProgram {
+    pub(crate) fn new(shim: &Shim, seal: bool) -> Self {
+        let path = match shim {
+            Shim::Reexec => "/proc/self/exe".into(),
+            Shim::Path(path) => path.clone(),
+        };
+        let sealed = Mutex::default();
+        Self { path, seal, sealed }
+    }
+
+    /// Starts a shim that serves `listener` for the pod whose folder is `dir`. It is nobody's child.
+    pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> io::Result<()> {
+        let name = self.path.display();
+        let program = self.executable();
+        let program =
+            program.map_err(|e| io::Error::other(format!("seal the shim {name}: {e}")))?;
+        let status = Command::new(program)
+            .arg0(NAME)
+            .arg(dir)
+            .env_clear()
+            .current_dir("/")
+            .stdin(listener)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()?;
+        match status.success() {
+            true => Ok(()),
+            false => Err(io::Error::other(format!(
+                "the shim {name} ended with {status}"
+            ))),
+        }
+    }
+
+    fn executable(&self) -> io::Result<PathBuf> {
+        if !self.seal {
+            return Ok(self.path.clone());
+        }
+        let mut sealed = self.sealed.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = match &mut *sealed {
+            Some(file) => file,
+            none => none.insert(read_only_view(&self.path).or_else(|error| {
+                tracing::info!(%error, "cannot mount the shim read-only; copying it to memory");
+                sealed_copy(&self.path)
+            })?),
+        };
+        Ok(path_of(file))
+    }
+}
+
+/// Opens the file through a read-only mount, which shares the file's pages.
+///
+/// The mount belongs to no namespace once its own descriptor is closed, and the kernel neither
+/// remounts nor binds such a mount, whatever the caller's capabilities. Unlike an overlay, it keeps
+/// `ETXTBSY` for a `cp` onto the file while shims run.
+fn read_only_view(path: &Path) -> io::Result<File> {
+    let mount = os::clone_mount(path)?;
+    os::set_read_only_recursively(&path_of(&mount))?;
+    File::open(path_of(&mount))
+}
+
+/// Copies the file to memory that can no longer be changed. For kernels before 5.12.
+fn sealed_copy(path: &Path) -> io::Result<File> {
+    let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
+    let executable = MFdFlags::from_bits_retain(libc::MFD_EXEC);
+    let mut copy = File::from(match memfd_create(NAME, flags | executable) {
+        // Before Linux 6.3 each one is executable
+        Err(Errno::EINVAL) => memfd_create(NAME, flags)?,
+        other => other?,
+    });
+    io::copy(&mut File::open(path)?, &mut copy)?;
+    let seals = SealFlag::F_SEAL_WRITE
+        | SealFlag::F_SEAL_GROW
+        | SealFlag::F_SEAL_SHRINK
+        | SealFlag::F_SEAL_SEAL;
+    fcntl(&copy, FcntlArg::F_ADD_SEALS(seals))?;
+    File::open(path_of(&copy))
+}
+
+fn path_of(fd: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn sealed_copy_runs_and_cannot_be_written() {
+        let copy = sealed_copy(Path::new("/bin/sh")).unwrap();
+        assert!(fs::write(path_of(&copy), "other").is_err());
+        let mut shell = Command::new(path_of(&copy));
+        let status = shell.arg0("sh").args(["-c", "exit 7"]).status().unwrap();
+        assert_eq!(status.code(), Some(7));
+    }
+
+    #[test]
+    fn read_only_view_cannot_be_written_remounted_or_bound() {
+        if crate::shim::may_isolate().is_err() {
+            return eprintln!("SKIPPED the read-only view of the shim: mounts need root");
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let view = read_only_view(file.path()).unwrap();
+        let written = fs::write(path_of(&view), "other").unwrap_err();
+        assert_eq!(written.kind(), io::ErrorKind::ReadOnlyFilesystem);
+        let flags = nix::mount::MsFlags::MS_REMOUNT | nix::mount::MsFlags::MS_BIND;
+        let none = None::<&str>;
+        assert!(nix::mount::mount(none, &path_of(&view), none, flags, none).is_err());
+        assert!(os::clone_mount(&path_of(&view)).is_err());
+    }
+}
