@@ -2,16 +2,19 @@
 //! controller that match are adopted; children that match no longer are let go.
 
 use crate::{
-    error::{Error, ErrorKind, Result},
-    writer::{Kind, Writer},
+    error::{Error, Result},
+    writer::{Kind, Writer, subject},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference};
 use kube::{
-    Resource,
+    Resource, ResourceExt,
     core::{Selector, SelectorExt},
 };
-use luthier_kube::{ObjectKey, Objects, controller_of, key_of};
-use std::{collections::BTreeMap, sync::Arc};
+use luthier_kube::{ObjectKey, Objects, controller_of, key_of, owned_by};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Whether `selector` matches the labels of `object`.
 pub(crate) fn matches<T: Resource>(selector: &Selector, object: &T) -> bool {
@@ -24,6 +27,39 @@ pub(crate) fn selector(from: &LabelSelector) -> Option<Selector> {
     Selector::try_from(from.clone())
         .ok()
         .filter(|s| !s.selects_all())
+}
+
+/// Returns the cached objects that name `owner` in an owner reference.
+///
+/// The `owner` index spans namespaces, but a reference copied into another namespace is void.
+pub(crate) fn dependents<C: Kind>(cache: &Objects<C>, owner: &impl Resource) -> Vec<Arc<C>> {
+    let owner = owner.meta();
+    let mut all = cache.by_index("owner", owner.uid.as_deref().unwrap_or(""));
+    all.retain(|c| owner.namespace.is_none() || c.meta().namespace == owner.namespace);
+    all
+}
+
+/// Sorts the cached objects that `parent` owns or might adopt, of those for which `wanted` holds.
+pub(crate) fn find<P: Kind, C: Kind>(
+    cache: &Objects<C>,
+    parent: &P,
+    selector: &Selector,
+    wanted: impl Fn(&C) -> bool,
+) -> Claims<C> {
+    let meta = parent.meta();
+    // Orphans are read first: one whose adoption reaches the cache between the two reads is then
+    // seen twice, not missed.
+    let mut orphans = cache.by_index("orphan", meta.namespace.as_deref().unwrap_or(""));
+    let mut owned = dependents(cache, parent);
+    orphans.retain(|c| wanted(c));
+    owned.retain(|c| wanted(c));
+    if !orphans.is_empty() {
+        let controlled = owned.iter().filter(|c| controller_of(&***c).is_some());
+        let controlled: BTreeSet<_> = controlled.map(|c| &c.meta().uid).collect();
+        orphans.retain(|c| !controlled.contains(&c.meta().uid));
+    }
+    let (uid, ending) = (meta.uid.as_deref(), meta.deletion_timestamp.is_some());
+    sort(uid.unwrap_or(""), selector, ending, owned, orphans)
 }
 
 /// What is to be done about children.
@@ -39,7 +75,7 @@ pub(crate) struct Claims<T> {
 
 /// Sorts `owned` (children that have the parent's uid among their owners) and `orphans` (without a controller, of the
 /// parent's namespace). A parent that is being deleted (`ending`) takes nothing and lets nothing go.
-pub(crate) fn sort<T: Resource>(
+fn sort<T: Resource>(
     parent: &str,
     selector: &Selector,
     ending: bool,
@@ -74,34 +110,49 @@ pub(crate) fn sort<T: Resource>(
     claims
 }
 
-/// Does what `claims` asks for, and returns the children that are the parent's then.
+/// Releases and adopts, and returns the children that `parent` then controls. `finalizer` is added
+/// on adoption and removed on release.
+///
+/// # Errors
+/// A conflict if there is something to adopt and the parent is gone or being deleted: the caller
+/// must not replace children that were just orphaned on purpose.
 pub(crate) async fn settle<P: Kind, C: Kind>(
     writer: &Writer,
     parent: &P,
-    owner: &OwnerReference,
+    selector: &Selector,
+    finalizer: Option<&str>,
     claims: Claims<C>,
 ) -> Result<Vec<Arc<C>>> {
+    let owner = owned_by(parent);
     let mut mine = claims.mine;
     for child in &claims.release {
-        let let_go = writer
-            .amend(&**child, |c| {
-                release(c, &owner.uid);
-                true
-            })
-            .await;
-        let_go.map(drop).or_else(gone)?;
+        let release = |c: &mut C| {
+            let controlled = controller_of(c).is_some_and(|o| o.uid == owner.uid);
+            if controlled && !matches(selector, c) {
+                c.owner_references_mut().retain(|o| o.uid != owner.uid);
+                c.finalizers_mut().retain(|f| Some(f.as_str()) != finalizer);
+            }
+            controlled
+        };
+        match writer.amend(&**child, release).await {
+            // Its labels were restored meanwhile.
+            Ok(c) if controller_of(&c).is_some() => mine.push(Arc::new(c)),
+            Ok(_) => {}
+            Err(e) => gone(e)?,
+        }
     }
     if claims.adopt.is_empty() {
         return Ok(mine);
     }
-    // The cache may not know yet that the parent is being deleted, and then it must not adopt any more.
-    let now = writer.fresh(parent).await?;
-    if now.is_some_and(|p| p.meta().deletion_timestamp.is_none()) {
-        for child in claims.adopt {
-            match writer.amend(&*child, |c| adopt(c, owner)).await {
-                Ok(c) => mine.push(Arc::new(c)),
-                Err(e) => gone(e)?,
-            }
+    let live = writer.fresh(parent).await?;
+    if live.is_none_or(|p| p.meta().deletion_timestamp.is_some()) {
+        return Err(Error::conflict("adopt children for", subject(parent)));
+    }
+    for child in claims.adopt {
+        let adopt = |c: &mut C| matches(selector, c) && adopt(c, &owner, finalizer);
+        match writer.amend(&*child, adopt).await {
+            Ok(c) => mine.push(Arc::new(c)),
+            Err(e) => gone(e)?,
         }
     }
     Ok(mine)
@@ -109,7 +160,7 @@ pub(crate) async fn settle<P: Kind, C: Kind>(
 
 /// That a child is gone, or claimed by another, is no failure to claim it.
 fn gone(e: Error) -> Result<()> {
-    if e.has_code(404) || e.has_code(422) || e.kind() == ErrorKind::Conflict {
+    if e.has_code(404) || e.has_code(422) || e.is_gone() {
         Ok(())
     } else {
         Err(e)
@@ -138,24 +189,21 @@ pub(crate) fn parents<P: Kind, C: Kind>(
     }
 }
 
-/// Makes `owner` the controller of `child`, unless it has another by now.
-fn adopt<T: Resource>(child: &mut T, owner: &OwnerReference) -> bool {
-    if controller_of(child).is_some() || child.meta().deletion_timestamp.is_some() {
+/// Makes `owner` the controller of `child` if it can, and returns whether it then is.
+fn adopt<T: Resource>(child: &mut T, owner: &OwnerReference, finalizer: Option<&str>) -> bool {
+    if let Some(controller) = controller_of(child) {
+        return controller.uid == owner.uid;
+    }
+    if child.meta().deletion_timestamp.is_some() {
         return false;
     }
-    child
-        .meta_mut()
-        .owner_references
-        .get_or_insert_default()
-        .push(owner.clone());
-    true
-}
-
-/// Takes `owner` out of the owners of `child`.
-fn release<T: Resource>(child: &mut T, owner: &str) {
-    if let Some(owners) = &mut child.meta_mut().owner_references {
-        owners.retain(|o| o.uid != owner);
+    let owners = child.owner_references_mut();
+    owners.retain(|o| o.uid != owner.uid);
+    owners.push(owner.clone());
+    if let Some(new) = finalizer.filter(|f| !child.finalizers().iter().any(|has| has == f)) {
+        child.finalizers_mut().push(new.to_owned());
     }
+    true
 }
 
 #[cfg(test)]

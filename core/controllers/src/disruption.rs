@@ -1,15 +1,18 @@
 //! How many pods of a PodDisruptionBudget may be evicted now, which `kubectl drain` goes by.
 
+mod stale_target;
+
 use crate::{
     catalog,
     claims::{matches, selector},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     pod_facts::is_ready,
     share::{Round, of},
     time::{now, plus, stamp, until},
-    writer::Writer,
+    writer::{Kind, Writer},
 };
 use async_trait::async_trait;
+use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -23,12 +26,22 @@ use k8s_openapi::{
     },
 };
 use kube::{Api, ResourceExt, api::DynamicObject, core::Selector};
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, controller_of, key_of};
-use std::{collections::BTreeMap, sync::Arc};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How many seconds an evicted pod may take until it is being deleted.
 const DELETION: i64 = 120;
+
+/// How long to wait before asking again for a scale that could not be determined.
+const SCALE_RETRY: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Key {
+    Budget(ObjectKey),
+    /// A pod that is marked for a disruption which may never come.
+    Target(ObjectKey),
+}
 
 /// Keeps the status of budgets.
 #[derive(Debug)]
@@ -51,36 +64,70 @@ fn selects(budget: &PodDisruptionBudget) -> Option<Selector> {
 
 #[async_trait]
 impl ControlLoop for Budgets {
-    type Key = ObjectKey;
+    type Key = Key;
     type Error = Error;
 
     fn name(&self) -> &'static str {
         "disruption-controller"
     }
 
-    fn sources(&self, s: &mut Sources<ObjectKey>) {
+    fn sources(&self, s: &mut Sources<Key>) {
+        s.watch(&*self.budgets, |b: &PodDisruptionBudget| {
+            vec![Key::Budget(key_of(b))]
+        });
         let budgets = self.budgets.clone();
-        s.objects(&self.budgets)
-            .watch(&*self.pods, move |pod: &Pod| {
-                let near = budgets.by_index("namespace", &pod.namespace().unwrap_or_default());
-                let of = near
-                    .iter()
-                    .filter(|b| selects(b).is_some_and(|s| matches(&s, pod)));
-                of.map(|b| key_of(&**b)).collect()
-            });
+        s.watch(&*self.pods, move |pod: &Pod| {
+            let near = budgets.by_index("namespace", &pod.namespace().unwrap_or_default());
+            let of = near
+                .iter()
+                .filter(|b| selects(b).is_some_and(|s| matches(&s, pod)));
+            let target = stale_target::expires(pod).map(|_| Key::Target(key_of(pod)));
+            of.map(|b| Key::Budget(key_of(&**b)))
+                .chain(target)
+                .collect()
+        });
+        self.watch_scale(s, &self.deployments);
+        self.watch_scale(s, &self.replica_sets);
+        self.watch_scale(s, &self.controllers);
+        self.watch_scale(s, &self.stateful_sets);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
+        match key {
+            Key::Budget(key) => self.budget(cx, key).await,
+            Key::Target(key) => match self.pods.get(key) {
+                Some(pod) => stale_target::clear(&self.writer, &pod, now(&cx.env)).await,
+                None => Ok(Next::Done),
+            },
+        }
+    }
+}
+
+impl Budgets {
+    /// Recomputes the budgets that may depend on a workload's scale when its spec changes. No pod
+    /// event need follow, for instance if a quota rejects the new pods.
+    fn watch_scale<K: Kind>(&self, s: &mut Sources<Key>, workloads: &Objects<K>) {
+        let budgets = self.budgets.clone();
+        s.stream(workloads.subscribe().map(move |change| {
+            let spec = |w: &K| (w.uid(), w.meta().generation);
+            let workload = match change {
+                Delta::Upsert { old, new } if old.as_deref().map(spec) != Some(spec(&new)) => new,
+                Delta::Delete(old) => old,
+                _ => return vec![],
+            };
+            let near = budgets.by_index("namespace", &workload.namespace().unwrap_or_default());
+            let affected = near.iter().filter(|b| by_share(b));
+            affected.map(|b| Key::Budget(key_of(&**b))).collect()
+        }));
+    }
+
+    async fn budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(budget) = self.budgets.get(key) else {
             return Ok(Next::Done);
         };
         let mut pods = self.pods.by_index("namespace", &key.namespace);
         let selects = selects(&budget);
         pods.retain(|p| selects.as_ref().is_some_and(|s| matches(s, &**p)));
-        if pods.is_empty() {
-            self.recorder
-                .normal(&*budget, "NoPods", "No matching pods found");
-        }
         let at = now(&cx.env);
         let scale = match by_share(&budget) {
             true => self.scale(&budget, &pods).await,
@@ -98,8 +145,21 @@ impl ControlLoop for Budgets {
                 b.metadata.resource_version == version
             });
             written.await?;
+            if let Err(e) = &scale {
+                let note = format!("Failed to calculate the number of expected pods: {e}");
+                self.recorder
+                    .warning(&*budget, "CalculateExpectedPodCountFailed", note);
+            } else if pods.is_empty() {
+                self.recorder
+                    .normal(&*budget, "NoPods", "No matching pods found");
+            }
         }
-        scale?;
+        match scale {
+            Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
+            // The fault is the budget's, and its status reports it.
+            Err(_) => return Ok(Next::After(SCALE_RETRY)),
+            Ok(_) => {}
+        }
         Ok(match again.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait),
             None => Next::Done,
@@ -118,6 +178,10 @@ fn by_share(budget: &PodDisruptionBudget) -> bool {
 impl Budgets {
     /// How many pods those who control `pods` want.
     async fn scale(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<i32> {
+        self.deployments.ready().await;
+        self.replica_sets.ready().await;
+        self.controllers.ready().await;
+        self.stateful_sets.ready().await;
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
         let mut alone = 0;
         for pod in pods {
@@ -138,29 +202,25 @@ impl Budgets {
                         .spec.minAvailable to an integer value.";
             self.recorder.warning(budget, "UnmanagedPods", note);
         }
-        Ok(scales.values().sum())
+        Ok(scales.into_values().fold(0, i32::saturating_add))
     }
 
     /// Who decides on the number of a controller's pods, and that number.
     async fn scale_of(&self, namespace: &str, owner: &OwnerReference) -> Result<(String, i32)> {
         let key = ObjectKey::new(namespace, &owner.name);
         let uid = owner.uid.clone();
-        let found = match owner.kind.as_str() {
-            "ReplicaSet" => self.replica_sets.get(&key).map(|set| {
-                let deployment = controller_of(&*set).filter(|c| c.kind == "Deployment");
-                let above = deployment.and_then(|c| {
-                    let d = self.deployments.get(&ObjectKey::new(namespace, &c.name))?;
-                    Some((c.uid.clone(), d.spec.as_ref()?.replicas))
-                });
-                above.unwrap_or((uid, set.spec.as_ref().and_then(|s| s.replicas)))
-            }),
-            "ReplicationController" => self
-                .controllers
-                .get(&key)
+        let found = match (group(owner), owner.kind.as_str()) {
+            ("apps" | "extensions", "ReplicaSet") => resolve(&self.replica_sets, namespace, owner)
+                .map(|set| {
+                    let above = controller_of(&*set).and_then(|c| {
+                        let d = resolve(&self.deployments, namespace, c)?;
+                        Some((c.uid.clone(), d.spec.as_ref()?.replicas))
+                    });
+                    above.unwrap_or((uid, set.spec.as_ref().and_then(|s| s.replicas)))
+                }),
+            ("", "ReplicationController") => resolve(&self.controllers, namespace, owner)
                 .map(|c| (uid, c.spec.as_ref().and_then(|s| s.replicas))),
-            "StatefulSet" => self
-                .stateful_sets
-                .get(&key)
+            ("apps", "StatefulSet") => resolve(&self.stateful_sets, namespace, owner)
                 .map(|s| (uid, s.spec.as_ref().and_then(|s| s.replicas))),
             _ => return self.custom_scale(&key, owner).await,
         };
@@ -172,10 +232,9 @@ impl Budgets {
     /// Any other kind says it in its subresource `scale`.
     async fn custom_scale(&self, key: &ObjectKey, owner: &OwnerReference) -> Result<(String, i32)> {
         let kinds = catalog::served(self.writer.client()).await?;
-        let group = owner.api_version.split_once('/').map_or("", |(g, _)| g);
         let kind = kinds
             .iter()
-            .find(|k| k.resource.kind == owner.kind && k.resource.group == group);
+            .find(|k| k.resource.kind == owner.kind && k.resource.group == group(owner));
         let kind = kind.ok_or_else(|| Error::invalid("scale", key, "nobody serves its kind"))?;
         let client = self.writer.client().clone();
         let api: Api<DynamicObject> = Api::namespaced_with(client, &key.namespace, &kind.resource);
@@ -183,11 +242,31 @@ impl Budgets {
             .get_scale(&key.name)
             .await
             .map_err(|e| Error::api("read the scale of", key, e))?;
+        if scale.metadata.uid.as_ref() != Some(&owner.uid) {
+            return Err(Error::invalid(
+                "find the controller of pods",
+                key,
+                "it is gone",
+            ));
+        }
         Ok((
             owner.uid.clone(),
             scale.spec.and_then(|s| s.replicas).unwrap_or(0),
         ))
     }
+}
+
+fn group(owner: &OwnerReference) -> &str {
+    owner
+        .api_version
+        .split_once('/')
+        .map_or("", |(group, _)| group)
+}
+
+/// Returns the object that `owner` refers to, not another of the same name.
+fn resolve<K: Kind>(cache: &Objects<K>, namespace: &str, owner: &OwnerReference) -> Option<Arc<K>> {
+    let found = cache.get(&ObjectKey::new(namespace, &owner.name));
+    found.filter(|k| k.meta().uid.as_ref() == Some(&owner.uid))
 }
 
 /// The status, and when an eviction that came to nothing is forgotten.
@@ -199,10 +278,13 @@ fn status(
 ) -> (PodDisruptionBudgetStatus, Option<Timestamp>) {
     let spec = budget.spec.clone().unwrap_or_default();
     let old = budget.status.clone().unwrap_or_default();
+    // A budget without a limit expects no pods, and so allows no disruption.
+    let limited = spec.max_unavailable.is_some() || spec.min_available.is_some();
+    let expected = if limited { expected } else { 0 };
     let desired = match (&spec.max_unavailable, &spec.min_available) {
         (Some(most), _) => (expected - of(most, expected, Round::Up).unwrap_or(0)).max(0),
         (None, Some(least)) => of(least, expected, Round::Up).unwrap_or(0),
-        (None, None) => 1,
+        (None, None) => 0,
     };
     let lives = |name: &str| {
         pods.iter()
@@ -331,6 +413,7 @@ mod tests {
             max_unavailable: Some(n),
             ..Default::default()
         };
+        assert_eq!(allowed(PodDisruptionBudgetSpec::default(), None).0, 0);
         assert_eq!(allowed(least(IntOrString::Int(2)), None).0, 1);
         assert_eq!(allowed(least(IntOrString::String("50%".into())), None).0, 1);
         assert_eq!(allowed(least(IntOrString::Int(4)), None).0, 0);

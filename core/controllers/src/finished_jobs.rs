@@ -64,7 +64,7 @@ impl ControlLoop for FinishedJobs {
                 dependents: Some(PropagationPolicy::Foreground),
                 ..Default::default()
             };
-            self.writer.delete(&job, how).await?;
+            self.writer.delete_unchanged(&job, how).await?;
         }
         Ok(Next::Done)
     }

@@ -20,6 +20,9 @@ use luthier_kube::{ObjectKey, Objects, version_of};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
+/// The part of a parent's name that the names of its revisions keep.
+const MAX_PREFIX_BYTES: usize = 223;
+
 /// The revisions of all parents of one loop.
 #[derive(Debug)]
 pub(crate) struct History {
@@ -41,16 +44,23 @@ pub(crate) struct Revisions {
 
 /// A parent that has revisions, and counts how often one's name was taken.
 pub(crate) trait Revised: Kind {
+    /// Whether past revisions that pods still run count against `revisionHistoryLimit`.
+    const LIVE_REVISIONS_COUNT: bool;
+
     fn collisions(&mut self) -> &mut Option<i32>;
 }
 
 impl Revised for DaemonSet {
+    const LIVE_REVISIONS_COUNT: bool = true;
+
     fn collisions(&mut self) -> &mut Option<i32> {
         &mut self.status.get_or_insert_default().collision_count
     }
 }
 
 impl Revised for StatefulSet {
+    const LIVE_REVISIONS_COUNT: bool = false;
+
     fn collisions(&mut self) -> &mut Option<i32> {
         &mut self.status.get_or_insert_default().collision_count
     }
@@ -91,6 +101,10 @@ impl History {
         }
     }
 
+    pub(crate) fn cache(&self) -> &Objects<ControllerRevision> {
+        &self.revisions
+    }
+
     /// The parent is gone.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.own.forget(key);
@@ -110,18 +124,12 @@ impl History {
         let Parent {
             key,
             object,
-            owner,
             selector,
+            ..
         } = parent;
         self.revisions.observed(self.own.last(key).0).await;
-        let claims = claims::sort(
-            &owner.uid,
-            selector,
-            object.meta().deletion_timestamp.is_some(),
-            self.revisions.by_index("owner", &owner.uid),
-            self.revisions.by_index("orphan", &key.namespace),
-        );
-        let mut all = claims::settle(&self.writer, *object, owner, claims).await?;
+        let claims = claims::find(&self.revisions, *object, selector, |_| true);
+        let mut all = claims::settle(&self.writer, *object, selector, None, claims).await?;
         all.sort_by_key(|r| {
             (
                 r.revision,
@@ -131,9 +139,14 @@ impl History {
         });
         let data = snapshot(template);
         let highest = all.last().map_or(0, |r| r.revision);
+        // Another controller manager may have serialized the same template differently.
         let same = all
             .iter()
-            .rposition(|r| r.data.as_ref().is_some_and(|d| d.0 == data));
+            .rposition(|r| r.data.as_ref().is_some_and(|d| d.0 == data))
+            .or_else(|| {
+                all.iter()
+                    .rposition(|r| template_of(r).as_ref() == Some(template))
+            });
         let present = match same.map(|i| all.remove(i)) {
             Some(r) if r.revision == highest => r,
             Some(r) => {
@@ -162,6 +175,9 @@ impl History {
         parent_writes: &OwnWrites<ObjectKey>,
     ) -> Result<ControllerRevision> {
         let Parent { key, object, .. } = parent;
+        // The revision may be missing because the parent was deleted.
+        self.writer.confirm(*object).await?;
+        let prefix = key.name.get(..MAX_PREFIX_BYTES).unwrap_or(&key.name);
         let collisions = P::clone(object).collisions().unwrap_or(0);
         let id = hash(template, collisions);
         let mut labels = template
@@ -172,7 +188,7 @@ impl History {
         labels.insert(self.label.to_owned(), id.clone());
         let new = ControllerRevision {
             metadata: ObjectMeta {
-                name: Some(format!("{}-{id}", key.name)),
+                name: Some(format!("{}-{id}", prefix.trim_end_matches('.'))),
                 namespace: Some(key.namespace.clone()),
                 labels: Some(labels),
                 annotations: object.meta().annotations.clone(),
@@ -204,13 +220,15 @@ impl History {
     }
 
     /// Deletes the oldest past revisions beyond `limit` that no pod runs; `live` are their names or hashes.
-    pub(crate) async fn trim(
+    pub(crate) async fn trim<P: Revised>(
         &self,
         past: &[Arc<ControllerRevision>],
         live: &BTreeSet<&str>,
         limit: Option<i32>,
     ) -> Result<()> {
-        let limit = limit.and_then(|n| usize::try_from(n).ok()).unwrap_or(10);
+        let Ok(limit) = usize::try_from(limit.unwrap_or(10)) else {
+            return Ok(());
+        };
         let runs = |r: &&Arc<ControllerRevision>| {
             let by_hash = r
                 .labels()
@@ -219,21 +237,24 @@ impl History {
             by_hash || live.contains(r.metadata.name.as_deref().unwrap_or(""))
         };
         let old: Vec<_> = past.iter().filter(|r| !runs(r)).collect();
-        for revision in &old[..old.len().saturating_sub(limit)] {
-            self.writer.delete(&***revision, Delete::default()).await?;
+        let counted = if P::LIVE_REVISIONS_COUNT {
+            past.len()
+        } else {
+            old.len()
+        };
+        for revision in old.into_iter().take(counted.saturating_sub(limit)) {
+            self.writer
+                .delete_unchanged(&**revision, Delete::default())
+                .await?;
         }
         Ok(())
     }
 
-    /// The hash by which pods of a revision are labelled.
-    pub(crate) fn hash_of<'a>(&self, revision: &'a ControllerRevision) -> Result<&'a str> {
-        let hash = revision
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|l| l.get(self.label));
-        hash.map(String::as_str)
-            .ok_or_else(|| Error::invalid("read", revision.name_any(), "the revision has no hash"))
+    /// The hash by which pods of a revision are labelled. Without the label, its name serves.
+    pub(crate) fn hash_of<'a>(&self, revision: &'a ControllerRevision) -> &'a str {
+        let hash = revision.labels().get(self.label);
+        hash.or(revision.metadata.name.as_ref())
+            .map_or("", String::as_str)
     }
 }
 

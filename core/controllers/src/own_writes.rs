@@ -35,8 +35,10 @@ impl<K: Eq + Hash + Clone> OwnWrites<K> {
     }
 
     /// Writes begin: until [`end`](Self::end) is called their outcome is unknown.
-    pub(crate) fn begin(&self, key: &K) {
-        self.all().entry(key.clone()).or_default().unsure = true;
+    ///
+    /// Returns whether the outcome of all earlier writes is known.
+    pub(crate) fn begin(&self, key: &K) -> bool {
+        !std::mem::replace(&mut self.all().entry(key.clone()).or_default().unsure, true)
     }
 
     /// The writes since [`begin`](Self::begin) are over; the highest version is `version`. `sure` if each had an answer.
@@ -63,13 +65,6 @@ impl<K: Eq + Hash + Clone> OwnWrites<K> {
             .or_default()
             .deleted
             .insert(uid.to_owned());
-    }
-
-    /// The object with this uid was not deleted after all.
-    pub(crate) fn kept(&self, key: &K, uid: &str) {
-        if let Some(w) = self.all().get_mut(key) {
-            w.deleted.remove(uid);
-        }
     }
 
     /// The version that the cache must have seen, and whether even that is uncertain.

@@ -15,12 +15,12 @@ pub(crate) fn of(part: &IntOrString, whole: i32, round: Round) -> Option<i32> {
         IntOrString::Int(n) => Some(*n),
         IntOrString::String(s) => {
             let percent: i64 = s.strip_suffix('%')?.parse().ok()?;
-            let hundredths = percent * i64::from(whole);
+            let hundredths = i128::from(percent) * i128::from(whole);
             let n = match round {
                 Round::Up => (hundredths + 99).div_euclid(100),
                 Round::Down => hundredths.div_euclid(100),
             };
-            i32::try_from(n).ok()
+            i32::try_from(n.min(i32::MAX.into())).ok()
         }
     }
 }
@@ -35,6 +35,8 @@ mod tests {
         assert_eq!(of(&quarter, 10, Round::Up), Some(3));
         assert_eq!(of(&quarter, 10, Round::Down), Some(2));
         assert_eq!(of(&quarter, 0, Round::Up), Some(0));
+        let huge = IntOrString::String(format!("{}%", i64::MAX));
+        assert_eq!(of(&huge, 10, Round::Up), Some(i32::MAX));
         assert_eq!(of(&IntOrString::Int(4), 10, Round::Up), Some(4));
         assert_eq!(of(&IntOrString::String("4".into()), 10, Round::Up), None);
     }

@@ -27,6 +27,9 @@ impl<T> Kind for T where
 {
 }
 
+/// The name under which `metadata.managedFields` records the controllers' writes.
+pub(crate) const FIELD_MANAGER: &str = "kube-controller-manager";
+
 /// How often a change is tried again on a fresh copy before the loop's own back-off takes over.
 const FRESH_COPIES: usize = 4;
 
@@ -66,7 +69,7 @@ impl Writer {
         let body =
             serde_json::to_vec(object).expect("API objects are written as JSON all the time");
         let request = requests::<K>(object.namespace().as_deref())
-            .create(&PostParams::default(), body)
+            .create(&post_params(), body)
             .map_err(|e| Error::api("create", name(), kube::Error::BuildRequest(e)))?;
         let answer = self.client.request(request).await;
         answer.map_err(|e| Error::api("create", name(), e))
@@ -78,6 +81,23 @@ impl Writer {
             .get::<K>(known.namespace().as_deref(), &known.name_any())
             .await?;
         Ok(now.filter(|k| k.meta().uid == known.meta().uid))
+    }
+
+    /// Checks with the API server that `cached` still exists, is not being deleted, and has the
+    /// same generation.
+    ///
+    /// # Errors
+    /// A conflict if not. The cache then has an event to come, which starts a new reconcile.
+    pub(crate) async fn confirm<K: Kind>(&self, cached: &K) -> Result<()> {
+        let live = self.fresh(cached).await?;
+        match live.as_ref().map(Resource::meta) {
+            Some(m)
+                if m.deletion_timestamp.is_none() && m.generation == cached.meta().generation =>
+            {
+                Ok(())
+            }
+            _ => Err(Error::conflict("reconcile", subject(cached))),
+        }
     }
 
     /// What the API server has now under this name.
@@ -149,39 +169,55 @@ impl Writer {
             if !change(&mut copy) {
                 return Err(Error::conflict("update", subject(cached)));
             }
-            let body =
-                serde_json::to_vec(&copy).expect("API objects are written as JSON all the time");
-            let at = requests::<K>(copy.namespace().as_deref());
-            let (name, params) = (copy.name_any(), PostParams::default());
-            let request = match part {
-                Part::Whole => at.replace(&name, &params, body),
-                Part::Sub(s) => at.replace_subresource(s, &name, &params, body),
-            }
-            .map_err(|e| Error::api("update", subject(cached), kube::Error::BuildRequest(e)))?;
-            match self.client.request(request).await {
-                Ok(k) => return Ok(k),
-                Err(kube::Error::Api(s)) if s.code == 409 && left > 0 => {
-                    match self.fresh(cached).await? {
-                        Some(k) => copy = k,
-                        None => return Err(Error::conflict("update", subject(cached))),
-                    }
-                }
-                Err(e) => return Err(Error::api("update", subject(cached), e)),
+            match self.put_once(&copy, part).await {
+                Err(e) if e.has_code(409) && left > 0 => match self.fresh(cached).await? {
+                    Some(k) => copy = k,
+                    None => return Err(Error::conflict("update", subject(cached))),
+                },
+                result => return result,
             }
         }
         Err(Error::conflict("update", subject(cached)))
+    }
+
+    async fn put_once<K: Kind>(&self, object: &K, part: Part) -> Result<K> {
+        let body =
+            serde_json::to_vec(object).expect("API objects are written as JSON all the time");
+        let at = requests::<K>(object.namespace().as_deref());
+        let (name, params) = (object.name_any(), post_params());
+        let request = match part {
+            Part::Whole => at.replace(&name, &params, body),
+            Part::Sub(s) => at.replace_subresource(s, &name, &params, body),
+        }
+        .map_err(|e| Error::api("update", subject(object), kube::Error::BuildRequest(e)))?;
+        let response = self.client.request(request).await;
+        response.map_err(|e| Error::api("update", subject(object), e))
     }
 
     /// Deletes exactly this object. One that is gone, or replaced by another of its name, is no error.
     ///
     /// Returns the version at which it began to go, or 0 if it went at once.
     pub(crate) async fn delete<K: Kind>(&self, object: &K, how: Delete) -> Result<u64> {
+        self.delete_at(object, None, how).await
+    }
+
+    /// Like [`delete`](Self::delete), but leaves an object alone that changed since it was read.
+    pub(crate) async fn delete_unchanged<K: Kind>(&self, object: &K, how: Delete) -> Result<u64> {
+        self.delete_at(object, object.resource_version(), how).await
+    }
+
+    async fn delete_at<K: Kind>(
+        &self,
+        object: &K,
+        resource_version: Option<String>,
+        how: Delete,
+    ) -> Result<u64> {
         let params = DeleteParams {
             grace_period_seconds: how.grace,
             propagation_policy: how.dependents,
             preconditions: Some(Preconditions {
                 uid: object.meta().uid.clone(),
-                resource_version: None,
+                resource_version,
             }),
             ..Default::default()
         };
@@ -211,6 +247,13 @@ pub(crate) struct Delete {
     pub(crate) grace: Option<u32>,
     /// What becomes of the objects it owns.
     pub(crate) dependents: Option<PropagationPolicy>,
+}
+
+fn post_params() -> PostParams {
+    PostParams {
+        field_manager: Some(FIELD_MANAGER.into()),
+        dry_run: false,
+    }
 }
 
 fn requests<K: Kind>(namespace: Option<&str>) -> Request {

@@ -4,18 +4,21 @@ mod plan;
 mod schedule;
 
 use crate::{
+    claims,
     error::{Error, Result},
     own_writes::OwnWrites,
     time::{now, until},
     writer::{Delete, Writer},
 };
 use async_trait::async_trait;
-use k8s_openapi::api::batch::v1::{CronJob, Job};
+use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::{ResourceExt, api::PropagationPolicy};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, controller_of, owned_by, version_of,
 };
+use std::sync::Arc;
 
 /// Makes Jobs when their times come.
 #[derive(Debug)]
@@ -49,80 +52,131 @@ impl ControlLoop for CronJobs {
             self.own.1.forget(key);
             return Ok(Next::Done);
         };
-        let owner = owned_by(&*cron);
-        let mut jobs = self.jobs.by_index("owner", &owner.uid);
-        jobs.retain(|j| controller_of(&**j).is_some_and(|c| c.uid == owner.uid));
-        self.own
-            .0
-            .without_deleted(key, &mut jobs, |j| j.metadata.uid.as_deref().unwrap_or(""));
+        let jobs = self.jobs_of(key, &cron).await?;
         let at = now(&cx.env);
-        let mut plan = plan::plan(&cron, &jobs, owner, at);
+        let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), at);
+        if plan.create.is_some() || !plan.trim.is_empty() {
+            self.writer.confirm(&*cron).await?;
+        }
+        let started = match &plan.create {
+            Some((job, due)) => {
+                self.start(key, &cron, job, *due, &plan.replace, &mut plan.status)
+                    .await
+            }
+            None => Ok(()),
+        };
+        plan.status.active.take_if(|active| active.is_empty());
+        if cron.status.as_ref() != Some(&plan.status) {
+            let write = |live: &mut CronJob| {
+                let current = live.status == cron.status;
+                live.status = Some(plan.status.clone());
+                current
+            };
+            let written = self.writer.amend_status_if(&*cron, write).await?;
+            self.own.1.wrote(key, version_of(&written));
+        }
         for (warning, reason, note) in plan.notes {
             self.recorder.about(&*cron, "", warning, reason, note);
         }
-        for job in &plan.delete {
-            let how = Delete {
-                dependents: Some(PropagationPolicy::Background),
-                ..Default::default()
-            };
-            let version = self.writer.delete(&**job, how).await?;
-            self.own.0.wrote(key, version);
-            self.own
-                .0
-                .deleted(key, job.metadata.uid.as_deref().unwrap_or(""));
-            self.recorder.normal(
-                &*cron,
-                "SuccessfulDelete",
-                format!("Deleted job {}", job.name_any()),
-            );
-            if let Some(active) = &mut plan.status.active {
-                active.retain(|a| a.uid != job.metadata.uid);
-            }
+        // Only now: until the status records a run, its Job is what keeps it from running again.
+        for job in &plan.trim {
+            self.delete(key, &cron, job).await?;
         }
-        if let Some((job, due)) = plan.create {
-            match self.writer.create(&job).await {
-                Ok(made) => {
-                    self.own.0.wrote(key, version_of(&made));
-                    self.recorder.normal(
-                        &*cron,
-                        "SuccessfulCreate",
-                        format!("Created job {}", made.name_any()),
-                    );
-                    plan::note(&mut plan.status, &made, due);
-                }
-                // Made before this loop was cut short, or by another: this time is dealt with.
-                Err(e) if e.has_code(409) => {
-                    let there: Option<Job> = self
-                        .writer
-                        .get(Some(&key.namespace), &job.name_any())
-                        .await?;
-                    if let Some(job) = there {
-                        plan::note(&mut plan.status, &job, due);
-                    }
-                }
-                Err(e) if e.is_namespace_ending() => return Ok(Next::Done),
-                Err(e) => {
-                    self.recorder.warning(
-                        &*cron,
-                        "FailedCreate",
-                        format!("Error creating job: {}", e.message()),
-                    );
-                    return Err(e);
-                }
-            }
-        }
-        if plan.status.active.as_ref().is_some_and(Vec::is_empty) {
-            plan.status.active = None;
-        }
-        if cron.status.as_ref() != Some(&plan.status) {
-            let written = self
-                .writer
-                .amend_status(&*cron, |c| c.status = Some(plan.status.clone()));
-            self.own.1.wrote(key, version_of(&written.await?));
-        }
+        started?;
         Ok(match plan.again.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait),
             None => Next::Done,
         })
     }
+}
+
+impl CronJobs {
+    /// Returns the Jobs that `cron` controls or lists as active.
+    async fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Result<Vec<Arc<Job>>> {
+        let mut jobs = claims::dependents(&self.jobs, cron);
+        jobs.retain(|j| is_controlled(j, cron));
+        self.own
+            .0
+            .without_deleted(key, &mut jobs, |j| j.metadata.uid.as_deref().unwrap_or(""));
+        for listed in cron.status.iter().flat_map(|s| s.active.iter().flatten()) {
+            let name = listed.name.as_deref().unwrap_or("");
+            if !name.is_empty() && jobs.iter().all(|j| j.metadata.uid != listed.uid) {
+                let live: Option<Job> = self.writer.get(Some(&key.namespace), name).await?;
+                jobs.extend(live.filter(|j| j.metadata.uid == listed.uid).map(Arc::new));
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// Deletes the Jobs of `replace`, creates `job`, and records both in `status`.
+    async fn start(
+        &self,
+        key: &ObjectKey,
+        cron: &CronJob,
+        job: &Job,
+        due: Timestamp,
+        replace: &[Arc<Job>],
+        status: &mut CronJobStatus,
+    ) -> Result<()> {
+        for old in replace {
+            self.delete(key, cron, old).await?;
+            if let Some(active) = &mut status.active {
+                active.retain(|a| a.uid != old.metadata.uid);
+            }
+        }
+        let created = match self.writer.create(job).await {
+            Ok(created) => {
+                let note = format!("Created job {}", created.name_any());
+                self.recorder.normal(cron, "SuccessfulCreate", note);
+                Some(created)
+            }
+            // An earlier attempt created it, unless the name is another's.
+            Err(e) if e.has_code(409) => {
+                let live = self
+                    .writer
+                    .get::<Job>(Some(&key.namespace), &job.name_any())
+                    .await?;
+                Some(live.ok_or(e)?).filter(|j| is_controlled(j, cron))
+            }
+            Err(e) if e.is_namespace_ending() => None,
+            Err(e) => {
+                let note = format!("Error creating job: {}", e.message());
+                self.recorder.warning(cron, "FailedCreate", note);
+                return Err(e);
+            }
+        };
+        if let Some(job) = created {
+            self.own.0.wrote(key, version_of(&job));
+            plan::note(status, &job, due);
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, key: &ObjectKey, cron: &CronJob, job: &Job) -> Result<()> {
+        let how = Delete {
+            dependents: Some(PropagationPolicy::Background),
+            ..Default::default()
+        };
+        let version = self.writer.delete(job, how).await.inspect_err(|e| {
+            self.recorder.warning(
+                cron,
+                "FailedDelete",
+                format!("Error deleting job: {}", e.message()),
+            );
+        })?;
+        self.own.0.wrote(key, version);
+        self.own
+            .0
+            .deleted(key, job.metadata.uid.as_deref().unwrap_or(""));
+        self.recorder.normal(
+            cron,
+            "SuccessfulDelete",
+            format!("Deleted job {}", job.name_any()),
+        );
+        Ok(())
+    }
+}
+
+fn is_controlled(job: &Job, cron: &CronJob) -> bool {
+    controller_of(job).is_some_and(|c| Some(&c.uid) == cron.metadata.uid.as_ref())
 }

@@ -1,6 +1,6 @@
 //! What a CronJob's turn comes to: no clock, no client.
 
-use super::schedule::Schedule;
+use super::schedule::{MAX_MISSED, latest, upcoming};
 use crate::{
     conditions,
     job::is_finished,
@@ -15,13 +15,20 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::ResourceExt;
+use luthier_apimachinery::cron::{Schedule, time_zone};
+use luthier_kube::controller_of;
 use std::sync::Arc;
+
+/// The annotation that holds the time for which a Job was created.
+const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// What to do.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// Jobs that give way to the next one, or are beyond the history's limits.
-    pub(crate) delete: Vec<Arc<Job>>,
+    /// Active Jobs that give way to the next one.
+    pub(crate) replace: Vec<Arc<Job>>,
+    /// Finished Jobs beyond the history's limits.
+    pub(crate) trim: Vec<Arc<Job>>,
     /// The Job whose time has come, and that time.
     pub(crate) create: Option<(Job, Timestamp)>,
     pub(crate) status: CronJobStatus,
@@ -31,7 +38,7 @@ pub(crate) struct Plan {
     pub(crate) again: Option<Timestamp>,
 }
 
-/// Decides for a CronJob and the Jobs it controls.
+/// Decides for a CronJob. `jobs` are those that it controls or lists as active.
 pub(crate) fn plan(
     cron: &CronJob,
     jobs: &[Arc<Job>],
@@ -39,24 +46,32 @@ pub(crate) fn plan(
     at: Timestamp,
 ) -> Plan {
     let spec = &cron.spec;
-    let mut out = Plan {
-        status: look(cron, jobs),
-        ..Default::default()
-    };
-    trim(cron, jobs, &mut out.delete);
-    if cron.metadata.deletion_timestamp.is_some() || spec.suspend == Some(true) {
+    let mut out = Plan::default();
+    observe(cron, jobs, &mut out);
+    if cron.metadata.deletion_timestamp.is_some() {
         return out;
     }
-    let zone = match spec.time_zone.as_deref().map(TimeZone::get) {
-        None => TimeZone::UTC,
-        Some(Ok(zone)) => zone,
-        Some(Err(e)) => {
-            out.notes
-                .push((true, "UnknownTimeZone", format!("invalid timeZone: {e}")));
+    trim(cron, jobs, &mut out.trim);
+    let zone_name = spec.time_zone.as_deref().unwrap_or("");
+    let zone = match time_zone(zone_name) {
+        Ok(zone) => zone,
+        Err(e) => {
+            let note = format!("invalid timeZone: {zone_name:?}: {e}");
+            out.notes.push((true, "UnknownTimeZone", note));
             return out;
         }
     };
-    let schedule = match Schedule::parse(&spec.schedule) {
+    if spec.suspend == Some(true) {
+        return out;
+    }
+    if spec.schedule.contains("TZ") {
+        let note = format!(
+            "CRON_TZ or TZ used in schedule {:?} is not officially supported",
+            spec.schedule
+        );
+        out.notes.push((true, "UnsupportedSchedule", note));
+    }
+    let schedule = match spec.schedule.parse::<Schedule>() {
         Ok(s) => s,
         Err(e) => {
             let note = format!("unparseable schedule: {:?} : {e}", spec.schedule);
@@ -64,77 +79,109 @@ pub(crate) fn plan(
             return out;
         }
     };
-    out.again = schedule.next(at, &zone);
-    let last = out
-        .status
-        .last_schedule_time
-        .as_ref()
-        .or(cron.metadata.creation_timestamp.as_ref());
-    let last = last.map_or(at, |t| t.0);
-    let oldest = spec.starting_deadline_seconds.map(|s| plus(at, -s));
-    let Some((due, missed)) = due(&schedule, &zone, last.max(oldest.unwrap_or(last)), at) else {
+    let last = out.status.last_schedule_time.as_ref();
+    let last = last
+        .or(cron.metadata.creation_timestamp.as_ref())
+        .map_or(at, |t| t.0);
+    out.again = upcoming(&schedule, &zone, last, at);
+    let oldest = spec
+        .starting_deadline_seconds
+        .map_or(last, |s| plus(at, -s).max(last));
+    let Some((due, missed)) = latest(&schedule, &zone, last, oldest, at) else {
         return out;
     };
-    if missed > 100 {
+    if missed > MAX_MISSED {
         let note = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
         out.notes.push((true, "TooManyMissedTimes", note.into()));
     }
-    let running = out.status.active.as_ref().is_some_and(|a| !a.is_empty());
+    let new = job(cron, due, &zone, owner);
+    // Names have a resolution of one minute, so a shorter `@every` finds its name taken.
+    if jobs.iter().any(|j| j.metadata.name == new.metadata.name) {
+        return out;
+    }
+    // Jobs made by hand from the template are owned too, but are not active.
+    let active: Vec<_> = jobs
+        .iter()
+        .filter(|j| is_listed(&out.status, j))
+        .cloned()
+        .collect();
     match spec.concurrency_policy.as_deref() {
-        Some("Forbid") if running => {
+        Some("Forbid") if !active.is_empty() => {
             let note = "Not starting job because prior execution is running and concurrency policy is Forbid";
             out.notes.push((false, "JobAlreadyActive", note.into()));
             return out;
         }
-        Some("Replace") if running => out
-            .delete
-            .extend(jobs.iter().filter(|j| !is_finished(j)).cloned()),
+        Some("Replace") => out.replace = active,
         _ => {}
     }
-    out.create = Some((job(cron, due, &zone, owner), due));
+    out.create = Some((new, due));
     out
 }
 
-/// The last time that has come since `since`, and how many have.
-fn due(
-    schedule: &Schedule,
-    zone: &TimeZone,
-    since: Timestamp,
-    at: Timestamp,
-) -> Option<(Timestamp, i64)> {
-    let first = schedule.next(since, zone).filter(|t| *t <= at)?;
-    let second = schedule.next(first, zone).filter(|t| *t <= at);
-    let Some(second) = second else {
-        return Some((first, 1));
-    };
-    // After a long pause most missed times are leapt over, two of their distances short of now.
-    let distance = (second.as_second() - first.as_second()).max(1);
-    let missed = (at.as_second() - first.as_second()) / distance + 1;
-    let mut last = first;
-    let mut next = schedule.next(plus(first, (missed - 2).max(0) * distance - 1), zone);
-    while let Some(t) = next.filter(|t| *t <= at) {
-        last = last.max(t);
-        next = schedule.next(t, zone);
+/// Brings the status up to date with the Jobs.
+fn observe(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Plan) {
+    let mut status = cron.status.clone().unwrap_or_default();
+    let recorded = status.last_schedule_time.as_ref().map(|t| t.0);
+    if let Some(active) = &mut status.active {
+        active.retain(|listed| {
+            let name = listed.name.as_deref().unwrap_or("");
+            let (reason, note) = match jobs.iter().find(|j| j.metadata.uid == listed.uid) {
+                Some(job) if !is_finished(job) => return true,
+                Some(job) => {
+                    let end = if succeeded(job) { "Complete" } else { "Failed" };
+                    (
+                        "SawCompletedJob",
+                        format!("Saw completed job: {name}, condition: {end}"),
+                    )
+                }
+                None => ("MissingJob", format!("Active job went missing: {name}")),
+            };
+            out.notes.push((false, reason, note));
+            false
+        });
     }
-    Some((last, missed))
+    for job in jobs {
+        if let Some(due) = scheduled_for(cron, job).filter(|due| Some(*due) > recorded) {
+            // It was created, but the response or the status update after it was lost.
+            note(&mut status, job, due);
+        } else if !is_finished(job)
+            && !is_listed(&status, job)
+            && job.metadata.deletion_timestamp.is_none()
+        {
+            let note = format!(
+                "Saw a job that the controller did not create or forgot: {}",
+                job.name_any()
+            );
+            out.notes.push((true, "UnexpectedJob", note));
+        }
+        if succeeded(job) {
+            let end = job.status.as_ref().and_then(|s| s.completion_time.clone());
+            status.last_successful_time = status.last_successful_time.max(end);
+        }
+    }
+    out.status = status;
 }
 
-/// The status by what the Jobs say.
-fn look(cron: &CronJob, jobs: &[Arc<Job>]) -> CronJobStatus {
-    let mut status = cron.status.clone().unwrap_or_default();
-    let active = jobs.iter().filter(|j| !is_finished(j));
-    let active: Vec<ObjectReference> = active.map(|j| reference(j)).collect();
-    status.active = (!active.is_empty()).then_some(active);
-    let ends = jobs.iter().filter(|j| succeeded(j));
-    let last = ends
-        .filter_map(|j| j.status.as_ref()?.completion_time.clone())
-        .max();
-    status.last_successful_time = status.last_successful_time.into_iter().chain(last).max();
+fn is_listed(status: &CronJobStatus, job: &Job) -> bool {
     status
+        .active
+        .iter()
+        .flatten()
+        .any(|a| a.uid == job.metadata.uid)
+}
+
+/// Returns the time for which this controller created `job`, if it did.
+fn scheduled_for(cron: &CronJob, job: &Job) -> Option<Timestamp> {
+    let due = job.annotations().get(SCHEDULED)?.parse().ok()?;
+    (job.name_any() == job_name(cron, due)).then_some(due)
+}
+
+fn job_name(cron: &CronJob, due: Timestamp) -> String {
+    format!("{}-{}", cron.name_any(), due.as_second().div_euclid(60))
 }
 
 /// How a status names a Job that runs.
-pub(crate) fn reference(job: &Job) -> ObjectReference {
+fn reference(job: &Job) -> ObjectReference {
     ObjectReference {
         api_version: Some("batch/v1".into()),
         kind: Some("Job".into()),
@@ -169,14 +216,13 @@ fn trim(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Vec<Arc<Job>>) {
         let ended = jobs
             .iter()
             .filter(|j| is_finished(j) && succeeded(j) == well);
+        let owned = |j: &Job| controller_of(j).map(|c| &c.uid) == cron.metadata.uid.as_ref();
         let mut ended: Vec<_> = ended
-            .filter(|j| j.metadata.deletion_timestamp.is_none())
+            .filter(|j| j.metadata.deletion_timestamp.is_none() && owned(j))
             .collect();
         ended.sort_by_cached_key(|j| {
-            (
-                j.status.as_ref().and_then(|s| s.start_time.clone()),
-                j.name_any(),
-            )
+            let started = j.status.as_ref().and_then(|s| s.start_time.clone());
+            (started.is_none(), started, j.name_any())
         });
         out.extend(
             ended[..ended.len().saturating_sub(limit)]
@@ -199,17 +245,10 @@ fn job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -
         .strip_suffix("+00:00")
         .map(|t| format!("{t}Z"))
         .unwrap_or(local);
-    notes.insert(
-        "batch.kubernetes.io/cronjob-scheduled-timestamp".into(),
-        local,
-    );
+    notes.insert(SCHEDULED.into(), local);
     Job {
         metadata: ObjectMeta {
-            name: Some(format!(
-                "{}-{}",
-                cron.name_any(),
-                due.as_second().div_euclid(60)
-            )),
+            name: Some(job_name(cron, due)),
             namespace: cron.namespace(),
             labels: meta.labels,
             annotations: Some(notes),
@@ -223,11 +262,10 @@ fn job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -
 
 /// Notes in the status that a Job was made.
 pub(crate) fn note(status: &mut CronJobStatus, job: &Job, due: Timestamp) {
-    let active = status.active.get_or_insert_default();
-    if !active.iter().any(|a| a.uid == job.metadata.uid) {
-        active.push(reference(job));
+    if !is_finished(job) && !is_listed(status, job) {
+        status.active.get_or_insert_default().push(reference(job));
     }
-    status.last_schedule_time = Some(stamp(due));
+    status.last_schedule_time = status.last_schedule_time.take().max(Some(stamp(due)));
 }
 
 #[cfg(test)]
@@ -274,6 +312,7 @@ mod tests {
             ..Default::default()
         };
         j.metadata.name = Some(name.into());
+        j.metadata.uid = Some(name.into());
         Arc::new(j)
     }
 
@@ -310,16 +349,13 @@ mod tests {
     fn the_policy_decides_about_a_job_that_still_runs() {
         let running = [ran("a", "09:45:00", None)];
         let p = |policy| {
-            plan(
-                &cron(policy),
-                &running,
-                OwnerReference::default(),
-                time("10:00:01"),
-            )
+            let mut cron = cron(policy);
+            cron.status.get_or_insert_default().active = Some(vec![reference(&running[0])]);
+            plan(&cron, &running, OwnerReference::default(), time("10:00:01"))
         };
-        assert!(p("Allow").create.is_some() && p("Allow").delete.is_empty());
+        assert!(p("Allow").create.is_some() && p("Allow").replace.is_empty());
         assert!(p("Forbid").create.is_none());
-        assert!(p("Replace").create.is_some() && p("Replace").delete.len() == 1);
+        assert!(p("Replace").create.is_some() && p("Replace").replace.len() == 1);
     }
 
     #[test]
@@ -335,9 +371,34 @@ mod tests {
             OwnerReference::default(),
             time("09:50:00"),
         );
-        let gone: Vec<_> = p.delete.iter().map(|j| j.name_any()).collect();
+        let gone: Vec<_> = p.trim.iter().map(|j| j.name_any()).collect();
         assert_eq!(gone, ["a"]);
         assert_eq!(p.status.last_successful_time, Some(Time(time("09:40:00"))));
         assert_eq!(p.status.active, None);
+    }
+
+    #[test]
+    fn job_made_by_hand_is_neither_replaced_nor_waited_for() {
+        let jobs = [ran("by-hand", "09:45:00", None)];
+        for policy in ["Forbid", "Replace"] {
+            let p = plan(
+                &cron(policy),
+                &jobs,
+                OwnerReference::default(),
+                time("10:00:01"),
+            );
+            assert!(p.create.is_some() && p.replace.is_empty(), "{policy}");
+            assert_eq!(p.status.active, None);
+        }
+    }
+
+    #[test]
+    fn job_whose_status_update_was_lost_becomes_active() {
+        let (cron, due) = (cron("Forbid"), time("10:00:00"));
+        let lost = Arc::new(job(&cron, due, &TimeZone::UTC, OwnerReference::default()));
+        let p = plan(&cron, &[lost], OwnerReference::default(), time("11:00:01"));
+        assert!(p.create.is_none());
+        assert_eq!(p.status.last_schedule_time, Some(Time(due)));
+        assert_eq!(p.status.active.unwrap().len(), 1);
     }
 }

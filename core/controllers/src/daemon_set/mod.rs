@@ -9,9 +9,10 @@ use crate::{
     history::History,
     own_writes::OwnWrites,
     pod_control::{BURST, Parent, PodControl},
+    pod_facts::phase,
     stateful_set::REVISION,
     template,
-    time::{now, until},
+    time::{now, plus, until},
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -26,7 +27,7 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::HashMap;
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -44,8 +45,16 @@ pub(crate) struct DaemonSets {
     writer: Writer,
     recorder: Recorder,
     own: OwnWrites<ObjectKey>,
-    /// How often pods of a set failed on a node, and until when the next one is left there.
-    failures: Mutex<HashMap<(ObjectKey, String), (u32, Timestamp)>>,
+    failures: Mutex<HashMap<ObjectKey, Failures>>,
+}
+
+/// The backoff for replacing the failed pods of one generation of a set.
+#[derive(Debug, Default)]
+struct Failures {
+    /// The set's uid and generation.
+    spec: (Option<String>, Option<i64>),
+    /// How often pods failed on a node, and until when the next one is left there.
+    by_node: BTreeMap<String, (u32, Timestamp)>,
 }
 
 impl DaemonSets {
@@ -72,25 +81,28 @@ impl DaemonSets {
     /// Whether a failed pod on this node may be replaced now; if not, from when on.
     fn may_replace(
         &self,
-        key: &ObjectKey,
+        set: &DaemonSet,
         node: &str,
         at: Timestamp,
     ) -> std::result::Result<(), Timestamp> {
         let mut all = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        let (count, until) = all
-            .entry((key.clone(), node.to_owned()))
+        let failures = all.entry(key_of(set)).or_default();
+        let spec = (set.uid(), set.metadata.generation);
+        // A new spec begins anew, and so does a node that ran well for twice the longest wait.
+        let same = failures.spec == spec;
+        failures
+            .by_node
+            .retain(|_, (_, until)| same && plus(*until, 2 * LONGEST) >= at);
+        failures.spec = spec;
+        let (count, until) = failures
+            .by_node
+            .entry(node.to_owned())
             .or_insert((0, Timestamp::MIN));
         if *until > at {
             return Err(*until);
         }
         let wait = (1i64 << (*count).min(10)).min(LONGEST);
-        // Whoever ran well for twice the longest wait begins anew.
-        *count = if crate::time::plus(*until, 2 * LONGEST) < at {
-            1
-        } else {
-            *count + 1
-        };
-        *until = crate::time::plus(at, wait);
+        (*count, *until) = (count.saturating_add(1), plus(at, wait));
         Ok(())
     }
 }
@@ -118,7 +130,8 @@ impl ControlLoop for DaemonSets {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.sets);
+        s.objects(&self.sets)
+            .owned::<DaemonSet, _>(self.history.cache());
         let sets = self.sets.clone();
         s.watch(&**self.pods.cache(), move |pod: &Pod| {
             claims::parents(pod, &sets, |s| claims::selector(&s.spec.as_ref()?.selector))
@@ -144,7 +157,7 @@ impl ControlLoop for DaemonSets {
             self.failures
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .retain(|(k, _), _| k != key);
+                .remove(key);
             return Ok(Next::Done);
         };
         let Some((spec, selector)) = set
@@ -163,15 +176,24 @@ impl ControlLoop for DaemonSets {
             owner: owned_by(&*set),
             selector: &selector,
         };
-        self.pods.settled(&parent).await?;
+        self.pods.catch_up(&parent).await?;
         let pods = self.pods.claim(&parent, |_| true).await?;
         let revisions = self.history.of(&parent, &spec.template, &self.own).await?;
-        let hash = self.history.hash_of(&revisions.present)?;
+        let hash = self.history.hash_of(&revisions.present);
         let at = now(&cx.env);
         let mut plan = plan::plan(&set, &self.nodes.list(), &pods, hash, at);
 
         for (node, pod) in std::mem::take(&mut plan.over) {
-            match self.may_replace(key, &node, at) {
+            if phase(&pod) == "Succeeded" {
+                let note = format!(
+                    "Found succeeded daemon pod {} on node {node}, will try to delete it",
+                    key_of(&*pod)
+                );
+                self.recorder.normal(&*set, "SucceededDaemonPod", note);
+                plan.delete.push(pod);
+                continue;
+            }
+            match self.may_replace(&set, &node, at) {
                 Ok(()) => {
                     let note = format!(
                         "Found failed daemon pod {} on node {node}, will try to kill it",
@@ -184,24 +206,27 @@ impl ControlLoop for DaemonSets {
             }
         }
         plan.delete.truncate(BURST);
-        self.pods.delete(&parent, &plan.delete).await?;
+        if !plan.delete.is_empty() || !plan.create.is_empty() {
+            self.writer.confirm(&*set).await?;
+        }
+        let deleted = self.pods.delete(&parent, &plan.delete).await;
         let nodes = plan.create.iter().take(BURST);
         let new = nodes.map(|n| pod(&set, n, hash, &parent)).collect();
-        let (_, made) = self.pods.create(&parent, new).await;
+        let (_, made) = self.pods.create(&cx.env, &parent, new).await;
         if set.status.as_ref() != Some(&plan.status) {
             let written = self
                 .writer
                 .amend_status(&*set, |s| s.status = Some(plan.status.clone()));
             self.own.wrote(key, version_of(&written.await?));
         }
-        made?;
+        deleted.and(made)?;
         let live: BTreeSet<&str> = pods
             .iter()
             .filter_map(|p| p.labels().get(REVISION))
             .map(String::as_str)
             .collect();
         self.history
-            .trim(&revisions.past, &live, spec.revision_history_limit)
+            .trim::<DaemonSet>(&revisions.past, &live, spec.revision_history_limit)
             .await?;
         Ok(match plan.again.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait.max(Duration::from_millis(10))),

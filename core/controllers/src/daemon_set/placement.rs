@@ -38,7 +38,15 @@ pub(crate) fn tolerate(spec: &mut PodSpec) {
             effect: Some(effect.into()),
             ..Default::default()
         };
-        if !all.contains(&new) {
+        // One of the template with `tolerationSeconds` would have the daemon evicted.
+        let same = |t: &&mut Toleration| {
+            (&t.key, &t.operator, &t.effect) == (&new.key, &new.operator, &new.effect)
+        };
+        let mut found = false;
+        for toleration in all.iter_mut().filter(same) {
+            (*toleration, found) = (new.clone(), true);
+        }
+        if !found {
             all.push(new);
         }
     }
@@ -225,5 +233,15 @@ mod tests {
         assert_eq!(target(&pod), Some("a"));
         bind(&mut spec, "b");
         assert_eq!(wants(&spec, &node(&[], None)), Wants::No);
+    }
+
+    #[test]
+    fn daemon_toleration_replaces_a_time_limited_one() {
+        let mut expected = PodSpec::default();
+        tolerate(&mut expected);
+        let mut spec = expected.clone();
+        spec.tolerations.as_mut().unwrap()[0].toleration_seconds = Some(60);
+        tolerate(&mut spec);
+        assert_eq!(spec, expected);
     }
 }

@@ -52,6 +52,7 @@ fn limits(set: &DaemonSet, desired: usize) -> Option<Limits> {
         rules.and_then(|r| r.max_unavailable.as_ref()),
         i32::from(surge == 0),
     );
+    let unavailable = unavailable.max(usize::from(surge == 0));
     Some(Limits { surge, unavailable })
 }
 
@@ -62,6 +63,8 @@ struct Here<'a> {
     new: Vec<&'a Arc<Pod>>,
     old: Vec<&'a Arc<Pod>>,
     ending: usize,
+    /// Those of `ending` that are over and not deleted yet.
+    over: usize,
 }
 
 /// Decides for a set, all nodes and all pods it controls. `hash` is that of the present revision.
@@ -80,10 +83,11 @@ pub(crate) fn plan(
     tolerate(&mut template);
     let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
     for pod in pods {
-        by_node
-            .entry(target(pod).unwrap_or(""))
-            .or_default()
-            .push(pod);
+        // A pod that is over and deleted runs nothing, even if a finalizer keeps it.
+        let gone = is_over(pod) && pod.metadata.deletion_timestamp.is_some();
+        if let Some(node) = target(pod).filter(|_| !gone) {
+            by_node.entry(node).or_default().push(pod);
+        }
     }
     let mut out = Plan {
         again: pods
@@ -104,15 +108,10 @@ pub(crate) fn plan(
             new: vec![],
             old: vec![],
             ending: 0,
+            over: 0,
         };
         let mut own = by_node.remove(name).unwrap_or_default();
-        own.sort_by_key(|p| {
-            (
-                node(p).is_none(),
-                p.metadata.creation_timestamp.clone(),
-                p.name_any(),
-            )
-        });
+        own.sort_by_key(|p| seniority(p));
         for pod in &own {
             if pod.metadata.deletion_timestamp.is_some() {
                 here.ending += 1;
@@ -121,6 +120,7 @@ pub(crate) fn plan(
             } else if is_over(pod) {
                 out.over.push((name.to_owned(), (*pod).clone()));
                 here.ending += 1;
+                here.over += 1;
             } else if is_new(pod) {
                 here.new.push(pod);
             } else {
@@ -147,17 +147,18 @@ pub(crate) fn plan(
     let limits = limits(set, desired);
     let surges = limits.as_ref().is_some_and(|l| l.surge > 0);
     for here in &mut all {
-        let pairs = surges && !here.new.is_empty() && !here.old.is_empty();
         // One pod a node; a second one only while it takes over.
-        let extra = here.new.iter().skip(1).chain(
-            here.old
-                .iter()
-                .skip(usize::from(pairs || here.new.is_empty())),
-        );
-        out.delete.extend(extra.map(|p| (*p).clone()));
-        here.new.truncate(1);
-        here.old.truncate(usize::from(pairs || here.new.is_empty()));
-        if pairs && (!is_ready(here.old[0]) || works(here.new[0])) {
+        for pods in [&mut here.new, &mut here.old] {
+            out.delete.extend(pods.drain(pods.len().min(1)..).cloned());
+        }
+        let pairs = !here.new.is_empty() && !here.old.is_empty();
+        if pairs && !surges {
+            let junior = match seniority(here.new[0]) < seniority(here.old[0]) {
+                true => &mut here.old,
+                false => &mut here.new,
+            };
+            out.delete.extend(junior.pop().cloned());
+        } else if pairs && (!is_ready(here.old[0]) || works(here.new[0])) {
             out.delete.push(here.old[0].clone());
         }
         let empty = here.new.is_empty() && here.old.is_empty();
@@ -167,10 +168,9 @@ pub(crate) fn plan(
     }
     if out.create.is_empty()
         && out.delete.is_empty()
-        && out.over.is_empty()
         && let Some(limits) = limits
     {
-        roll(&all, &limits, &mut out, works);
+        roll(&all, &limits, desired, &mut out, works);
     }
     let old = set.status.as_ref();
     let s = &mut out.status;
@@ -180,6 +180,12 @@ pub(crate) fn plan(
     s.collision_count = old.and_then(|o| o.collision_count);
     s.conditions = old.and_then(|o| o.conditions.clone());
     out
+}
+
+/// Orders the pods of one node: bound before unbound, then the older first.
+fn seniority(pod: &Pod) -> (bool, Option<Timestamp>, String) {
+    let created = pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
+    (node(pod).is_none(), created, pod.name_any())
 }
 
 fn count(
@@ -208,21 +214,37 @@ fn count(
 }
 
 /// Replaces old pods: those that do not work at once, others as far as the limits allow.
-fn roll(all: &[Here<'_>], limits: &Limits, out: &mut Plan, works: impl Fn(&Pod) -> bool) {
+fn roll(
+    all: &[Here<'_>],
+    limits: &Limits,
+    desired: usize,
+    out: &mut Plan,
+    works: impl Fn(&Pod) -> bool,
+) {
     let wanted = || all.iter().filter(|h| h.wants != Wants::No);
     if limits.surge > 0 {
-        let busy = wanted()
-            .filter(|h| !h.old.is_empty() && !h.new.is_empty())
-            .count();
-        let mut room = limits.surge.saturating_sub(busy);
-        for here in
-            wanted().filter(|h| h.wants == Wants::Yes && h.new.is_empty() && !h.old.is_empty())
-        {
-            if !works(here.old[0]) {
+        let outdated = || wanted().filter(|h| !h.old.is_empty());
+        let surging = |h: &&Here<'_>| !h.new.is_empty() || h.over > 0;
+        let mut room = limits
+            .surge
+            .saturating_sub(outdated().filter(surging).count());
+        let serving =
+            wanted().filter(|h| h.old.first().or(h.new.first()).is_some_and(|p| works(p)));
+        let mut spare = serving.count().saturating_sub(desired);
+        for here in outdated().filter(|h| !surging(h)) {
+            // A node that takes no new pod loses its old one when the others can do without it.
+            let replaced = here.wants == Wants::Yes;
+            let budget = if replaced { &mut room } else { &mut spare };
+            if works(here.old[0]) {
+                let Some(left) = budget.checked_sub(1) else {
+                    continue;
+                };
+                *budget = left;
+            }
+            if replaced {
                 out.create.push(here.name.to_owned());
-            } else if room > 0 {
-                room -= 1;
-                out.create.push(here.name.to_owned());
+            } else {
+                out.delete.push(here.old[0].clone());
             }
         }
         return;
@@ -348,5 +370,47 @@ mod tests {
             ),
             (Some(1), Some(1), Some(2))
         );
+    }
+
+    fn failed(name: &str, node: usize, revision: &str) -> Pod {
+        let mut pod = Pod::clone(&pod(name, node, revision, false));
+        pod.status.as_mut().unwrap().phase = Some("Failed".into());
+        pod
+    }
+
+    #[test]
+    fn failed_pod_held_by_a_finalizer_is_replaced() {
+        let mut held = failed("a", 0, "new");
+        held.metadata.deletion_timestamp = Some(crate::time::stamp(at(1)));
+        assert_eq!(
+            does(&set(0, 1), 1, &[Arc::new(held)]),
+            (names(&["n0"]), vec![])
+        );
+    }
+
+    #[test]
+    fn failed_pod_uses_up_only_its_own_share_of_an_update() {
+        let pods = [Arc::new(failed("x", 0, "new")), pod("b", 1, "old", true)];
+        assert_eq!(does(&set(0, 1), 2, &pods), (vec![], vec![]));
+        assert_eq!(does(&set(0, 2), 2, &pods), (vec![], names(&["b"])));
+        let pods = [&pods[..], &[pod("a", 0, "old", true)]].concat();
+        assert_eq!(does(&set(1, 0), 2, &pods), (vec![], vec![]));
+        assert_eq!(does(&set(2, 0), 2, &pods), (names(&["n1"]), vec![]));
+    }
+
+    #[test]
+    fn older_of_two_pods_stays_without_surge() {
+        let pods = [pod("a", 0, "old", true), pod("b", 0, "new", false)];
+        assert_eq!(does(&set(0, 1), 1, &pods), (vec![], names(&["b"])));
+    }
+
+    #[test]
+    fn surge_removes_the_old_pod_of_a_node_that_takes_no_new_one() {
+        let mut nodes = nodes(2);
+        let taint = serde_json::json!({ "taints": [{ "key": "a", "effect": "NoSchedule" }] });
+        Arc::make_mut(&mut nodes[1]).spec = serde_json::from_value(taint).unwrap();
+        let pods = [pod("a", 0, "new", true), pod("b", 1, "old", true)];
+        let plan = plan(&set(1, 0), &nodes, &pods, "new", at(100));
+        assert_eq!((plan.create, plan.delete), (vec![], vec![pods[1].clone()]));
     }
 }

@@ -11,17 +11,18 @@ use crate::{
     own_writes::OwnWrites,
     pod_facts::is_over,
     time::{now, until},
-    writer::{Delete, Writer},
+    writer::{Delete, Kind, Writer},
 };
 use async_trait::async_trait;
+use futures::StreamExt;
 use k8s_openapi::api::{
     apps::v1::{Deployment, ReplicaSet},
     core::v1::Pod,
 };
 use kube::ResourceExt;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, controller_of, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, Recorder, controller_of, key_of, owned_by, version_of,
 };
 use plan::{Change, Plan, size};
 use status::{PROGRESSING, condition};
@@ -56,6 +57,27 @@ impl ControlLoop for Deployments {
                 claims::selector(&d.spec.as_ref()?.selector)
             })
         });
+        // Recreate waits for old pods to end. The status of their ReplicaSet need not report that,
+        // or may do so before the pod cache does.
+        let (deployments, sets) = (self.deployments.clone(), self.sets.clone());
+        s.stream(self.pods.subscribe().map(move |change| {
+            let ended = match change {
+                Delta::Delete(pod) => pod,
+                Delta::Upsert {
+                    old: Some(old),
+                    new,
+                } if is_over(&new)
+                    || controller_of(&*old) != controller_of(&*new)
+                    || old.metadata.uid != new.metadata.uid =>
+                {
+                    old
+                }
+                _ => return vec![],
+            };
+            let deployment = controller(&*ended, &sets).and_then(|s| controller(&*s, &deployments));
+            let waits = deployment.filter(|d| rollout::Limits::of(d).recreate);
+            waits.iter().map(|d| key_of(&**d)).collect()
+        }));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -76,15 +98,8 @@ impl ControlLoop for Deployments {
             return Ok(Next::Done);
         };
         let owner = owned_by(&*d);
-        let ending = d.metadata.deletion_timestamp.is_some();
-        let claims = claims::sort(
-            &owner.uid,
-            &selector,
-            ending,
-            self.sets.by_index("owner", &owner.uid),
-            self.sets.by_index("orphan", &key.namespace),
-        );
-        let sets = claims::settle(&self.writer, &*d, &owner, claims).await?;
+        let claims = claims::find(&self.sets, &*d, &selector, |_| true);
+        let sets = claims::settle(&self.writer, &*d, &selector, None, claims).await?;
         let template = spec.map(|s| &s.template);
         let is_old = |s: &&Arc<ReplicaSet>| {
             let theirs = s.spec.as_ref().and_then(|s| s.template.as_ref());
@@ -92,13 +107,15 @@ impl ControlLoop for Deployments {
                 .zip(template)
                 .is_none_or(|(a, b)| !revision::same(a, b))
         };
-        // That they end is told by the status of their sets.
         self.pods.ready().await;
         let old_pods = sets.iter().filter(is_old).any(|s| {
-            let pods = self
-                .pods
-                .by_index("owner", s.metadata.uid.as_deref().unwrap_or(""));
-            pods.iter().any(|p| !is_over(p))
+            // A ReplicaSet that has not seen its scale-down may still be creating pods.
+            let status = s.status.as_ref();
+            status.and_then(|s| s.observed_generation) < s.metadata.generation
+                || status.is_some_and(|s| s.replicas > 0)
+                || claims::dependents(&self.pods, &**s)
+                    .iter()
+                    .any(|p| !is_over(p))
         });
         let at = now(&cx.env);
         let plan = plan::plan(&d, sets, old_pods, owner, at);
@@ -110,6 +127,15 @@ impl ControlLoop for Deployments {
     }
 }
 
+/// Returns the controller of `child` if it is among `parents`.
+fn controller<P: Kind>(child: &impl Kind, parents: &Objects<P>) -> Option<Arc<P>> {
+    let owner = controller_of(child)?;
+    let key = ObjectKey::new(child.namespace()?, &owner.name);
+    parents
+        .get(&key)
+        .filter(|p| p.meta().uid.as_ref() == Some(&owner.uid))
+}
+
 impl Deployments {
     async fn act(
         &self,
@@ -118,6 +144,9 @@ impl Deployments {
         plan: &Plan,
         at: jiff::Timestamp,
     ) -> Result<()> {
+        if plan.create.is_some() || !plan.change.is_empty() || !plan.remove.is_empty() {
+            self.writer.confirm(d).await?;
+        }
         if let Some(set) = &plan.create {
             match self.writer.create(set).await {
                 Ok(made) => {
@@ -126,14 +155,16 @@ impl Deployments {
                         self.scaled(d, &made, 0, size(&made));
                     }
                 }
-                Err(e) => return self.not_created(d, set, e, at).await,
+                Err(e) => return self.not_created(key, d, set, e, at).await,
             }
         }
         for change in &plan.change {
             self.change(key, d, change).await?;
         }
         for set in &plan.remove {
-            self.writer.delete(&**set, Delete::default()).await?;
+            self.writer
+                .delete_unchanged(&**set, Delete::default())
+                .await?;
         }
         let revision = plan.revision.map(|n| n.to_string());
         let has = d
@@ -143,16 +174,16 @@ impl Deployments {
             .and_then(|a| a.get(revision::REVISION));
         let renumbered = revision.as_ref().is_some_and(|r| has != Some(r));
         if renumbered || d.status.as_ref() != Some(&plan.status) {
-            let written = self
-                .writer
-                .amend_status(d, |d| {
-                    d.status = Some(plan.status.clone());
-                    if let Some(r) = &revision {
-                        d.annotations_mut()
-                            .insert(revision::REVISION.to_owned(), r.clone());
-                    }
-                })
-                .await?;
+            let write = |live: &mut Deployment| {
+                let current = live.status == d.status;
+                live.status = Some(plan.status.clone());
+                if let Some(r) = &revision {
+                    live.annotations_mut()
+                        .insert(revision::REVISION.to_owned(), r.clone());
+                }
+                current
+            };
+            let written = self.writer.amend_status_if(d, write).await?;
             self.own.1.wrote(key, version_of(&written));
         }
         Ok(())
@@ -163,8 +194,12 @@ impl Deployments {
         let changed = self
             .writer
             .amend(&*change.set, |s| {
-                if size(s) != was {
-                    return false; // decided for another size
+                let cached = &change.set.metadata;
+                if size(s) != was
+                    || s.metadata.annotations != cached.annotations
+                    || s.metadata.owner_references != cached.owner_references
+                {
+                    return false; // decided for another state
                 }
                 s.metadata.annotations = Some(change.annotations.clone());
                 if let Some(spec) = &mut s.spec {
@@ -193,6 +228,7 @@ impl Deployments {
     /// The name of a new set is taken, or it was refused.
     async fn not_created(
         &self,
+        key: &ObjectKey,
         d: &Deployment,
         set: &ReplicaSet,
         e: Error,
@@ -217,15 +253,19 @@ impl Deployments {
             let mine = |t: &ReplicaSet| {
                 controller_of(t).is_some_and(|c| Some(&c.uid) == d.metadata.uid.as_ref())
             };
-            if there.as_ref().is_some_and(|t| !mine(t) || !same(t)) {
-                self.writer
-                    .amend_status(d, |d| {
-                        *d.status
-                            .get_or_insert_default()
-                            .collision_count
-                            .get_or_insert_default() += 1;
-                    })
-                    .await?;
+            let cached = self.sets.get(&key_of(set)).map_or(0, |s| version_of(&*s));
+            match there {
+                // It may be an orphan to adopt; decide once the cache has it.
+                Some(t) if version_of(&t) > cached => self.own.0.wrote(key, version_of(&t)),
+                Some(t) if !mine(&t) || !same(&t) => {
+                    let before = d.status.as_ref().and_then(|s| s.collision_count);
+                    let raised = self.writer.amend_status(d, |d| {
+                        let status = d.status.get_or_insert_default();
+                        status.collision_count = Some(before.unwrap_or(0).saturating_add(1));
+                    });
+                    self.own.1.wrote(key, version_of(&raised.await?));
+                }
+                _ => {}
             }
             return Err(e); // the next turn sees the set, or tries another name
         }

@@ -2,7 +2,7 @@
 
 use super::{
     revision::{self, DESIRED, MAX},
-    rollout::{Limits, Set, grow, shrink, spread},
+    rollout::{Limits, Set, grow, shrink, spread, total},
     status::{self, PROGRESSING, condition},
 };
 use crate::conditions;
@@ -88,16 +88,16 @@ pub(crate) fn plan(
         .any(|i| note(&sets[i], DESIRED).is_some_and(|n| n != limits.replicas));
     let rolls = !ending && !paused && !rescaled;
 
-    let next = 1
-        + (0..sets.len())
-            .filter(|i| Some(*i) != new)
-            .map(|i| revision::number(sets[i].metadata.annotations.as_ref()))
-            .max()
-            .unwrap_or(0);
+    let next = (0..sets.len())
+        .filter(|i| Some(*i) != new)
+        .map(|i| revision::number(sets[i].metadata.annotations.as_ref()))
+        .max()
+        .unwrap_or(0)
+        .saturating_add(1);
     let mut asked_new = 0;
     if rolls {
         let old: Vec<usize> = (0..sets.len()).filter(|i| Some(*i) != new).collect();
-        let others: i32 = old.iter().map(|i| sizes[*i]).sum();
+        let others = total(old.iter().map(|i| sizes[*i]));
         if limits.recreate && (others > 0 || old_pods) {
             old.iter().for_each(|i| sizes[*i] = 0);
         } else if let Some(new) = new {
@@ -145,7 +145,7 @@ pub(crate) fn plan(
     }
 
     let new_set = new.map(|i| &*sets[i]);
-    let asked = sizes.iter().sum::<i32>() + asked_new;
+    let asked = total(sizes.iter().copied().chain([asked_new]));
     plan.status = status::count(d, limits, new_set, &sets, asked, at);
     plan.revision = match new {
         Some(i) => Some(next.max(revision::number(sets[i].metadata.annotations.as_ref()))),

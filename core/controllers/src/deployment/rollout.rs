@@ -53,17 +53,18 @@ impl Limits {
 
     /// The most pods at any time.
     pub(crate) fn most(&self) -> i32 {
-        self.replicas + self.surge
+        self.replicas.saturating_add(self.surge)
     }
 
     /// The fewest available pods.
     pub(crate) fn fewest(&self) -> i32 {
-        if self.recreate {
-            0
-        } else {
-            self.replicas - self.unavailable
-        }
+        self.replicas - self.unavailable
     }
+}
+
+/// Adds numbers of pods, each of which may be as large as `i32::MAX`.
+pub(crate) fn total(numbers: impl IntoIterator<Item = i32>) -> i32 {
+    numbers.into_iter().fold(0, i32::saturating_add)
 }
 
 /// A ReplicaSet, as far as its size goes.
@@ -82,16 +83,15 @@ pub(crate) fn grow(limits: Limits, new: i32, others: i32) -> i32 {
     if limits.recreate || new > limits.replicas {
         return limits.replicas;
     }
-    let room = (limits.most() - new - others).max(0);
+    let room = (limits.most() - new).saturating_sub(others).max(0);
     new + room.min(limits.replicas - new)
 }
 
 /// Shrinks old sets, oldest first: pods that do not work at once, others as new ones become available.
 /// `sizes` are those of `old`, and are changed.
 pub(crate) fn shrink(limits: Limits, new: &Set, old: &[Set], sizes: &mut [i32]) {
-    let total: i32 = new.replicas + old.iter().map(|s| s.replicas).sum::<i32>();
-    let new_missing = new.replicas - new.available;
-    let mut most = total - limits.fewest() - new_missing;
+    let usable = total(old.iter().map(|s| s.replicas)).saturating_add(new.available);
+    let mut most = usable - limits.fewest();
     if most <= 0 {
         return;
     }
@@ -102,7 +102,7 @@ pub(crate) fn shrink(limits: Limits, new: &Set, old: &[Set], sizes: &mut [i32]) 
         sizes[*i] -= broken;
         most -= broken;
     }
-    let available = new.available + old.iter().map(|s| s.available).sum::<i32>();
+    let available = total(old.iter().chain([new]).map(|s| s.available));
     let mut spare = (available - limits.fewest()).max(0);
     for i in oldest_first {
         let go = sizes[i].min(spare);
@@ -114,7 +114,7 @@ pub(crate) fn shrink(limits: Limits, new: &Set, old: &[Set], sizes: &mut [i32]) 
 /// Shares a change of the Deployment's size among its sets in the midst of a rollout, in proportion to their sizes, and
 /// the remainder to the largest. `known` is how many pods the Deployment had, for sets without a note.
 pub(crate) fn spread(limits: Limits, sets: &[Set], known: i32) -> Vec<i32> {
-    let total: i32 = sets.iter().map(|s| s.replicas).sum();
+    let total = total(sets.iter().map(|s| s.replicas));
     let allowed = if limits.replicas > 0 {
         limits.most()
     } else {
@@ -131,10 +131,10 @@ pub(crate) fn spread(limits: Limits, sets: &[Set], known: i32) -> Vec<i32> {
     } else {
         order.sort_by_key(|i| (Reverse(sets[*i].replicas), sets[*i].created));
     }
-    let mut done = 0;
+    let mut done = 0i32;
     for i in &order {
         let set = &sets[*i];
-        let left = change - done;
+        let left = change.saturating_sub(done);
         let part = match (
             limits.replicas,
             set.most.filter(|m| *m > 0).unwrap_or(known),
@@ -151,11 +151,13 @@ pub(crate) fn spread(limits: Limits, sets: &[Set], known: i32) -> Vec<i32> {
         } else {
             part.max(left)
         };
-        sizes[*i] += part;
-        done += part;
+        sizes[*i] = sizes[*i].saturating_add(part);
+        done = done.saturating_add(part);
     }
     if let Some(first) = order.first() {
-        sizes[*first] = (sizes[*first] + change - done).max(0);
+        sizes[*first] = sizes[*first]
+            .saturating_add(change.saturating_sub(done))
+            .max(0);
     }
     sizes
 }
@@ -208,6 +210,26 @@ mod tests {
         }
         assert_eq!(spread(limits(20, 6, 5), &sets, 13), [10, 16]);
         assert_eq!(spread(limits(0, 0, 0), &sets, 13), [0, 0]);
+    }
+
+    #[test]
+    fn largest_sizes_do_not_overflow() {
+        let limits = limits(i32::MAX, i32::MAX, 0);
+        let sets = [set(i32::MAX, 0, 1), set(i32::MAX, 0, 2)];
+        assert_eq!(grow(limits, 0, i32::MAX), 0);
+        shrink(limits, &sets[0], &sets, &mut [i32::MAX; 2]);
+        assert!(
+            spread(
+                Limits {
+                    replicas: 1,
+                    ..limits
+                },
+                &sets,
+                1
+            )
+            .iter()
+            .all(|n| *n >= 0)
+        );
     }
 
     proptest! {

@@ -1,6 +1,6 @@
 //! What a Deployment says about itself, and whether it gets on.
 
-use super::rollout::Limits;
+use super::rollout::{Limits, total};
 use crate::{
     conditions,
     time::{plus, stamp},
@@ -47,7 +47,7 @@ pub(crate) fn count(
     at: Timestamp,
 ) -> DeploymentStatus {
     let old = d.status.clone().unwrap_or_default();
-    let sum = |f: fn(&ReplicaSet) -> i32| all.iter().map(|s| f(s)).sum::<i32>();
+    let sum = |f: fn(&ReplicaSet) -> i32| total(all.iter().map(|s| f(s)));
     let available = sum(|s| {
         s.status
             .as_ref()
@@ -73,7 +73,7 @@ pub(crate) fn count(
                 Some(s) if s.observed_generation.is_some() => s.terminating_replicas,
                 _ => Some(0),
             })
-            .sum(),
+            .try_fold(0i32, |sum, n| Some(sum.saturating_add(n?))),
         collision_count: old.collision_count,
         conditions: old.conditions,
     };

@@ -4,16 +4,17 @@
 //! uncounted; then the finalizer goes, and once it is gone the pod moves from the uncounted into the numbers.
 
 use super::{
+    backoff::Backoff,
     indexes::Indexes,
-    pods::{failures, finished_at, index, is_tracked},
+    manage::{Place, awaiting_replacement, manage},
+    pods::{failures, finished_at, index, is_tracked, restarts},
     policy::{Failure, enough, judge},
 };
 use crate::{
     conditions,
     pod_control::BURST,
     pod_facts::{is_active, is_ready, is_terminating, phase},
-    replica_set::ranking::{least_missed, restarts},
-    time::{plus, stamp, until},
+    time::{plus, stamp},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -24,14 +25,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-
-/// A pod to be made.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub(crate) index: Option<usize>,
-    /// Pods that failed at this index before.
-    pub(crate) failures: i32,
-}
 
 /// What to do, in this order.
 #[derive(Debug, Default)]
@@ -113,28 +106,40 @@ fn uid(pod: &Pod) -> &str {
 }
 
 /// What the pods of a Job come to.
-struct Tally<'a> {
-    spec: &'a JobSpec,
-    pods: &'a [Arc<Pod>],
-    active: Vec<Arc<Pod>>,
-    terminating: usize,
-    completions: Option<usize>,
+pub(super) struct Tally<'a> {
+    pub(super) spec: &'a JobSpec,
+    pub(super) pods: &'a [Arc<Pod>],
+    pub(super) active: Vec<Arc<Pod>>,
+    pub(super) terminating: usize,
+    pub(super) completions: Option<usize>,
     /// Succeeded indexes, if the Job has indexes.
-    done: Option<Indexes>,
+    pub(super) done: Option<Indexes>,
     /// Failed indexes, if each has a limit of its own.
-    lost: Option<Indexes>,
-    succeeded: usize,
+    pub(super) lost: Option<Indexes>,
+    pub(super) succeeded: usize,
     failed: i32,
     /// What the policy says to each pod that failed and is not counted yet.
     verdicts: BTreeMap<&'a str, Failure>,
 }
 
 impl Tally<'_> {
+    /// Whether a terminating pod is replaced only once it has ended.
+    pub(super) fn waits(&self) -> bool {
+        self.spec.pod_replacement_policy.as_deref() == Some("Failed")
+            || self.spec.pod_failure_policy.is_some()
+    }
+
     /// Whether a pod has failed, or will: one that is being deleted counts at once unless the Job waits for its end.
     fn has_failed(&self, pod: &Pod) -> bool {
-        let waits = self.spec.pod_replacement_policy.as_deref() == Some("Failed");
         phase(pod) == "Failed"
-            || (!waits && pod.metadata.deletion_timestamp.is_some() && phase(pod) != "Succeeded")
+            || (!self.waits()
+                && pod.metadata.deletion_timestamp.is_some()
+                && phase(pod) != "Succeeded")
+    }
+
+    /// Like `has_failed`, but not for a pod that this controller dropped, for instance on suspension.
+    pub(super) fn failed_by_itself(&self, pod: &Pod) -> bool {
+        self.has_failed(pod) && (is_tracked(pod) || pod.metadata.deletion_timestamp.is_none())
     }
 
     fn counts(&self, pod: &Pod) -> bool {
@@ -142,8 +147,9 @@ impl Tally<'_> {
     }
 }
 
-/// Decides for a Job that has not ended. `pods` are all it controls.
-pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], at: Timestamp) -> Plan {
+/// Decides for a Job that has not ended. `pods` are all it controls. Those that ended are recorded in
+/// `backoff`.
+pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Timestamp) -> Plan {
     let Some(spec) = &job.spec else {
         return Plan::default();
     };
@@ -160,13 +166,22 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], at: Timestamp) -> Plan {
             .flatten()
             .partition(|u| held.contains(u.as_str()));
         if !gone.is_empty() {
-            *total = Some(total.unwrap_or(0) + number(gone.len()));
+            *total = Some(total.unwrap_or(0).saturating_add(number(gone.len())));
         }
         still
     };
     let mut succeeded = count(uncounted.succeeded, &mut status.succeeded);
     let mut failed = count(uncounted.failed, &mut status.failed);
     let tally = tally(spec, &status, pods, &succeeded, &failed);
+    for pod in pods {
+        if phase(pod) == "Succeeded" {
+            backoff.succeeded(finished_at(pod));
+        } else if tally.failed_by_itself(pod) {
+            backoff.failed(uid(pod), finished_at(pod));
+        }
+    }
+    // Only such a pod records how often its index failed, so it stays until it is replaced.
+    let awaiting = awaiting_replacement(&tally);
 
     let suspended = spec.suspend == Some(true);
     let ending = job.metadata.deletion_timestamp.is_some();
@@ -185,7 +200,7 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], at: Timestamp) -> Plan {
         if suspended {
             out.drop.clone_from(&tally.active);
         } else {
-            manage(&tally, &mut out, at);
+            manage(&tally, backoff, &awaiting, &mut out, at);
             let deadline = spec.active_deadline_seconds.zip(status.start_time.as_ref());
             let deadline = deadline.map(|(s, t)| plus(t.0, s));
             out.again = out.again.into_iter().chain(deadline).min();
@@ -195,7 +210,10 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], at: Timestamp) -> Plan {
 
     for pod in pods.iter().filter(|p| is_tracked(p)) {
         let (well, ill) = (phase(pod) == "Succeeded", tally.has_failed(pod));
-        if !(ending || end.is_some() || well || ill) {
+        let kept = index(pod)
+            .and_then(|i| awaiting.get(&i))
+            .is_some_and(|p| uid(p) == uid(pod));
+        if !(ending || end.is_some() || well || (ill && !kept)) {
             continue;
         }
         if succeeded.len() + failed.len() >= BURST {
@@ -271,7 +289,10 @@ fn tally<'a>(
             .filter(|_| indexed)
             .map(|_| parse(&status.failed_indexes)),
         succeeded: usize::try_from(status.succeeded.unwrap_or(0)).unwrap_or(0) + succeeded.len(),
-        failed: status.failed.unwrap_or(0) + number(failed.len()),
+        failed: status
+            .failed
+            .unwrap_or(0)
+            .saturating_add(number(failed.len())),
         verdicts: BTreeMap::new(),
     };
     for pod in pods
@@ -282,17 +303,19 @@ fn tally<'a>(
         if phase(pod) == "Succeeded" && !succeeded.contains(uid(pod)) {
             t.succeeded += 1;
             if let (Some(done), Some(i)) = (&mut t.done, index(pod)) {
-                done.0.insert(i);
+                done.insert(i);
             }
         } else if t.has_failed(pod) && !failed.contains(uid(pod)) {
             let verdict = judge(spec.pod_failure_policy.as_ref(), pod);
-            t.failed += i32::from(verdict != Failure::Ignored);
+            t.failed = t
+                .failed
+                .saturating_add(i32::from(verdict != Failure::Ignored));
             if let (Some(lost), Some(i), Some(limit)) =
                 (&mut t.lost, index(pod), spec.backoff_limit_per_index)
                 && (verdict == Failure::Index
                     || (verdict != Failure::Ignored && failures(pod) >= limit))
             {
-                lost.0.insert(i);
+                lost.insert(i);
             }
             t.verdicts.insert(uid(pod), verdict);
         }
@@ -338,8 +361,8 @@ fn end(t: &Tally<'_>, status: &JobStatus, suspended: bool, at: Timestamp) -> Opt
         .pods
         .iter()
         .filter(|p| matches!(phase(p), "Running" | "Pending"));
-    let restarted: i32 = running.map(|p| restarts(p)).map(|(a, b)| a + b).sum();
-    if t.failed > limit || (on_failure && restarted > 0 && restarted >= limit) {
+    let restarted: i64 = running.map(|p| restarts(p)).sum();
+    if t.failed > limit || (on_failure && restarted > 0 && restarted >= limit.into()) {
         return Some(End::fails(
             "BackoffLimitExceeded",
             "Job has reached the specified backoff limit",
@@ -377,127 +400,6 @@ fn end(t: &Tally<'_>, status: &JobStatus, suspended: bool, at: Timestamp) -> Opt
             "Reached expected number of succeeded pods",
         )
     })
-}
-
-/// Makes or drops pods until as many run as should.
-fn manage(t: &Tally<'_>, out: &mut Plan, at: Timestamp) {
-    let parallelism = usize::try_from(t.spec.parallelism.unwrap_or(1)).unwrap_or(0);
-    let want = match t.completions {
-        Some(n) => n.saturating_sub(t.succeeded).min(parallelism),
-        None if t.succeeded > 0 => t.active.len(),
-        None => parallelism,
-    };
-    let mut left = t.active.clone();
-    if t.done.is_some() {
-        // Two pods of one index, or one of an index that is done or too high, are one too many.
-        let mut seen = BTreeSet::new();
-        left.sort_by_key(|p| {
-            (
-                !is_ready(p),
-                p.metadata.creation_timestamp.clone(),
-                p.metadata.name.clone(),
-            )
-        });
-        let (keep, extra) = left
-            .into_iter()
-            .partition(|p| index(p).is_some_and(|i| Some(i) < t.completions && seen.insert(i)));
-        (left, out.drop) = (keep, extra);
-    }
-    let surplus = left.len().saturating_sub(want).min(BURST);
-    out.drop.extend(
-        least_missed(&left, &[], surplus, at)
-            .into_iter()
-            .take(surplus),
-    );
-    if !out.drop.is_empty() {
-        return;
-    }
-    let waits = t.spec.pod_replacement_policy.as_deref() == Some("Failed");
-    let busy = left.len() + if waits { t.terminating } else { 0 };
-    let missing = want.saturating_sub(busy).min(BURST);
-    if missing == 0 {
-        return;
-    }
-    let Some(done) = &t.done else {
-        match rest(t.pods.iter(), at, t) {
-            Some(until) => out.again = Some(until),
-            None => out.create = vec![Place::default(); missing],
-        }
-        return;
-    };
-    let here: BTreeSet<usize> = t
-        .pods
-        .iter()
-        .filter(|p| is_active(p) || (waits && is_terminating(p)))
-        .filter_map(|p| index(p))
-        .collect();
-    let is_free = |i: &usize| {
-        !here.contains(i) && !done.0.contains(i) && t.lost.as_ref().is_none_or(|l| !l.0.contains(i))
-    };
-    if t.lost.is_none() {
-        match rest(t.pods.iter(), at, t) {
-            Some(until) => out.again = Some(until),
-            None => {
-                let free = (0..t.completions.unwrap_or(0))
-                    .filter(is_free)
-                    .take(missing);
-                out.create = free
-                    .map(|i| Place {
-                        index: Some(i),
-                        failures: 0,
-                    })
-                    .collect();
-            }
-        }
-        return;
-    }
-    let mut before: BTreeMap<usize, Vec<&Arc<Pod>>> = BTreeMap::new();
-    for pod in t.pods.iter().filter(|p| t.has_failed(p)) {
-        before
-            .entry(index(pod).unwrap_or(usize::MAX))
-            .or_default()
-            .push(pod);
-    }
-    for i in (0..t.completions.unwrap_or(0)).filter(is_free) {
-        let past = before.get(&i).map_or(&[][..], Vec::as_slice);
-        match rest(past.iter().copied(), at, t) {
-            Some(until) => out.again = Some(out.again.map_or(until, |a| a.min(until))),
-            None => {
-                let counted = past
-                    .iter()
-                    .filter(|p| t.verdicts.get(uid(p)) != Some(&Failure::Ignored));
-                let failures = counted.map(|p| failures(p) + 1).max().unwrap_or(0);
-                out.create.push(Place {
-                    index: Some(i),
-                    failures,
-                });
-            }
-        }
-        if out.create.len() == missing {
-            break;
-        }
-    }
-}
-
-/// Until when no new pod is made: ten seconds after a failure, twice as long after each further one in a row, at most ten minutes.
-fn rest<'a>(
-    pods: impl Iterator<Item = &'a Arc<Pod>>,
-    at: Timestamp,
-    t: &Tally<'_>,
-) -> Option<Timestamp> {
-    let (mut fails, mut success) = (vec![], Timestamp::MIN);
-    for pod in pods {
-        if phase(pod) == "Succeeded" {
-            success = success.max(finished_at(pod));
-        } else if t.has_failed(pod) {
-            fails.push(finished_at(pod));
-        }
-    }
-    fails.retain(|f| *f > success);
-    let last = fails.iter().max()?;
-    let wait = (10i64 << (fails.len() - 1).min(10)).min(600);
-    let over = plus(*last, wait);
-    until(over, at).map(|_| over)
 }
 
 /// Says whether the Job is suspended, if that is news.

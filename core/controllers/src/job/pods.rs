@@ -1,7 +1,8 @@
 //! The pods of a Job: what marks them, and how they are made.
 
-use super::plan::Place;
+use super::manage::Place;
 use crate::{
+    pod_control::MAX_PREFIX_BYTES,
     pod_facts::{condition, phase},
     template,
     time::plus,
@@ -20,6 +21,7 @@ use kube::ResourceExt;
 pub(crate) const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
 pub(crate) fn is_tracked(pod: &Pod) -> bool {
     pod.finalizers().iter().any(|f| f == TRACKING)
@@ -30,19 +32,47 @@ pub(crate) fn index(pod: &Pod) -> Option<usize> {
     pod.annotations().get(INDEX)?.parse().ok()
 }
 
-/// How many pods failed at its index before this one.
+/// How many pods failed at its index before this one, and counted.
 pub(crate) fn failures(pod: &Pod) -> i32 {
-    let noted = pod.annotations().get(FAILURES);
-    noted.and_then(|n| n.parse().ok()).unwrap_or(0)
+    count(pod, FAILURES)
+}
+
+/// How many pods failed at its index before this one, and were ignored by the failure policy.
+pub(crate) fn ignored_failures(pod: &Pod) -> i32 {
+    count(pod, IGNORED_FAILURES)
+}
+
+fn count(pod: &Pod, annotation: &str) -> i32 {
+    let noted = pod.annotations().get(annotation);
+    noted.and_then(|n| n.parse().ok()).unwrap_or(0).max(0)
+}
+
+/// The restarts of all containers together, init containers included.
+pub(crate) fn restarts(pod: &Pod) -> i64 {
+    let lists = pod
+        .status
+        .iter()
+        .flat_map(|s| [&s.init_container_statuses, &s.container_statuses]);
+    lists
+        .flatten()
+        .flatten()
+        .map(|c| i64::from(c.restart_count))
+        .sum()
 }
 
 /// When a pod ended, as well as can be told.
 pub(crate) fn finished_at(pod: &Pod) -> Timestamp {
-    let containers = pod
-        .status
-        .as_ref()
-        .and_then(|s| s.container_statuses.as_ref());
-    let ends = containers.into_iter().flatten().map(|c| {
+    let init = pod
+        .spec
+        .iter()
+        .flat_map(|s| s.init_containers.iter().flatten());
+    let sidecars = init.filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let containers = pod.status.iter().flat_map(|s| {
+        let init = s.init_container_statuses.iter().flatten();
+        let sidecars = init.filter(|c| sidecars.clone().any(|s| s.name == c.name));
+        s.container_statuses.iter().flatten().chain(sidecars)
+    });
+    let ends = containers.map(|c| {
         let end = c
             .state
             .as_ref()?
@@ -86,13 +116,20 @@ pub(crate) fn pod(job: &Job, place: Place, owner: OwnerReference) -> Pod {
     let Some(index) = place.index else {
         return pod;
     };
-    pod.metadata.generate_name = Some(format!("{name}-{index}-"));
+    let suffix = format!("-{index}-");
+    let prefix = name.get(..MAX_PREFIX_BYTES - suffix.len()).unwrap_or(&name);
+    pod.metadata.generate_name = Some(format!("{prefix}{suffix}"));
     pod.annotations_mut()
         .insert(INDEX.into(), index.to_string());
     pod.labels_mut().insert(INDEX.into(), index.to_string());
     if spec.backoff_limit_per_index.is_some() {
         pod.annotations_mut()
             .insert(FAILURES.into(), place.failures.to_string());
+        if place.ignored_failures > 0 {
+            let ignored = place.ignored_failures.to_string();
+            pod.annotations_mut()
+                .insert(IGNORED_FAILURES.into(), ignored);
+        }
     }
     if let Some(spec) = &mut pod.spec {
         spec.hostname = Some(format!("{name}-{index}"));

@@ -82,7 +82,7 @@ pub(crate) fn enough(
         match &rule.succeeded_indexes {
             Some(text) => {
                 let wanted = Indexes::parse(text, completions);
-                let have = wanted.0.intersection(&done.0).count();
+                let have = wanted.len() + done.len() - wanted.union(done).len();
                 wanted.len() > 0 && (have == wanted.len() || count.is_some_and(|n| have >= n))
             }
             None => count.is_some_and(|n| done.len() >= n),

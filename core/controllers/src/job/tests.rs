@@ -1,5 +1,7 @@
 use super::{
-    plan::{Place, Plan, plan},
+    backoff::Backoff,
+    manage::Place,
+    plan::{Plan, plan},
     pods::{TRACKING, is_tracked, pod},
 };
 use crate::{conditions, time::at};
@@ -10,12 +12,14 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::{OwnerReference, Time},
 };
+use serde_json::{from_value, json};
 use std::sync::Arc;
 
 /// A Job, its pods, and a server that does what plans say.
 struct World {
     job: Job,
     pods: Vec<Pod>,
+    backoff: Backoff,
     made: usize,
     now: i64,
 }
@@ -29,6 +33,7 @@ impl World {
         Self {
             job,
             pods: vec![],
+            backoff: Backoff::default(),
             made: 0,
             now: 0,
         }
@@ -36,7 +41,7 @@ impl World {
 
     fn turn(&mut self) -> Plan {
         let pods: Vec<_> = self.pods.iter().cloned().map(Arc::new).collect();
-        let plan = plan(&self.job, &pods, at(self.now));
+        let plan = plan(&self.job, &pods, &mut self.backoff, at(self.now));
         let named =
             |list: &[Arc<Pod>], p: &Pod| list.iter().any(|x| x.metadata.uid == p.metadata.uid);
         for p in &mut self.pods {
@@ -152,7 +157,7 @@ fn indexes_are_filled_and_each_counts_once() {
     let places: Vec<_> = (0..3)
         .map(|i| Place {
             index: Some(i),
-            failures: 0,
+            ..Default::default()
         })
         .collect();
     assert_eq!(plan.create, places);
@@ -188,7 +193,8 @@ fn an_index_with_its_own_limit_fails_alone() {
         plan.create,
         [Place {
             index: Some(0),
-            failures: 1
+            failures: 1,
+            ignored_failures: 0,
         }]
     );
     w.ends(2, "Failed");
@@ -228,4 +234,84 @@ fn a_deadline_ends_running_pods() {
     w.turn();
     assert!(w.has("Failed"));
     assert_eq!(w.counts(), (0, 0, 1));
+}
+
+#[test]
+fn deleted_pod_delays_its_replacement_after_it_is_gone() {
+    let mut w = World::new(spec(Some(1), 1));
+    w.turn();
+    w.pods[0].metadata.deletion_timestamp = Some(Time(at(0)));
+    w.turn();
+    assert_eq!(w.turn().again, Some(at(10)));
+    assert_eq!((w.pods.len(), w.counts()), (0, (0, 0, 1)));
+}
+
+fn limited_per_index(limit: i32) -> JobSpec {
+    JobSpec {
+        completion_mode: Some("Indexed".into()),
+        backoff_limit: Some(i32::MAX),
+        backoff_limit_per_index: Some(limit),
+        ..spec(Some(1), 1)
+    }
+}
+
+#[test]
+fn deleted_pods_count_against_the_limit_of_their_index() {
+    let mut w = World::new(limited_per_index(1));
+    w.turn();
+    for _ in 0..2 {
+        w.pods[0].metadata.deletion_timestamp = Some(Time(at(w.now)));
+        w.turn();
+        w.now += 10;
+        w.turn();
+        w.turn();
+    }
+    assert!(w.has("Failed"));
+    assert_eq!((w.made, w.counts()), (2, (0, 0, 2)));
+}
+
+#[test]
+fn ignored_failure_keeps_the_count_of_its_index() {
+    let rule = json!({ "action": "Ignore", "onPodConditions": [{ "type": "DisruptionTarget" }] });
+    let mut w = World::new(JobSpec {
+        pod_failure_policy: from_value(json!({ "rules": [rule] })).unwrap(),
+        ..limited_per_index(5)
+    });
+    w.turn();
+    let marked = json!([{ "type": "DisruptionTarget", "status": "True" }]);
+    for (n, conditions, expected) in [(0, json!([]), (1, 0)), (1, marked, (1, 1))] {
+        w.pods[n].status =
+            from_value(json!({ "phase": "Failed", "conditions": conditions })).unwrap();
+        w.turn();
+        w.now += 20;
+        let place = w.turn().create[0];
+        assert_eq!((place.failures, place.ignored_failures), expected);
+    }
+}
+
+#[test]
+fn restarts_of_all_containers_add_up_to_the_backoff_limit() {
+    let mut w = World::new(JobSpec {
+        template: from_value(json!({ "spec": { "containers": [], "restartPolicy": "OnFailure" } }))
+            .unwrap(),
+        ..spec(Some(1), 1)
+    });
+    w.turn();
+    let once = json!([{ "name": "a", "restartCount": 1 }]);
+    let status =
+        json!({ "phase": "Running", "initContainerStatuses": once, "containerStatuses": once });
+    w.pods[0].status = from_value(status).unwrap();
+    w.turn();
+    assert!(w.has("FailureTarget"));
+}
+
+#[test]
+fn long_job_name_is_cut_before_the_index() {
+    let mut w = World::new(limited_per_index(0));
+    w.job.metadata.name = Some("x".repeat(60));
+    w.turn();
+    assert_eq!(
+        w.pods[0].metadata.generate_name,
+        Some("x".repeat(55) + "-0-")
+    );
 }

@@ -83,7 +83,7 @@ impl<K: Replicated> Replicas<K> {
         active: &[Arc<Pod>],
         at: jiff::Timestamp,
     ) -> Counts {
-        let all = self.pods.cache().by_index("owner", &parent.owner.uid);
+        let all = claims::dependents(self.pods.cache(), set);
         let ends = |p: &&Arc<Pod>| is_terminating(p) && claims::matches(parent.selector, &***p);
         let labels = set
             .template()
@@ -98,8 +98,10 @@ impl<K: Replicated> Replicas<K> {
             Some(c) => self.sets.by_index("owner", &c.uid),
             None => self.sets.get(&key_of(set)).into_iter().collect(),
         };
-        let uids = sets.iter().filter_map(|s| s.meta().uid.as_deref());
-        uids.flat_map(|uid| self.pods.cache().by_index("owner", uid))
+        let near = sets
+            .iter()
+            .filter(|s| s.meta().namespace == set.meta().namespace);
+        near.flat_map(|s| claims::dependents(self.pods.cache(), &**s))
             .collect()
     }
 }
@@ -138,17 +140,23 @@ impl<K: Replicated> ControlLoop for Replicas<K> {
             selector: &selector,
         };
         self.pods.settled(&parent).await?;
-        let active = self.pods.claim(&parent, is_active).await?;
+        let mut active = self.pods.claim(&parent, is_active).await?;
+        let want = usize::try_from(set.replicas()).unwrap_or(0);
         let mut trouble = Ok(());
-        if set.meta().deletion_timestamp.is_none() {
-            let want = usize::try_from(set.replicas()).unwrap_or(0);
+        if set.meta().deletion_timestamp.is_none() && active.len() != want {
+            self.pods.catch_up(&parent).await?;
+            self.writer.confirm(&*set).await?;
+            active = self.pods.claim(&parent, is_active).await?;
             trouble = if active.len() < want {
                 let missing = (want - active.len()).min(BURST);
                 let Some(template) = set.template() else {
                     return Ok(Next::Done);
                 };
                 let pod = template::pod(template, &key.namespace, &key.name, parent.owner.clone());
-                self.pods.create(&parent, vec![pod; missing]).await.1
+                self.pods
+                    .create(&cx.env, &parent, vec![pod; missing])
+                    .await
+                    .1
             } else if active.len() > want {
                 let surplus = (active.len() - want).min(BURST);
                 let out =

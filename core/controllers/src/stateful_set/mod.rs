@@ -2,11 +2,12 @@
 
 mod plan;
 mod storage;
+mod volume_claims;
 
 use crate::{
     claims,
     error::{Error, Result},
-    history::{History, template_of},
+    history::{History, Revisions, template_of},
     own_writes::OwnWrites,
     pod_control::{Parent, PodControl},
     template,
@@ -20,16 +21,20 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, owned_by, version_of};
+use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
 pub(crate) use plan::REVISION;
-use plan::{Names, New, ordinal};
-use std::collections::BTreeSet;
+use plan::{Names, New, Plan, ordinal};
+use std::collections::{BTreeMap, BTreeSet};
+use volume_claims::VolumeClaims;
+
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 /// Keeps StatefulSets up.
 #[derive(Debug)]
 pub(crate) struct StatefulSets {
     sets: Objects<StatefulSet>,
-    claims: Objects<PersistentVolumeClaim>,
+    claims: VolumeClaims,
     pods: PodControl,
     history: History,
     writer: Writer,
@@ -47,7 +52,11 @@ impl StatefulSets {
     ) -> Self {
         Self {
             sets,
-            claims,
+            claims: VolumeClaims {
+                cache: claims,
+                writer: writer.clone(),
+                recorder: recorder.clone(),
+            },
             pods: PodControl::new(pods, writer.clone(), recorder),
             history: History::new(revisions, writer.clone(), "controller.kubernetes.io/hash"),
             writer,
@@ -66,7 +75,14 @@ impl ControlLoop for StatefulSets {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.sets);
+        s.objects(&self.sets)
+            .owned::<StatefulSet, _>(self.history.cache());
+        let sets = self.sets.clone();
+        s.watch(&*self.claims.cache, move |claim: &PersistentVolumeClaim| {
+            let mut near = sets.by_index("namespace", &claim.namespace().unwrap_or_default());
+            near.retain(|set| storage::claim_ordinal(set, claim).is_some());
+            near.iter().map(|set| key_of(&**set)).collect()
+        });
         let sets = self.sets.clone();
         s.watch(&**self.pods.cache(), move |pod: &Pod| {
             claims::parents(pod, &sets, |s| claims::selector(&s.spec.as_ref()?.selector))
@@ -94,22 +110,32 @@ impl ControlLoop for StatefulSets {
             owner: owned_by(&*set),
             selector: &selector,
         };
-        self.pods.settled(&parent).await?;
+        self.pods.catch_up(&parent).await?;
         let pods = self
             .pods
             .claim(&parent, |p| ordinal(p, &key.name).is_some())
             .await?;
-        let revisions = self.history.of(&parent, &spec.template, &self.own).await?;
-        let known = set
-            .status
-            .as_ref()
-            .and_then(|s| s.current_revision.as_deref());
-        let before = revisions
-            .past
+        let by_ordinal: BTreeMap<i32, &Pod> = pods
             .iter()
-            .find(|r| Some(r.name_any().as_str()) == known);
-        let before = before.unwrap_or(&revisions.present);
-        let (current, update) = (before.name_any(), revisions.present.name_any());
+            .filter_map(|p| Some((ordinal(p, &key.name)?, &**p)))
+            .collect();
+        let retained = self.claims.sync(&set, &by_ordinal).await;
+        // The garbage collector takes the revisions of a deleted set, and they are not made again.
+        let revisions = match set.metadata.deletion_timestamp {
+            None => Some(self.history.of(&parent, &spec.template, &self.own).await?),
+            Some(_) => None,
+        };
+        let status = set.status.clone().unwrap_or_default();
+        let (mut current, mut update) = (
+            status.current_revision.unwrap_or_default(),
+            status.update_revision.unwrap_or_default(),
+        );
+        let mut old_template = None;
+        if let Some(Revisions { present, past }) = &revisions {
+            let before = past.iter().find(|r| r.name_any() == current);
+            old_template = before.and_then(|r| template_of(r));
+            (current, update) = (before.unwrap_or(present).name_any(), present.name_any());
+        }
         let at = now(&cx.env);
         let names = Names {
             current: &current,
@@ -117,55 +143,29 @@ impl ControlLoop for StatefulSets {
         };
         let plan = plan::plan(&set, &pods, names, at);
 
-        // The policy may have changed since a claim was created, so every pod's claims are checked.
-        if set.metadata.deletion_timestamp.is_none() {
-            self.claims.ready().await;
-            let start = spec.ordinals.as_ref().and_then(|o| o.start).unwrap_or(0);
-            let wanted = start..start + spec.replicas.unwrap_or(1);
-            for pod in &pods {
-                let number = ordinal(pod, &key.name).unwrap_or(-1);
-                let leaving = (!wanted.contains(&number)).then_some(&**pod);
-                for claim in storage::claims(&set, number) {
-                    if let Some(claim) = self.claims.get(&luthier_kube::key_of(&claim)) {
-                        self.apply_retention(&set, &claim, leaving).await?;
-                    }
-                }
+        let new_pod = |new: New| match new.updated {
+            true => pod(&set, &spec.template, new, &update, &parent),
+            false => {
+                let template = old_template.as_ref().unwrap_or(&spec.template);
+                pod(&set, template, new, &current, &parent)
             }
-        }
-        self.pods.delete(&parent, &plan.delete).await?;
-        let mut new = vec![];
-        for n in &plan.create {
-            self.keep_claims(&set, n.ordinal).await?;
-            let (revision, old) = if n.updated {
-                (&update, None)
-            } else {
-                (&current, template_of(before))
-            };
-            new.push(pod(
-                &set,
-                old.as_ref().unwrap_or(&spec.template),
-                *n,
-                revision,
-                &parent,
-            ));
-        }
-        let (_, made) = self.pods.create(&parent, new).await;
+        };
+        let acted = self.act(cx, &parent, &plan, new_pod).await;
         if set.status.as_ref() != Some(&plan.status) {
             let written = self
                 .writer
                 .amend_status(&*set, |s| s.status = Some(plan.status.clone()));
             self.own.wrote(key, version_of(&written.await?));
         }
-        made?;
-        let mut live: BTreeSet<&str> = pods
-            .iter()
-            .filter_map(|p| p.labels().get(REVISION))
-            .map(String::as_str)
-            .collect();
-        live.insert(&current);
-        self.history
-            .trim(&revisions.past, &live, spec.revision_history_limit)
-            .await?;
+        retained.and(acted)?;
+        if let Some(revisions) = &revisions {
+            self.restore_identity(key, &by_ordinal).await?;
+            let running = pods.iter().filter_map(|p| p.labels().get(REVISION));
+            let live: BTreeSet<&str> = running.chain([&current]).map(String::as_str).collect();
+            self.history
+                .trim::<StatefulSet>(&revisions.past, &live, spec.revision_history_limit)
+                .await?;
+        }
         Ok(match plan.again.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait),
             None => Next::Done,
@@ -174,52 +174,67 @@ impl ControlLoop for StatefulSets {
 }
 
 impl StatefulSets {
-    /// Makes the claims of a pod that are missing, and gives them the owners that the retention policy asks for.
-    async fn keep_claims(&self, set: &StatefulSet, ordinal: i32) -> Result<()> {
-        self.claims.ready().await;
-        for mut wanted in storage::claims(set, ordinal) {
-            let Some(claim) = self.claims.get(&luthier_kube::key_of(&wanted)) else {
-                wanted.metadata.owner_references = storage::owners(set, &wanted, None);
-                match self.writer.create(&wanted).await {
-                    Err(e) if !e.has_code(409) => return Err(e),
-                    _ => continue,
-                }
-            };
-            if claim.metadata.deletion_timestamp.is_some() {
-                return Err(Error::invalid(
-                    "use",
-                    claim.name_any(),
-                    "the claim is being deleted",
-                ));
-            }
-            self.apply_retention(set, &claim, None).await?;
-        }
-        Ok(())
-    }
-
-    /// Gives a claim the owners that the retention policy asks for.
-    async fn apply_retention(
+    /// Deletes and creates the pods of `plan`, each after its claims.
+    async fn act(
         &self,
-        set: &StatefulSet,
-        claim: &PersistentVolumeClaim,
-        leaving: Option<&Pod>,
+        cx: &Ctx,
+        parent: &Parent<'_, StatefulSet>,
+        plan: &Plan,
+        new_pod: impl Fn(New) -> Pod,
     ) -> Result<()> {
-        if storage::owners(set, claim, leaving).is_none() {
+        if plan.delete.is_empty() && plan.create.is_empty() {
             return Ok(());
         }
-        let changed = self.writer.amend(claim, |claim| {
-            if let Some(owners) = storage::owners(set, claim, leaving) {
-                claim.metadata.owner_references = Some(owners);
+        let set = parent.object;
+        self.writer.confirm(set).await?;
+        for pod in &plan.delete {
+            if let Some(ordinal) = ordinal(pod, &parent.key.name) {
+                self.claims.before_delete(set, ordinal, pod).await?;
             }
-            true
-        });
-        match changed.await {
-            Ok(written) => self.claims.observed(version_of(&written)).await,
-            Err(e) if e.has_code(404) || e.is_gone() => {}
-            Err(e) => return Err(e),
+        }
+        let mut result = self.pods.delete(parent, &plan.delete).await;
+        // Batches grow, so that a set whose pods are refused does not get all of its claims.
+        let (mut rest, mut size) = (&plan.create[..], 1);
+        while !rest.is_empty() && result.is_ok() {
+            let (batch, later) = rest.split_at(size.min(rest.len()));
+            let mut pods = vec![];
+            for new in batch {
+                match self.claims.before_create(set, new.ordinal).await {
+                    Ok(ready) => pods.extend(ready.then(|| new_pod(*new))),
+                    Err(e) => result = result.and(Err(e)),
+                }
+            }
+            result = result.and(self.pods.create(&cx.env, parent, pods).await.1);
+            (rest, size) = (later, size * 2);
+        }
+        result
+    }
+
+    /// Restores the labels by which Services select one pod of the set.
+    async fn restore_identity(&self, key: &ObjectKey, pods: &BTreeMap<i32, &Pod>) -> Result<()> {
+        for (ordinal, pod) in pods {
+            if pod.labels().get(POD_NAME) == pod.metadata.name.as_ref() {
+                continue;
+            }
+            let label = |pod: &mut Pod| {
+                set_identity(pod, *ordinal);
+                true
+            };
+            match self.writer.amend(*pod, label).await {
+                Ok(written) => self.pods.wrote(key, version_of(&written)),
+                Err(e) if e.has_code(404) || e.is_gone() => {}
+                Err(e) => return Err(e),
+            }
         }
         Ok(())
     }
+}
+
+fn set_identity(pod: &mut Pod, ordinal: i32) {
+    let name = pod.name_any();
+    pod.labels_mut().insert(POD_NAME.into(), name);
+    pod.labels_mut()
+        .insert(POD_INDEX.into(), ordinal.to_string());
 }
 
 fn pod(
@@ -238,13 +253,8 @@ fn pod(
     let name = format!("{}-{}", parent.key.name, new.ordinal);
     pod.metadata.generate_name = None;
     pod.metadata.name = Some(name.clone());
-    let labels = pod.labels_mut();
-    labels.insert(REVISION.into(), revision.into());
-    labels.insert("statefulset.kubernetes.io/pod-name".into(), name.clone());
-    labels.insert(
-        "apps.kubernetes.io/pod-index".into(),
-        new.ordinal.to_string(),
-    );
+    pod.labels_mut().insert(REVISION.into(), revision.into());
+    set_identity(&mut pod, new.ordinal);
     if let Some(spec) = &mut pod.spec {
         spec.hostname = Some(name);
         spec.subdomain = set

@@ -1,28 +1,40 @@
 //! Which pod of a StatefulSet comes, goes or is waited for next: no clock, no client.
 
 use crate::{
+    pod_control::BURST,
     pod_facts::{available_at, is_available, is_over, is_ready, phase},
     share::{Round, of},
 };
 use jiff::Timestamp;
-use k8s_openapi::{
-    api::{
-        apps::v1::{StatefulSet, StatefulSetStatus},
-        core::v1::Pod,
-    },
-    apimachinery::pkg::util::intstr::IntOrString,
+use k8s_openapi::api::{
+    apps::v1::{StatefulSet, StatefulSetStatus},
+    core::v1::Pod,
 };
 use kube::ResourceExt;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// The label that names a pod's revision.
 pub(crate) const REVISION: &str = "controller-revision-hash";
 
 /// The number of a pod's name, if it is one of this set.
 pub(crate) fn ordinal(pod: &Pod, set: &str) -> Option<i32> {
-    let name = pod.metadata.name.as_deref()?;
-    let number = name.strip_prefix(set)?.strip_prefix('-')?;
-    number.parse().ok().filter(|n| *n >= 0)
+    ordinal_after(pod.metadata.name.as_deref()?, set)
+}
+
+/// Parses `name` as `PREFIX-ORDINAL`.
+pub(crate) fn ordinal_after(name: &str, prefix: &str) -> Option<i32> {
+    let number = name.strip_prefix(prefix)?.strip_prefix('-')?;
+    number
+        .parse()
+        .ok()
+        .filter(|n: &i32| *n >= 0 && n.to_string() == number)
+}
+
+/// The ordinals of the pods that the set should have.
+pub(crate) fn ordinals(set: &StatefulSet) -> Range<i32> {
+    let spec = set.spec.as_ref();
+    let start = spec.and_then(|s| s.ordinals.as_ref()?.start).unwrap_or(0);
+    start..start.saturating_add(spec.and_then(|s| s.replicas).unwrap_or(1))
 }
 
 /// A pod to be made.
@@ -56,8 +68,7 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
         return Plan::default();
     };
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
-    let start = spec.ordinals.as_ref().and_then(|o| o.start).unwrap_or(0);
-    let end = start + spec.replicas.unwrap_or(1);
+    let Range { start, end } = ordinals(set);
     let name = set.name_any();
     let by_ordinal: BTreeMap<i32, &Arc<Pod>> = pods
         .iter()
@@ -92,14 +103,10 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
     let partition = rules.and_then(|r| r.partition);
     let old_until = match partition {
         _ if !rolling => start,
-        Some(n) => start + n,
+        Some(n) => start.saturating_add(n),
         None => {
-            start
-                + set
-                    .status
-                    .as_ref()
-                    .and_then(|s| s.current_replicas)
-                    .unwrap_or(0)
+            let current = set.status.as_ref().and_then(|s| s.current_replicas);
+            start.saturating_add(current.unwrap_or(0))
         }
     };
     for ordinal in start..end {
@@ -115,9 +122,9 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
         if ordered {
             return out;
         }
-    }
-    if !out.create.is_empty() || !out.delete.is_empty() {
-        return out;
+        if out.create.len() == BURST {
+            break;
+        }
     }
 
     // Those beyond the range go, highest first; in order, one goes only while all others work.
@@ -138,27 +145,40 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
         let go = beyond.iter().rev().map(|(_, p)| **p).filter(|p| !ending(p));
         out.delete.extend(go.cloned());
     }
-    if !out.delete.is_empty() || !rolling {
+    if !rolling {
         return out;
     }
 
-    let most = rules.and_then(|r| r.max_unavailable.as_ref());
-    let most = of(
-        most.unwrap_or(&IntOrString::Int(1)),
-        end - start,
-        Round::Down,
-    )
-    .unwrap_or(1)
-    .max(1);
-    let here = || by_ordinal.range(start..end);
-    let broken = here().filter(|(_, p)| !works(p)).count();
-    let room = usize::try_from(most).unwrap_or(1).saturating_sub(broken);
-    let outdated = here()
-        .rev()
-        .take_while(|(n, _)| **n >= start + partition.unwrap_or(0))
-        .filter(|(_, p)| revision(p) != names.update && !ending(p));
-    out.delete
-        .extend(outdated.map(|(_, p)| (*p).clone()).take(room));
+    let most = rules.and_then(|r| of(r.max_unavailable.as_ref()?, end - start, Round::Down));
+    let outdated = |p: &Pod| revision(p) != names.update && !ending(p) && !is_over(p);
+    let updatable = start.saturating_add(partition.unwrap_or(0)).min(end)..end;
+    match most.filter(|n| *n > 1) {
+        // From the top, each pod waits for those above it. Its own health does not matter, or a
+        // broken template could never be replaced.
+        None => {
+            let mut pods = updatable.rev().map(|n| by_ordinal.get(&n));
+            let next = pods.find(|p| p.is_none_or(|p| outdated(p) || !works(p)));
+            out.delete
+                .extend(next.flatten().filter(|p| outdated(p)).map(|p| (*p).clone()));
+        }
+        Some(most) => {
+            let working = by_ordinal
+                .range(start..end)
+                .filter(|(_, p)| works(p))
+                .count();
+            let mut room = i32::try_from(working).unwrap_or(i32::MAX) - (end - start - most);
+            for (_, pod) in by_ordinal
+                .range(updatable)
+                .rev()
+                .filter(|(_, p)| outdated(p))
+            {
+                if !works(pod) || room > 0 {
+                    room -= i32::from(works(pod));
+                    out.delete.push((*pod).clone());
+                }
+            }
+        }
+    }
     out
 }
 
@@ -213,7 +233,10 @@ mod tests {
         api::apps::v1::{
             RollingUpdateStatefulSetStrategy, StatefulSetSpec, StatefulSetUpdateStrategy,
         },
-        apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
+        apimachinery::pkg::{
+            apis::meta::v1::{ObjectMeta, Time},
+            util::intstr::IntOrString,
+        },
     };
 
     fn set(replicas: i32, policy: &str, partition: i32) -> StatefulSet {
@@ -310,5 +333,31 @@ mod tests {
             (s.current_revision.as_deref(), s.current_replicas),
             (Some("new"), Some(2))
         );
+    }
+
+    #[test]
+    fn parallel_update_replaces_a_broken_outdated_pod_and_waits_for_an_updated_one() {
+        let set = set(2, "Parallel", 0);
+        let bad_image = [pod(0, "old", true), pod(1, "bad", false)];
+        assert_eq!(does(&set, &bad_image), (vec![], vec![1]));
+        let all_broken = [pod(0, "old", false), pod(1, "old", false)];
+        assert_eq!(does(&set, &all_broken), (vec![], vec![1]));
+        let starting = [pod(0, "old", true), pod(1, "new", false)];
+        assert_eq!(does(&set, &starting), (vec![], vec![]));
+        assert_eq!(does(&set, &starting[..1]), (vec![1], vec![]));
+    }
+
+    #[test]
+    fn max_unavailable_limits_only_working_pods() {
+        let mut set = set(4, "Parallel", 0);
+        let strategy = set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+        strategy.rolling_update.as_mut().unwrap().max_unavailable = Some(IntOrString::Int(2));
+        let pods: Vec<_> = (0..4).map(|n| pod(n, "old", n > 0)).collect();
+        assert_eq!(does(&set, &pods), (vec![], vec![3, 0]));
+    }
+
+    #[test]
+    fn largest_replica_count_creates_one_burst() {
+        assert_eq!(does(&set(i32::MAX, "Parallel", 0), &[]).0.len(), BURST);
     }
 }

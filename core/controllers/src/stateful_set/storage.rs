@@ -1,5 +1,6 @@
 //! The volumes that a StatefulSet's pods keep over their lives.
 
+use super::plan::{ordinal_after, ordinals};
 use k8s_openapi::{
     api::{
         apps::v1::StatefulSet,
@@ -33,6 +34,7 @@ pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<PersistentVolumeCla
                 namespace: set.namespace(),
                 labels: Some(labels),
                 annotations: t.metadata.annotations.clone(),
+                finalizers: t.metadata.finalizers.clone(),
                 ..Default::default()
             },
             spec: t.spec.clone(),
@@ -60,13 +62,32 @@ pub(crate) fn mount(set: &StatefulSet, pod: &mut Pod, ordinal: i32) {
     spec.volumes = (!volumes.is_empty()).then_some(volumes);
 }
 
-/// Who should own a claim, so that it is deleted when the set's retention policy says: the set, the pod that goes with a
-/// smaller set (`leaving`), or nobody. Other owners stay; nothing is changed if one of them controls it.
-pub(crate) fn owners(
+/// Returns the ordinal of the pod that `claim` belongs to, if its name is one of the set's.
+pub(crate) fn claim_ordinal(set: &StatefulSet, claim: &PersistentVolumeClaim) -> Option<i32> {
+    let name = claim.metadata.name.as_deref()?;
+    templates(set)
+        .find_map(|t| ordinal_after(name, &format!("{}-{}", t.name_any(), set.name_any())))
+}
+
+/// What the retention policy requires of a claim's owner references.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Retention {
+    UpToDate,
+    Update(Vec<OwnerReference>),
+    /// An earlier set or pod of the same name owns it, so the garbage collector will delete it.
+    Stale,
+    /// Another controller owns it, so the policy to delete it does not apply.
+    Conflict,
+}
+
+/// Decides who should own the claim of `ordinal`: the set, the pod if it is scaled away, or
+/// neither. References to other owners stay.
+pub(crate) fn retention(
     set: &StatefulSet,
     claim: &PersistentVolumeClaim,
-    leaving: Option<&Pod>,
-) -> Option<Vec<OwnerReference>> {
+    ordinal: i32,
+    pod: Option<&Pod>,
+) -> Retention {
     let policy = set
         .spec
         .as_ref()
@@ -74,24 +95,39 @@ pub(crate) fn owners(
     let deletes = |when: Option<&String>| when.is_some_and(|w| w == "Delete");
     let with_set = deletes(policy.and_then(|p| p.when_deleted.as_ref()));
     let with_pod = deletes(policy.and_then(|p| p.when_scaled.as_ref()));
-    let ours = |r: &OwnerReference| {
-        (r.kind == "StatefulSet" && r.name == set.name_any()) || r.kind == "Pod"
+    let (mut ours, mut owners) = (vec![], vec![]);
+    for reference in claim.owner_references() {
+        let uid = match (reference.api_version.as_str(), reference.kind.as_str()) {
+            ("apps/v1", "StatefulSet") if reference.name == set.name_any() => set.uid(),
+            ("v1", "Pod") if ordinal_after(&reference.name, &set.name_any()) == Some(ordinal) => {
+                pod.and_then(Pod::uid)
+            }
+            _ => {
+                owners.push(reference.clone());
+                continue;
+            }
+        };
+        if uid.as_ref() != Some(&reference.uid) {
+            return Retention::Stale;
+        }
+        ours.push(reference.clone());
+    }
+    let foreign = owners.iter().any(|r| r.controller == Some(true));
+    let wanted = match pod.filter(|_| with_pod && !ordinals(set).contains(&ordinal)) {
+        _ if foreign => None,
+        Some(pod) => Some(owned_by(pod)),
+        None => with_set.then(|| owned_by(set)),
     };
-    let mut owners: Vec<_> = claim
-        .owner_references()
-        .iter()
-        .filter(|r| !ours(r))
-        .cloned()
-        .collect();
-    if owners.iter().any(|r| r.controller == Some(true)) {
-        return None;
+    // A set that is being deleted may be orphaning its claims, so it only gives them up.
+    let gains = wanted.is_some() && set.metadata.deletion_timestamp.is_some();
+    if ours == wanted.as_slice() || gains {
+        return match foreign && (with_set || with_pod) {
+            true => Retention::Conflict,
+            false => Retention::UpToDate,
+        };
     }
-    match leaving.filter(|_| with_pod) {
-        Some(pod) => owners.push(owned_by(pod)),
-        None if with_set => owners.push(owned_by(set)),
-        None => {}
-    }
-    (owners != claim.owner_references()).then_some(owners)
+    owners.extend(wanted);
+    Retention::Update(owners)
 }
 
 #[cfg(test)]
@@ -119,6 +155,7 @@ mod tests {
             ..Default::default()
         };
         set.metadata.name = Some("db".into());
+        set.metadata.uid = Some("uid-db".into());
         set
     }
 
@@ -139,21 +176,90 @@ mod tests {
         assert_eq!(claims(&set, 3)[0].name_any(), "data-db-3");
     }
 
+    fn claim(owners: &[OwnerReference]) -> PersistentVolumeClaim {
+        let mut claim = PersistentVolumeClaim::default();
+        claim.metadata.owner_references = Some(owners.to_vec());
+        claim
+    }
+
     #[test]
-    fn the_policy_decides_with_whom_a_claim_goes() {
-        let (claim, leaving) = (PersistentVolumeClaim::default(), pod("db-3", "", None));
-        let kinds = |s: &StatefulSet, pod: Option<&Pod>| -> Option<Vec<String>> {
-            owners(s, &claim, pod).map(|o| o.into_iter().map(|r| r.kind).collect())
+    fn every_policy_is_reached_from_every_other_and_keeps_foreign_owners() {
+        let foreign = OwnerReference {
+            controller: None,
+            ..owned_by(&pod("backup", "", None))
         };
-        assert_eq!(kinds(&set("Retain", "Retain"), Some(&leaving)), None);
+        for (deleted, scaled, ordinal, owner) in [
+            ("Retain", "Retain", 0, ""),
+            ("Retain", "Retain", 3, ""),
+            ("Delete", "Retain", 0, "StatefulSet"),
+            ("Delete", "Retain", 3, "StatefulSet"),
+            ("Retain", "Delete", 0, ""),
+            ("Retain", "Delete", 3, "Pod"),
+            ("Delete", "Delete", 0, "StatefulSet"),
+            ("Delete", "Delete", 3, "Pod"),
+        ] {
+            let (set, pod) = (
+                set(deleted, scaled),
+                pod(&format!("db-{ordinal}"), "", None),
+            );
+            let all = [None, Some(owned_by(&set)), Some(owned_by(&pod))];
+            let with = |r: Option<&OwnerReference>| {
+                [&foreign].into_iter().chain(r).cloned().collect::<Vec<_>>()
+            };
+            let wanted = with(all.iter().flatten().find(|r| r.kind == owner));
+            for before in all.iter().map(|r| with(r.as_ref())) {
+                let expected = match before == wanted {
+                    true => Retention::UpToDate,
+                    false => Retention::Update(wanted.clone()),
+                };
+                assert_eq!(
+                    retention(&set, &claim(&before), ordinal, Some(&pod)),
+                    expected
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn claim_of_another_controller_is_left_alone() {
+        let claim = claim(&[owned_by(&pod("backup", "", None))]);
         assert_eq!(
-            kinds(&set("Delete", "Retain"), None),
-            Some(vec!["StatefulSet".into()])
+            retention(&set("Delete", "Delete"), &claim, 0, None),
+            Retention::Conflict
         );
-        assert_eq!(kinds(&set("Retain", "Delete"), None), None);
         assert_eq!(
-            kinds(&set("Delete", "Delete"), Some(&leaving)),
-            Some(vec!["Pod".into()])
+            retention(&set("Retain", "Retain"), &claim, 0, None),
+            Retention::UpToDate
+        );
+    }
+
+    #[test]
+    fn claim_of_an_earlier_set_or_pod_is_stale() {
+        let set = set("Delete", "Delete");
+        let earlier = OwnerReference {
+            uid: "earlier".into(),
+            ..owned_by(&set)
+        };
+        for owner in [earlier, owned_by(&pod("db-0", "", None))] {
+            assert_eq!(retention(&set, &claim(&[owner]), 0, None), Retention::Stale);
+        }
+    }
+
+    #[test]
+    fn deleted_set_gives_claims_up_but_takes_none() {
+        let deleting = |policy| {
+            let mut set = set(policy, "Retain");
+            set.metadata.deletion_timestamp = Some(crate::time::stamp(crate::time::at(0)));
+            set
+        };
+        let owned = claim(&[owned_by(&deleting("Retain"))]);
+        assert_eq!(
+            retention(&deleting("Retain"), &owned, 0, None),
+            Retention::Update(vec![])
+        );
+        assert_eq!(
+            retention(&deleting("Delete"), &claim(&[]), 0, None),
+            Retention::UpToDate
         );
     }
 }

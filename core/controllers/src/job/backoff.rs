@@ -1,0 +1,48 @@
+//! The delay before a failed pod is replaced.
+
+use crate::time::plus;
+use jiff::Timestamp;
+
+const FIRST_DELAY_SECONDS: i64 = 10;
+const MAX_DELAY_SECONDS: i64 = 600;
+/// The number of failures at which the delay has reached its maximum.
+const MAX_FAILURES: usize = 7;
+
+/// The failures of a Job's pods since its last success. Deleted pods leave no other record.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Backoff {
+    last_success: Option<Timestamp>,
+    /// End time and uid, oldest first.
+    failures: Vec<(Timestamp, String)>,
+}
+
+impl Backoff {
+    pub(crate) fn succeeded(&mut self, at: Timestamp) {
+        self.last_success = self.last_success.max(Some(at));
+        self.failures.retain(|(failed, _)| *failed > at);
+    }
+
+    /// Records a failure. Recording the same pod again has no effect.
+    pub(crate) fn failed(&mut self, uid: &str, at: Timestamp) {
+        if Some(at) > self.last_success && self.failures.iter().all(|(_, known)| known != uid) {
+            self.failures.push((at, uid.to_owned()));
+            self.failures.sort();
+            self.failures
+                .drain(..self.failures.len().saturating_sub(MAX_FAILURES));
+        }
+    }
+
+    /// Returns the time before which no pod is created.
+    pub(crate) fn ends(&self) -> Option<Timestamp> {
+        Some(delay_end(self.failures.last()?.0, self.failures.len()))
+    }
+}
+
+/// Returns when the delay ends after `failures` in a row, the last of them at `last`.
+pub(crate) fn delay_end(last: Timestamp, failures: usize) -> Timestamp {
+    let doublings = failures.clamp(1, MAX_FAILURES) - 1;
+    plus(
+        last,
+        (FIRST_DELAY_SECONDS << doublings).min(MAX_DELAY_SECONDS),
+    )
+}
