@@ -1,6 +1,7 @@
 //! `cargo xtask conformance`: runs Kubernetes' conformance suite against two nodes.
 //!
-//! The run has network, mount and PID namespaces of its own, so nothing of it outlives the command.
+//! The run has network, mount and PID namespaces of its own, so no process, mount or interface
+//! outlives the command. A run that is killed leaves empty cgroups behind.
 
 mod report;
 

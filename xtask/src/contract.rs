@@ -19,6 +19,7 @@ const PACKAGES: &[&str] = &[
     "luthier-runtime",
     "luthier-runtime-oci",
     "luthier-net",
+    "luthier-net-linux",
     "luthier-example-own-store",
     "luthier-example-redb-journal",
     "luthier-strangers",

@@ -118,6 +118,8 @@ pub(crate) fn short(v: &Value) -> String {
 
 fn header(got: &Answer, name: &str) -> Option<Value> {
     let mut values: Vec<_> = got.headers(name).collect();
+    // Kubernetes enforces these restrictions, so its records have no such warning.
+    values.retain(|value| name != "warning" || !value.contains("is stored but not enforced"));
     let first = *values.first()?;
     Some(match name {
         "warning" => {
