@@ -1,24 +1,29 @@
 use crate::{
+    admission::{Policy, capacity::Ledger},
     dns::{ClusterDns, ResolvConf},
     environment::namespace,
     id_ranges::IdRanges,
-    locks::KeyedLocks,
+    locks::{KeyedLocks, lock},
     members::{Member, Role},
     network::PodNetwork,
     quantity::Amounts,
     watches::Watches,
 };
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::Client;
 use luthier_env::Env;
-use luthier_kube::{Objects, Recorder};
+use luthier_kube::{ObjectKey, Objects, Recorder};
 use luthier_runtime::ContainerRuntime;
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, Mutex},
+    time::Duration,
 };
+
+/// How long a request to the API may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What all parts of one kubelet share.
 #[derive(Clone)]
@@ -38,6 +43,11 @@ pub(crate) struct Agent {
     pub(crate) root: Option<PathBuf>,
     /// What the node has for pods.
     pub(crate) allocatable: Amounts,
+    pub(crate) policy: Policy,
+    pub(crate) ledger: Arc<Mutex<Ledger>>,
+    pub(crate) nodes: Objects<Node>,
+    /// The Node as last read, for as long as `nodes` lacks it.
+    pub(crate) last_node: Arc<Mutex<Arc<Node>>>,
     pub(crate) dns: ClusterDns,
     pub(crate) resolv_conf: ResolvConf,
     pub(crate) id_ranges: Arc<IdRanges>,
@@ -58,6 +68,24 @@ impl fmt::Debug for Agent {
 }
 
 impl Agent {
+    /// Awaits a request to the API, which a silent connection would otherwise never end.
+    pub(crate) async fn call<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        let response = self.env.timeout(REQUEST_TIMEOUT, request).await;
+        response.unwrap_or_else(|_| {
+            let why = format!("no response from the API within {REQUEST_TIMEOUT:?}");
+            Err(kube::Error::Service(why.into()))
+        })
+    }
+
+    /// Returns the newest known version of this agent's Node.
+    pub(crate) fn node(&self) -> Arc<Node> {
+        let watched = self.nodes.get(&ObjectKey::new("", &*self.name));
+        watched.unwrap_or_else(|| lock(&self.last_node).clone())
+    }
+
     /// The pod's own folder: its volumes, and what the agent keeps for it.
     pub(crate) fn pod_folder(&self, uid: &str) -> Option<PathBuf> {
         self.root.as_ref().map(|root| root.join("pods").join(uid))

@@ -42,7 +42,12 @@ pub(crate) fn next_to_end<'a>(pod: Option<&Pod>, view: &'a PodView) -> Vec<&'a C
 pub(crate) fn grace(pod: &Pod) -> Duration {
     let of_spec = || pod.spec.as_ref()?.termination_grace_period_seconds;
     let seconds = pod.metadata.deletion_grace_period_seconds.or_else(of_spec);
-    Duration::from_secs(seconds.unwrap_or(30).max(0) as u64)
+    grace_period(seconds.unwrap_or(30))
+}
+
+/// Converts the API's seconds, which may be more than a clock can add.
+pub(crate) fn grace_period(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
 }
 
 /// Ends one container: its preStop hook, then the stop signal, and a kill at the deadline. The exit is seen in the view.

@@ -4,7 +4,7 @@ mod expand;
 mod fields;
 mod services;
 
-pub(crate) use expand::expand;
+pub(crate) use expand::Budget;
 pub(crate) use fields::{field, resource};
 
 use crate::quantity::Amounts;
@@ -38,21 +38,21 @@ pub struct ConfigError(pub String);
 /// Later sources win: services, then `envFrom` in order, then `env`, where `$(NAME)` stands for what was set before it.
 ///
 /// # Errors
-/// When something that is not optional is missing.
+/// When something that is not optional is missing, or the variables exceed 6 MiB.
 pub fn environment(
     pod: &Pod,
     container: &Container,
     refs: &References,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let services = services::variables(pod, &refs.services);
-    let mut own: Vec<(String, String)> = Vec::new();
+    let mut own = Variables::default();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         if let Some(map) = &from.config_map_ref {
             let found = config_map(refs, &map.name, map.optional)?;
             let data = found.iter().flat_map(|m| m.data.iter().flatten());
             for (key, value) in data {
-                set(&mut own, format!("{prefix}{key}"), value.clone());
+                own.set(format!("{prefix}{key}"), value.clone())?;
             }
         }
         if let Some(secret) = &from.secret_ref {
@@ -60,38 +60,62 @@ pub fn environment(
             let data = found.iter().flat_map(|s| s.data.iter().flatten());
             for (key, value) in data {
                 let value = String::from_utf8_lossy(&value.0).into_owned();
-                set(&mut own, format!("{prefix}{key}"), value);
+                own.set(format!("{prefix}{key}"), value)?;
             }
         }
     }
+    let references = Budget::default();
     for var in container.env.iter().flatten() {
         let value = match &var.value {
-            Some(text) => Some(expand(text, |name| {
-                let before = own.iter().find(|(n, _)| n == name).map(|(_, v)| v);
-                before.or_else(|| services.get(name)).cloned()
-            })),
+            Some(text) => Some(references.expand(text, |name| {
+                own.get(name)
+                    .or_else(|| services.get(name).map(String::as_str))
+            })?),
             None => value_from(pod, container, var, refs)?,
         };
         if let Some(value) = value {
-            set(&mut own, var.name.clone(), value);
+            own.set(var.name.clone(), value)?;
         }
     }
-    for (name, value) in services {
-        if !own.iter().any(|(n, _)| *n == name) {
-            own.push((name, value));
-        }
-    }
-    Ok(own)
+    let Variables {
+        mut all, positions, ..
+    } = own;
+    all.extend(
+        services
+            .into_iter()
+            .filter(|(name, _)| !positions.contains_key(name)),
+    );
+    Ok(all)
 }
 
-fn set(all: &mut Vec<(String, String)>, name: String, value: String) {
-    // what no process can have: the kernel separates at the first '='
-    if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-        return;
+#[derive(Default)]
+struct Variables {
+    all: Vec<(String, String)>,
+    /// By name, the index in `all`.
+    positions: BTreeMap<String, usize>,
+    budget: Budget,
+}
+
+impl Variables {
+    fn get(&self, name: &str) -> Option<&str> {
+        self.positions.get(name).map(|at| &*self.all[*at].1)
     }
-    match all.iter_mut().find(|(n, _)| *n == name) {
-        Some((_, old)) => *old = value,
-        None => all.push((name, value)),
+
+    fn set(&mut self, name: String, value: String) -> Result<(), ConfigError> {
+        // The kernel also counts a pointer, `=` and the final NUL.
+        self.budget.spend(name.len() + value.len() + 10)?;
+        // what no process can have: the kernel separates at the first '='
+        if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
+            return Ok(());
+        }
+        match self.positions.get(&name) {
+            Some(at) => self.all[*at].1 = value,
+            None => {
+                self.positions.insert(name.clone(), self.all.len());
+                self.all.push((name, value));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -29,6 +29,8 @@ pub enum ErrorKind {
     Disk,
     /// The server cannot listen, or its certificates cannot be used.
     Server,
+    /// A setting of the [`Builder`](crate::Builder) is invalid.
+    InvalidConfig,
 }
 
 impl Error {
@@ -62,10 +64,14 @@ impl fmt::Display for Error {
             ErrorKind::Refused => "the API refuses it",
             ErrorKind::Disk => "the disk refuses it",
             ErrorKind::Server => "the server cannot work",
+            ErrorKind::InvalidConfig => "invalid setting",
         };
         write!(f, "{} {}: {why}", self.op, self.subject)?;
         match &self.source {
-            Some(source) => write!(f, ": {source}"),
+            Some(source) => match source.downcast_ref() {
+                Some(kube::Error::Api(status)) => write!(f, ": {}", status.message),
+                _ => write!(f, ": {}", luthier_core::error_chain(&**source)),
+            },
             None => Ok(()),
         }
     }

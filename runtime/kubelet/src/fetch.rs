@@ -1,6 +1,8 @@
 //! What a pod refers to, read from the API.
 
-use crate::{agent::Agent, environment::namespace, members::members, watches::Source};
+use crate::{
+    admission::placement, agent::Agent, environment::namespace, members::members, watches::Source,
+};
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
     core::v1::{
@@ -10,6 +12,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, api::PostParams};
 use luthier_env::Wall;
+use luthier_kube::controller_of;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -25,6 +28,8 @@ pub(crate) struct Fetched {
     pub(crate) claims: BTreeMap<String, PersistentVolume>,
     /// Tokens by the volume's name and the path in it.
     pub(crate) tokens: BTreeMap<(String, String), Token>,
+    /// By volume name, why its claim or token is missing.
+    pub(crate) failures: BTreeMap<String, String>,
 }
 
 impl Fetched {
@@ -128,6 +133,32 @@ pub(crate) fn is_projected(v: &Volume) -> bool {
         || v.projected.is_some()
 }
 
+/// Returns whether the pod has pull secrets, or variables from Secrets.
+pub(crate) fn has_secrets_outside_volumes(pod: &Pod) -> bool {
+    let mut names = Names::default();
+    names.of_environment(pod);
+    let pull_secrets = pod
+        .spec
+        .as_ref()
+        .and_then(|s| s.image_pull_secrets.as_ref());
+    !names.secrets.is_empty() || pull_secrets.is_some_and(|all| !all.is_empty())
+}
+
+/// Returns the name of the claim behind a volume, which for an ephemeral one is `<pod>-<volume>`.
+pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
+    let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
+    let given = volume
+        .persistent_volume_claim
+        .as_ref()
+        .map(|c| c.claim_name.clone());
+    given.or_else(|| {
+        volume
+            .ephemeral
+            .as_ref()
+            .map(|_| format!("{pod_name}-{}", volume.name))
+    })
+}
+
 /// Returns the objects whose content the pod's volumes have.
 pub(crate) fn sources(pod: &Pod) -> Vec<Source> {
     let mut names = Names::default();
@@ -148,28 +179,32 @@ pub(crate) async fn for_environment(agent: &Agent, pod: &Pod) -> Result<Fetched,
     objects(agent, pod, names).await
 }
 
-/// Reads what the pod's volumes refer to. The claims of `before` are kept, and so are its tokens
-/// until they are due.
+/// Reads what the pod's volumes refer to, with their claims if `with_claims`. The tokens of
+/// `before` are kept until they are due and another is issued.
 ///
 /// # Errors
-/// The API does not answer, or a claim cannot be used yet. A ConfigMap or Secret that does not
-/// exist is no error here.
+/// The API does not answer. An object, claim or token that is missing is no error here.
 pub(crate) async fn for_volumes(
     agent: &Agent,
     pod: &Pod,
     before: &Fetched,
+    with_claims: bool,
 ) -> Result<Fetched, String> {
     let mut names = Names::default();
     names.of_volumes(pod);
     let (objects, rest) = futures::join!(
         objects(agent, pod, names),
-        claims_and_tokens(agent, pod, before)
+        claims_and_tokens(agent, pod, before, with_claims)
     );
-    let Fetched { claims, tokens, .. } = rest?;
+    let Fetched {
+        config_maps,
+        secrets,
+        ..
+    } = objects?;
     Ok(Fetched {
-        claims,
-        tokens,
-        ..objects?
+        config_maps,
+        secrets,
+        ..rest
     })
 }
 
@@ -180,55 +215,89 @@ async fn objects(agent: &Agent, pod: &Pod, names: Names) -> Result<Fetched, Stri
         |kind: &str, name: &str, e: kube::Error| format!("reading {kind} {ns}/{name}: {e}");
     let maps = Api::<ConfigMap>::namespaced(agent.client.clone(), ns);
     for name in names.config_maps {
-        let found = maps.get_opt(&name).await;
+        let found = agent.call(maps.get_opt(&name)).await;
         let found = found.map_err(|e| failed("ConfigMap", &name, e))?;
         out.config_maps.insert(name, found.map(Arc::new));
     }
     let secrets = Api::<Secret>::namespaced(agent.client.clone(), ns);
     for name in names.secrets {
-        let found = secrets.get_opt(&name).await;
+        let found = agent.call(secrets.get_opt(&name)).await;
         let found = found.map_err(|e| failed("Secret", &name, e))?;
         out.secrets.insert(name, found.map(Arc::new));
     }
     Ok(out)
 }
 
-async fn claims_and_tokens(agent: &Agent, pod: &Pod, before: &Fetched) -> Result<Fetched, String> {
+async fn claims_and_tokens(
+    agent: &Agent,
+    pod: &Pod,
+    before: &Fetched,
+    with_claims: bool,
+) -> Fetched {
     let mut out = Fetched::default();
     for volume in volumes(pod) {
-        if let Some(claim) = &volume.persistent_volume_claim {
-            let name = &claim.claim_name;
-            let bound = match before.claims.get(name) {
-                Some(bound) => bound.clone(),
-                None => bound(agent, namespace(pod), name).await?,
-            };
-            out.claims.insert(name.clone(), bound);
+        if let Some(name) = claim_name(pod, volume).filter(|_| with_claims) {
+            match bound(agent, pod, &name, volume.ephemeral.is_some()).await {
+                Ok(bound) => drop(out.claims.insert(name, bound)),
+                Err(why) => drop(out.failures.insert(volume.name.clone(), why)),
+            }
         }
         for wanted in projections(volume).filter_map(|s| s.service_account_token.as_ref()) {
             let place = (volume.name.clone(), wanted.path.clone());
-            let good = before.tokens.get(&place);
-            let good = good.filter(|t| t.renew > agent.env.wall()).cloned();
-            let token = match good {
-                Some(token) => token,
-                None => request(agent, pod, wanted).await?,
+            let old = before.tokens.get(&place);
+            let token = match old.filter(|t| t.renew > agent.env.wall()) {
+                Some(token) => Ok(token.clone()),
+                None => request(agent, pod, wanted).await,
             };
-            out.tokens.insert(place, token);
+            match (token, old) {
+                (Ok(token), _) => drop(out.tokens.insert(place, token)),
+                (Err(why), Some(old)) => {
+                    tracing::warn!(pod = pod.metadata.uid, "keeping a token that is due: {why}");
+                    out.tokens.insert(place, old.clone());
+                }
+                (Err(why), None) => drop(out.failures.insert(volume.name.clone(), why)),
+            }
         }
     }
-    Ok(out)
+    out
 }
 
-async fn bound(agent: &Agent, ns: &str, name: &str) -> Result<PersistentVolume, String> {
+/// Returns the volume that a claim is bound to. Anyone may write any `volumeName` into a claim, so
+/// only the volume's `claimRef` proves the binding.
+async fn bound(
+    agent: &Agent,
+    pod: &Pod,
+    name: &str,
+    must_own: bool,
+) -> Result<PersistentVolume, String> {
+    let ns = namespace(pod);
     let claims = Api::<PersistentVolumeClaim>::namespaced(agent.client.clone(), ns);
-    let claim = claims.get(name).await;
+    let claim = agent.call(claims.get(name)).await;
     let claim = claim.map_err(|e| format!("reading the claim {ns}/{name}: {e}"))?;
+    if must_own && controller_of(&claim).map(|owner| &owner.uid) != pod.metadata.uid.as_ref() {
+        return Err(format!(
+            "the claim {ns}/{name} was not created for this pod"
+        ));
+    }
+    let unbound = || format!("the claim {ns}/{name} is not bound yet");
     let volume = claim.spec.and_then(|s| s.volume_name);
-    let volume = volume
-        .filter(|v| !v.is_empty())
-        .ok_or_else(|| format!("the claim {ns}/{name} is not bound yet"))?;
+    let volume = volume.filter(|v| !v.is_empty()).ok_or_else(unbound)?;
     let volumes = Api::<PersistentVolume>::all(agent.client.clone());
-    let found = volumes.get(&volume).await;
-    found.map_err(|e| format!("reading the volume {volume}: {e}"))
+    let found = agent.call(volumes.get(&volume)).await;
+    let found = found.map_err(|e| format!("reading the volume {volume}: {e}"))?;
+    let spec = found.spec.as_ref();
+    if spec.and_then(|s| s.claim_ref.as_ref()?.uid.as_ref()) != claim.metadata.uid.as_ref() {
+        return Err(format!(
+            "the volume {volume} is not bound to the claim {ns}/{name}"
+        ));
+    }
+    let affinity = spec.and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
+    if affinity.is_some_and(|required| !placement::selects(required, &agent.node())) {
+        return Err(format!(
+            "the nodeAffinity of the volume {volume} does not match this node"
+        ));
+    }
+    Ok(found)
 }
 
 async fn request(
@@ -253,8 +322,8 @@ async fn request(
         ..TokenRequest::default()
     };
     let accounts = Api::<ServiceAccount>::namespaced(agent.client.clone(), namespace(pod));
-    let made = accounts
-        .create_token_request(account, &PostParams::default(), &ask)
+    let made = agent
+        .call(accounts.create_token_request(account, &PostParams::default(), &ask))
         .await
         .map_err(|e| format!("asking for a token of service account {account}: {e}"))?;
     let made = made.status.unwrap_or_default();

@@ -49,7 +49,7 @@ pub(crate) async fn run(
         return status.map(drop).map_err(|e| e.0);
     }
     if let Some(sleep) = &hook.sleep {
-        let time = Duration::from_secs(sleep.seconds.max(0) as u64);
+        let time = crate::ending::grace_period(sleep.seconds);
         agent.env.sleep(time).await;
         return Ok(());
     }

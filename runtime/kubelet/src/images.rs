@@ -5,16 +5,19 @@ mod credentials;
 use crate::{
     actions::{Failure, Waiting},
     agent::Agent,
+    checkpoint::{self, Item},
     environment::namespace,
     members::Member,
 };
 use credentials::Keyring;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
+use luthier_kube::ApiError;
 use luthier_runtime::{
     Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
     PullRequest,
 };
+use serde_json::json;
 use std::{
     pin::pin,
     sync::{Arc, Mutex, PoisonError},
@@ -215,11 +218,15 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
     let Ok(image) = image.parse::<ImageReference>() else {
         return Vec::new();
     };
-    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
     let names = (pod.spec.iter()).flat_map(|s| s.image_pull_secrets.iter().flatten());
     let mut keyring = Keyring::default();
-    for name in names.map(|n| &n.name).filter(|name| !name.is_empty()) {
-        let note = match secrets.get(name).await.map(|secret| keyring.add(&secret)) {
+    for (index, name) in names
+        .map(|n| &n.name)
+        .filter(|name| !name.is_empty())
+        .enumerate()
+    {
+        let secret = pull_secret(agent, pod, name, index).await;
+        let note = match secret.map(|secret| keyring.add(&secret)) {
             Ok(Ok(())) => continue,
             Ok(Err(why)) => format!("Unable to use image pull secret {name}: {why}"),
             Err(error) => {
@@ -233,4 +240,20 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
         agent.say(pod, true, "FailedToRetrieveImagePullSecret", note);
     }
     keyring.lookup(&image)
+}
+
+/// Reads a pull secret, from the pod's checkpoint if the API does not answer.
+async fn pull_secret(agent: &Agent, pod: &Pod, name: &str, index: usize) -> kube::Result<Secret> {
+    let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
+    let (item, uid) = (Item::PullSecret(index), pod.metadata.uid.as_deref());
+    match agent.call(secrets.get(name)).await {
+        Ok(secret) => {
+            checkpoint::save(agent, pod, item, || json!(secret)).await;
+            Ok(secret)
+        }
+        Err(e) if e.is_not_found() => Err(e),
+        Err(e) => checkpoint::load(agent, uid.unwrap_or_default(), item)
+            .await
+            .ok_or(e),
+    }
 }

@@ -1,4 +1,5 @@
 use crate::{
+    admission::{Policy, sysctls::AllowList},
     agent::Agent,
     dns::{ClusterDns, ResolvConf},
     ending::{end_container, next_to_end},
@@ -8,12 +9,13 @@ use crate::{
     machine::Machine,
     network::{self, PodNetwork},
     node::NodeKeeper,
+    offline,
     pods::Pods,
     server::NodeApi,
     volumes,
 };
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use kube::Client;
 use luthier_core::{Options, Report, Runner};
 use luthier_env::{Cancel, Env, Mono, Task};
@@ -59,6 +61,7 @@ impl Kubelet {
             false => ResolvConf::System,
         };
         Builder {
+            selinux: !env.is_simulated() && Path::new("/sys/fs/selinux/enforce").exists(),
             resolv_conf,
             env,
             client,
@@ -76,6 +79,8 @@ impl Kubelet {
             dns: ClusterDns::default(),
             api_address: None,
             server: None,
+            unsafe_sysctls: Vec::new(),
+            max_pods: None,
         }
     }
 
@@ -196,6 +201,9 @@ pub struct Builder {
     resolv_conf: ResolvConf,
     api_address: Option<SocketAddr>,
     server: Option<Server>,
+    unsafe_sysctls: Vec<String>,
+    max_pods: Option<u32>,
+    selinux: bool,
 }
 
 impl fmt::Debug for Builder {
@@ -251,14 +259,27 @@ impl Builder {
         self
     }
 
+    /// Sets the most pods that the node admits, in place of the [machine's](Self::machine).
+    pub fn max_pods(mut self, count: u32) -> Self {
+        self.max_pods = Some(count);
+        self
+    }
+
+    /// Allows pods to set these sysctls besides Kubernetes' safe ones. A pattern is a name, or a
+    /// prefix and `*`, in the network or IPC namespace: `net.core.somaxconn`, `kernel.msg*`.
+    pub fn allowed_unsafe_sysctls(mut self, patterns: impl IntoIterator<Item = String>) -> Self {
+        self.unsafe_sysctls.extend(patterns);
+        self
+    }
+
     /// What tells this agent from another that wants the same name. Default: a number kept in the root folder.
     pub fn identity(mut self, identity: impl Into<String>) -> Self {
         self.identity = Some(identity.into());
         self
     }
 
-    /// Watches shared with others in this process, who see all pods and services; a thousand nodes cost one watch then.
-    /// Without them the agent watches only what a node may see.
+    /// Watches shared with others in this process, who see all pods, nodes and services; a thousand
+    /// nodes cost one watch then. Without them the agent watches only what a node may see.
     pub fn informers(mut self, informers: Informers) -> Self {
         self.informers = Some(informers);
         self
@@ -327,10 +348,12 @@ impl Builder {
         self
     }
 
-    /// Registers the node and starts. Waits as long as the API does not answer.
+    /// Registers the node and starts. Waits as long as the API does not answer, and meanwhile
+    /// restarts the containers of pods that an earlier agent left running. The future may be dropped.
     ///
     /// # Errors
-    /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`], [`ErrorKind::Server`].
+    /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`], [`ErrorKind::Server`],
+    /// [`ErrorKind::InvalidConfig`].
     pub async fn start(self) -> Result<Kubelet> {
         let identity = match (self.identity, &self.root) {
             (Some(identity), _) => identity,
@@ -347,15 +370,33 @@ impl Builder {
             }
             None => None,
         };
-        let machine = self
+        let mut machine = self
             .machine
             .unwrap_or_else(|| Machine::here(self.root.as_deref().unwrap_or(Path::new("/"))));
-        let (pods, informers) = match self.informers {
-            Some(shared) => (shared.all::<Pod>(), shared),
+        machine.pods = self.max_pods.unwrap_or(machine.pods);
+        let sysctls = AllowList::new(&machine.info.kernel_version, &self.unsafe_sysctls);
+        let policy = Policy {
+            os: match machine.info.operating_system.as_str() {
+                "" => std::env::consts::OS.to_owned(),
+                os => os.to_owned(),
+            },
+            sysctls: sysctls.map_err(|why| {
+                Error::new(
+                    ErrorKind::InvalidConfig,
+                    "allow the unsafe sysctls of",
+                    &self.name,
+                )
+                .because(std::io::Error::other(why))
+            })?,
+            selinux: self.selinux,
+        };
+        let (pods, nodes, informers) = match self.informers {
+            Some(shared) => (shared.all::<Pod>(), shared.all::<Node>(), shared),
             None => {
                 let own = Informers::new(self.env.clone(), self.client.clone());
-                let mine = own.fields::<Pod>(&format!("spec.nodeName={}", self.name));
-                (mine, own)
+                let pods = own.fields::<Pod>(&format!("spec.nodeName={}", self.name));
+                let nodes = own.fields::<Node>(&format!("metadata.name={}", self.name));
+                (pods, nodes, own)
             }
         };
         let events = self
@@ -376,6 +417,10 @@ impl Builder {
             addresses: self.addresses,
             root: self.root,
             allocatable: machine.allocatable(),
+            policy,
+            ledger: Arc::default(),
+            nodes,
+            last_node: Arc::default(),
             dns: self.dns,
             api_address: self.api_address,
         });
@@ -387,8 +432,15 @@ impl Builder {
             identity,
             port,
         };
-        let (node, status) = keeper.register().await?;
-        agent.services.ready().await; // containers are told of services when they start
+        let connect = async {
+            let registered = keeper.register().await?;
+            agent.services.ready().await; // containers are told of services when they start
+            Ok(registered)
+        };
+        let (node, status) = luthier_env::select! {
+            registered = connect => registered?,
+            never = offline::restart_containers(&agent) => match never {},
+        };
 
         let mut runner = Runner::new(agent.env.clone());
         let options = Options::default()

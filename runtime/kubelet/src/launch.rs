@@ -2,16 +2,20 @@
 
 use crate::{
     actions::{Failure, Start, Waiting},
+    admission::fields,
     agent::Agent,
-    environment::{ConfigError, References, environment, expand},
+    checkpoint::{self, Item},
+    ending::{end_container, grace},
+    environment::{Budget, ConfigError, References, environment},
     hooks, hosts, images,
     members::{BACK_OFF, Member, Role},
-    qos, sandbox, volumes,
+    qos, sandbox, security, volumes,
 };
-use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, SeccompProfile, SecurityContext};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ErrorKind, Image, SandboxNetwork, SandboxView, Seccomp, User,
+    ContainerConfig, ContainerId, ErrorKind, Image, PodView, SandboxNetwork, SandboxView,
 };
+use serde_json::json;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 /// Everything that containers of one pod have in common when they start.
@@ -21,6 +25,15 @@ pub(crate) struct Ground<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) sandbox: &'a SandboxView,
     pub(crate) refs: &'a References,
+    /// Whether `refs` lacks the API's objects, so that containers take their saved environment.
+    pub(crate) from_checkpoint: bool,
+}
+
+/// Returns whether a container of this name was created in the pod's live sandbox.
+pub(crate) fn has_run(view: &PodView, name: &str) -> bool {
+    let live = view.sandbox().filter(|s| s.ready);
+    live.zip(view.container(name))
+        .is_some_and(|(sandbox, c)| c.sandbox == sandbox.id)
 }
 
 impl Ground<'_> {
@@ -36,11 +49,13 @@ impl Ground<'_> {
         before: Option<&Failure>,
     ) -> Result<bool, Failure> {
         let Self { agent, pod, .. } = *self;
-        let image = images::ensure(agent, pod, member, before).await?;
         let fails = |reason: &str, message: String| {
             agent.say_of(pod, member, true, "Failed", format!("Error: {message}"));
             images::failure(agent, before, Waiting::new(reason, message), None)
         };
+        fields::check_container(agent, pod, member)
+            .map_err(|e| fails("CreateContainerConfigError", e.message))?;
+        let image = images::ensure(agent, pod, member, before).await?;
         let config = self.config(member, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
         let made = agent.runtime.create(&self.sandbox.id, &config).await;
@@ -67,14 +82,36 @@ impl Ground<'_> {
             if let Err(why) = hooks::run(agent, pod, member, &id, hook, limit).await {
                 let note = format!("PostStartHook failed: {why}");
                 agent.say_of(pod, member, true, "FailedPostStartHook", note);
-                let grace = Duration::from_secs(2);
-                if let Err(e) = agent.runtime.stop(&id, grace).await {
-                    return Err(fails("PostStartHookError", e.to_string()));
+                let view = agent.runtime.view(self.uid()).await;
+                let view = view.map_err(|e| fails("PostStartHookError", e.to_string()))?;
+                let deadline = agent.env.now() + grace(pod);
+                if let Some(container) = view.by_id(&id)
+                    && !end_container(agent, Some(pod), container, true, deadline).await
+                {
+                    return Err(fails("PostStartHookError", why));
                 }
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    fn uid(&self) -> &str {
+        self.pod.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    async fn environment(&self, member: &Member<'_>) -> Result<Vec<(String, String)>, ConfigError> {
+        let item = Item::Environment(member.name());
+        if self.from_checkpoint {
+            let saved = checkpoint::load(self.agent, self.uid(), item).await;
+            let why = "the API does not answer, and the container has no saved environment";
+            return saved.ok_or_else(|| ConfigError(why.to_owned()));
+        }
+        let env = environment(self.pod, &member.container, self.refs)?;
+        if member.role != Role::Ephemeral {
+            checkpoint::save(self.agent, self.pod, item, || json!(env)).await;
+        }
+        Ok(env)
     }
 
     async fn config(
@@ -87,7 +124,7 @@ impl Ground<'_> {
             agent, pod, refs, ..
         } = *self;
         let c = &member.container;
-        let mut env = environment(pod, c, refs)?;
+        let mut env = self.environment(member).await?;
         if sandbox::is_host_program(member) && self.sandbox.network != SandboxNetwork::Host {
             let why = "a host: program runs on the node's network, so it cannot join a pod that \
                 has a network of its own; use an image";
@@ -109,20 +146,11 @@ impl Ground<'_> {
                 env.push((name, value));
             }
         }
-        if c.volume_devices.iter().flatten().next().is_some() {
-            return Err(ConfigError("this node has no block volumes".to_owned()));
-        }
-        let value_of = |name: &str| env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-        let words = |words: &Option<Vec<String>>| -> Vec<String> {
+        let values: BTreeMap<&str, &str> = env.iter().map(|(n, v)| (&**n, &**v)).collect();
+        let budget = Budget::default();
+        let words = |words: &Option<Vec<String>>| -> Result<Vec<String>, ConfigError> {
             let all = words.iter().flatten();
-            all.map(|w| expand(w, value_of)).collect()
-        };
-        let of_pod = pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
-        let own = c.security_context.as_ref();
-        let capabilities = own.and_then(|s| s.capabilities.as_ref());
-        let names = |list: Option<&Vec<String>>| -> Vec<String> {
-            let all = list.into_iter().flatten();
-            all.map(|n| n.trim_start_matches("CAP_").to_owned())
+            all.map(|w| budget.expand(w, |name| values.get(name).copied()))
                 .collect()
         };
         let memory = agent
@@ -135,37 +163,27 @@ impl Ground<'_> {
         }
         let log = PathBuf::from(member.name()).join(format!("{}.log", start.attempt));
         let on = |value: Option<bool>| value == Some(true);
-        Ok(
-            ContainerConfig::new(member.name(), c.image.clone().unwrap_or_default())
-                .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
-                .with_attempt(start.attempt)
-                .with_command(words(&c.command))
-                .with_args(words(&c.args))
-                .with_working_dir(c.working_dir.clone().unwrap_or_default())
-                .with_mounts(mounts)
-                .with_stdin(on(c.stdin))
-                .with_stdin_once(on(c.stdin_once))
-                .with_tty(on(c.tty))
-                .with_user(user(of_pod, own, image)?)
-                .with_add_capabilities(names(capabilities.and_then(|c| c.add.as_ref())))
-                .with_drop_capabilities(names(capabilities.and_then(|c| c.drop.as_ref())))
-                .with_privileged(on(own.and_then(|s| s.privileged)))
-                .with_read_only_root(on(own.and_then(|s| s.read_only_root_filesystem)))
-                .with_no_new_privileges(
-                    own.and_then(|s| s.allow_privilege_escalation) == Some(false),
-                )
-                .with_seccomp(seccomp(agent, of_pod, own))
-                .with_pid_target(pid_target)
-                .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
-                .with_log_path(if agent.root.is_some() {
-                    log
-                } else {
-                    PathBuf::new()
-                })
-                .with_stop_signal(stop_signal(member))
-                .with_annotations(annotations)
-                .with_env(env),
-        )
+        let config = ContainerConfig::new(member.name(), c.image.clone().unwrap_or_default())
+            .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
+            .with_attempt(start.attempt)
+            .with_command(words(&c.command)?)
+            .with_args(words(&c.args)?)
+            .with_working_dir(c.working_dir.clone().unwrap_or_default())
+            .with_mounts(mounts)
+            .with_stdin(on(c.stdin))
+            .with_stdin_once(on(c.stdin_once))
+            .with_tty(on(c.tty))
+            .with_pid_target(pid_target)
+            .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
+            .with_log_path(if agent.root.is_some() {
+                log
+            } else {
+                PathBuf::new()
+            })
+            .with_stop_signal(stop_signal(member))
+            .with_annotations(annotations)
+            .with_env(env);
+        security::apply(config, agent, pod, c, image)
     }
 
     /// Returns the container whose processes an ephemeral container is to see.
@@ -184,12 +202,7 @@ impl Ground<'_> {
         };
         let runtime = &self.agent.runtime;
         let fails = |why: &str| ConfigError(format!("targetContainerName {target:?}: {why}"));
-        if !runtime.capabilities().shared_pids {
-            return Err(fails(
-                "the runtime of this node cannot share PID namespaces",
-            ));
-        }
-        let view = runtime.view(self.pod.metadata.uid.as_deref().unwrap_or_default());
+        let view = runtime.view(self.uid());
         let view = view.await.map_err(|e| fails(&e.to_string()))?;
         let running = view.container(target).filter(|c| c.state.is_running());
         let running = running.ok_or_else(|| fails("that container is not running"))?;
@@ -203,97 +216,4 @@ fn stop_signal(member: &Member<'_>) -> String {
     // An init container that is a sidecar may have one too.
     let takes = matches!(member.role, Role::Main | Role::Sidecar | Role::Init);
     signal.filter(|_| takes).unwrap_or_default()
-}
-
-/// Who it runs as: what the container says, else the pod, else the image.
-fn user(
-    of_pod: Option<&PodSecurityContext>,
-    own: Option<&SecurityContext>,
-    image: Option<&Image>,
-) -> Result<User, ConfigError> {
-    let id = |value: Option<i64>| value.and_then(|v| u32::try_from(v).ok());
-    let uid = own
-        .and_then(|s| s.run_as_user)
-        .or(of_pod.and_then(|s| s.run_as_user));
-    let gid = own
-        .and_then(|s| s.run_as_group)
-        .or(of_pod.and_then(|s| s.run_as_group));
-    let not_root = own
-        .and_then(|s| s.run_as_non_root)
-        .or(of_pod.and_then(|s| s.run_as_non_root));
-    if not_root == Some(true) {
-        let of_image = image.map(|i| i.user.split(':').next().unwrap_or_default());
-        let why = match (uid, of_image) {
-            (Some(0), _) => "container's runAsUser breaks non-root policy".to_owned(),
-            (None, Some(name)) if name.is_empty() || name.parse::<u32>() == Ok(0) => {
-                "container has runAsNonRoot and image will run as root".to_owned()
-            }
-            (None, Some(name)) if name.parse::<u32>().is_err() => format!(
-                "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root"
-            ),
-            _ => String::new(),
-        };
-        if !why.is_empty() {
-            return Err(ConfigError(why));
-        }
-    }
-    let mut groups: Vec<u32> = of_pod
-        .and_then(|s| s.supplemental_groups.as_ref())
-        .into_iter()
-        .flatten()
-        .filter_map(|g| id(Some(*g)))
-        .collect();
-    groups.extend(id(of_pod.and_then(|s| s.fs_group)));
-    Ok(User {
-        uid: id(uid),
-        gid: id(gid),
-        supplemental_groups: groups,
-    })
-}
-
-fn seccomp(
-    agent: &Agent,
-    of_pod: Option<&PodSecurityContext>,
-    own: Option<&SecurityContext>,
-) -> Seccomp {
-    let profile: Option<&SeccompProfile> = own
-        .and_then(|s| s.seccomp_profile.as_ref())
-        .or(of_pod.and_then(|s| s.seccomp_profile.as_ref()));
-    match profile.map(|p| (p.type_.as_str(), p.localhost_profile.as_deref())) {
-        Some(("RuntimeDefault", _)) => Seccomp::RuntimeDefault,
-        Some(("Localhost", Some(name))) => {
-            let root = agent.root.clone().unwrap_or_default();
-            Seccomp::Localhost(root.join("seccomp").join(name))
-        }
-        _ => Seccomp::Unconfined,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::{Value, from_value, json};
-
-    #[test]
-    fn a_container_that_must_not_be_root_needs_a_number() {
-        let run = |of_pod: Value, own: Value, image: &str| {
-            let image = Image::new("x").with_user(image);
-            let (of_pod, own) = (from_value(of_pod).unwrap(), from_value(own).unwrap());
-            user(Some(&of_pod), Some(&own), Some(&image)).map(|u| u.uid)
-        };
-        let strict = json!({"runAsNonRoot": true});
-        assert_eq!(run(json!({}), json!({}), ""), Ok(None));
-        assert_eq!(run(json!({"runAsUser": 5}), json!({}), ""), Ok(Some(5)));
-        assert_eq!(
-            run(json!({"runAsUser": 5}), json!({"runAsUser": 6}), ""),
-            Ok(Some(6))
-        );
-        for root in ["", "0", "00", "+0:7", ":7"] {
-            assert!(run(strict.clone(), json!({}), root).is_err(), "{root}");
-        }
-        assert!(run(strict.clone(), json!({}), "web").is_err());
-        assert!(run(strict.clone(), json!({"runAsUser": 0}), "7").is_err());
-        assert_eq!(run(strict.clone(), json!({}), "7:8"), Ok(None));
-        assert_eq!(run(strict, json!({"runAsUser": 7}), "web"), Ok(Some(7)));
-    }
 }

@@ -31,11 +31,25 @@
 //! | `pods/<uid>/volumes/<name>` | volumes; without root, programs of the host find them below `$CONTAINER_SANDBOX_MOUNT_POINT` |
 //! | `pods/<uid>/parts/<container>/<index>` | bind mounts of subPaths |
 //! | `pods/<uid>/userns` | the pod's range of 65,536 host IDs, with `hostUsers: false` |
+//! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
+//! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
 //! | `logs/<namespace>_<name>_<uid>/<container>/<attempt>.log` | logs, five files of 10 MiB each |
 //! | `agent-id` | what tells this agent from another that wants its node's name |
 //!
 //! As root, Secrets, projected and downward API volumes and `emptyDir`s with `medium: Memory` are
 //! tmpfs mounts that outlive the agent. Call [`unmount_volumes`] before deleting the root folder.
+//!
+//! # Admission
+//! A new pod is held against a table of all pod fields, the runtime's capabilities, the allowed
+//! [sysctls](Builder::allowed_unsafe_sysctls), the Node's labels and taints, and the capacity that
+//! other pods leave. A refused pod fails with Kubernetes' reason and a message that names the
+//! field. `docs/pod-fields.md` has the table, and the rules of resize and storage limits.
+//!
+//! # Health
+//! The checks `registration`, `heartbeat` and `node-status` of the agent's
+//! [`Env`](luthier_env::Env) decide its server's `/readyz` and `/healthz`. `pod-setup`,
+//! `container-start`, `pod-status`, `pod-teardown`, `volume-refresh` and `volume-watch` are advisory,
+//! since one pod can fail them. Each logs its cause at `warn`.
 //!
 //! # Network
 //! With a runtime that leaves the network to the agent, each pod is attached through the
@@ -52,13 +66,23 @@
 //! - No kill of the agent leaks or changes a pod's address. The plugin's `gc` runs at start and
 //!   every minute, never beside an `attach`, and an attachment that fails `check` is made again.
 //! - Volumes whose files come from the API are read-only in containers, and follow a change as soon
-//!   as a watch reports it. A container restarts without the API.
-//! - A pod that asks for a user or shared PID namespace that the runtime lacks stays Pending, with
-//!   the reason in its status.
+//!   as a watch reports it.
+//! - A container restarts without the API, also under an agent that is still waiting to register.
+//!   That agent creates no sandbox and runs no probe.
+//! - Admission never stops a running pod. A status reports the resources in force.
+//! - No link in a directory that a container can write to is followed, and no mount there is
+//!   entered to measure or remove it.
+//! - A claim is mounted only if its volume's `claimRef` names it.
+//! - A Node that is deleted while its agent runs is registered again.
 //!
 //! # Bounds
 //! | what | bound | beyond it |
 //! |---|---|---|
+//! | a request to the API | 10 s; a watch of a mounted object 300 s | it fails and is retried |
+//! | the age of a pod's disk usage | 10 s | |
+//! | a container's expanded variables; its expanded arguments | 6 MiB each | `CreateContainerConfigError` |
+//! | the files that a pod's volumes take from the API | 128 MiB, at 4 KiB a file or more | the volume is not mounted |
+//! | termination messages | 4 KiB each, 12 KiB a pod | the end is kept |
 //! | a call to the network plugin | 60 s | it fails and is retried |
 //! | the age of the plugin's status | 1 s | |
 //! | watches | one for each mounted ConfigMap and Secret | |
@@ -69,12 +93,14 @@
 //! | directory depth for `fsGroup` | 256 | the volume is not mounted |
 //!
 //! # Not here yet
-//! Eviction under pressure, image collection, static pods, resize in place, devices, CSI and image
-//! volumes, `sizeLimit` of an `emptyDir` on disk, `recursiveReadOnly`.
+//! Eviction under pressure, preemption, image collection, static pods, resize of pod-level
+//! resources, devices, CSI and image volumes.
 
 mod actions;
+mod admission;
 mod agent;
 mod check;
+mod checkpoint;
 mod dns;
 mod ending;
 mod environment;
@@ -93,13 +119,16 @@ mod members;
 mod message;
 mod network;
 mod node;
+mod offline;
 mod pods;
 mod probe;
 mod qos;
 mod quantity;
 mod sandbox;
+mod security;
 mod server;
 mod status;
+mod tree;
 mod volumes;
 mod watches;
 

@@ -34,6 +34,12 @@ fn files(folder: &Path, attempt: u32) -> Vec<PathBuf> {
     all
 }
 
+/// Returns the size of one container's logs in bytes.
+pub(crate) fn size(folder: &Path, attempt: u32) -> u64 {
+    let sizes = files(folder, attempt).into_iter().map(fs::metadata);
+    sizes.flatten().map(|file| file.len()).sum()
+}
+
 /// Removes the logs of one container.
 pub(crate) fn remove(folder: &Path, attempt: u32) {
     for file in files(folder, attempt) {

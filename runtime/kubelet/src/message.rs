@@ -1,17 +1,19 @@
 //! Why a container ended, in its own words.
 
-use crate::{agent::Agent, members::member, volumes::termination_file};
+use crate::{
+    agent::Agent,
+    members::{member, members},
+    tree::read_end,
+    volumes::termination_file,
+};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{ContainerId, PodView, State};
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{self, Read, Seek, SeekFrom},
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// The most that is read of the file, of the log, and of its lines.
 const FILE: usize = 4096;
+/// The most that the files of all containers of a pod contribute to its status.
+const MAX_POD_BYTES: usize = 12 << 10;
 const LOG: usize = 2048;
 const LINES: usize = 80;
 /// The end of a log that is searched for those lines.
@@ -22,6 +24,7 @@ struct Place {
     id: ContainerId,
     file: PathBuf,
     log: Option<PathBuf>,
+    max_bytes: usize,
 }
 
 /// Reads what newly ended containers said, remembers it in `read`, and puts it into the view.
@@ -52,6 +55,7 @@ pub(crate) async fn add_messages(
                 id: c.id.clone(),
                 file: termination_file(&folder, &c.name, c.attempt),
                 log,
+                max_bytes: FILE.min(MAX_POD_BYTES / members(pod).len()),
             })
         })
         .collect();
@@ -70,24 +74,13 @@ pub(crate) async fn add_messages(
 }
 
 fn said(place: Place) -> (ContainerId, String) {
-    let mut text = read_end(&place.file, FILE as u64).unwrap_or_default();
+    let mut text = read_end(&place.file, place.max_bytes as u64).unwrap_or_default();
     if text.is_empty()
         && let Some(log) = place.log
     {
         text = tail(&read_end(&log, LOG_WINDOW_BYTES).unwrap_or_default()).into_bytes();
     }
     (place.id, String::from_utf8_lossy(&text).into_owned())
-}
-
-/// Reads the last `limit` bytes of a file whose size the container chooses.
-fn read_end(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-    let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(
-        file.metadata()?.len().saturating_sub(limit),
-    ))?;
-    let mut bytes = Vec::new();
-    file.take(limit).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 /// The last lines of a log, without what each begins with.

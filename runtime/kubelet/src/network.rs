@@ -324,7 +324,7 @@ fn ips(attachment: &Attachment) -> Vec<IpAddr> {
     attachment.addresses.iter().map(|net| net.addr()).collect()
 }
 
-fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
+pub(crate) fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
     let members = members(pod);
     let ports = members
         .iter()

@@ -3,6 +3,7 @@
 use crate::{
     agent::Agent,
     error::{Error, ErrorKind},
+    locks::lock,
     machine::{Machine, Pressure},
     status::time,
 };
@@ -11,7 +12,8 @@ use k8s_openapi::{
         coordination::v1::{Lease, LeaseSpec},
         core::v1::{
             ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
-            NodeSpec, NodeStatus, Taint,
+            NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus,
+            Taint,
         },
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference},
@@ -20,8 +22,10 @@ use kube::{
     Api,
     api::{GetParams, Patch, PatchParams, PostParams},
 };
-use luthier_env::{Cancel, Mono};
+use luthier_core::error_chain;
+use luthier_env::{Cancel, Check, Impact, Mono};
 use luthier_kube::ApiError;
+use luthier_runtime::Feature;
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -61,17 +65,22 @@ impl NodeKeeper {
     /// [`ErrorKind::NameTaken`], or a refusal that will not change.
     pub(crate) async fn register(&self) -> Result<(Node, NodeStatus), Error> {
         let mut wait = Duration::from_millis(50);
+        let check = self.check("registration", Impact::Unready);
         loop {
             match self.claim().await {
                 Ok(claimed) => return Ok(claimed),
                 Err(Refusal::Final(e)) => return Err(e),
                 Err(Refusal::ForNow(e)) => {
-                    tracing::info!(node = self.agent.name, "not registered yet: {e}");
+                    check.failed(e);
                     self.agent.env.sleep(wait).await;
                     wait = (wait * 2).min(Duration::from_secs(5));
                 }
             }
         }
+    }
+
+    fn check(&self, name: &'static str, impact: Impact) -> Check {
+        self.agent.env.check(name, &*self.agent.name, impact)
     }
 
     async fn claim(&self) -> Result<(Node, NodeStatus), Refusal> {
@@ -84,11 +93,17 @@ impl NodeKeeper {
                 _ => Refusal::ForNow(told),
             }
         };
-        let mut node = match api.get_opt(name).await.map_err(fails)? {
+        let agent = &self.agent;
+        let mut node = match agent.call(api.get_opt(name)).await.map_err(fails)? {
             Some(node) => node,
-            None => match api.create(&PostParams::default(), &self.fresh()).await {
+            None => match agent
+                .call(api.create(&PostParams::default(), &self.fresh()))
+                .await
+            {
                 Ok(node) => node,
-                Err(e) if e.is_already_exists() => api.get(name).await.map_err(fails)?,
+                Err(e) if e.is_already_exists() => {
+                    agent.call(api.get(name)).await.map_err(fails)?
+                }
                 Err(e) => return Err(fails(e)),
             },
         };
@@ -109,12 +124,16 @@ impl NodeKeeper {
                 "annotations": {AGENT: self.identity}, "labels": labels
             }});
             let (params, claim) = (PatchParams::default(), Patch::Merge(claim));
-            node = api.patch(name, &params, &claim).await.map_err(fails)?;
+            node = agent
+                .call(api.patch(name, &params, &claim))
+                .await
+                .map_err(fails)?;
         }
         let status = self.status().await;
         self.write(&status, node.status.as_ref())
             .await
             .map_err(fails)?;
+        *lock(&agent.last_node) = Arc::new(node.clone());
         Ok((node, status))
     }
 
@@ -148,10 +167,12 @@ impl NodeKeeper {
     }
 
     /// Renews the lease, every 10 s unless the cluster wants to hear of its nodes more often, and writes the status when it changes, at the
-    /// latest after 5 minutes.
+    /// latest after 5 minutes. A Node that was deleted is registered again.
     pub(crate) async fn keep(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
         let mut at = self.agent.env.now();
-        let owner = OwnerReference {
+        let heartbeat = self.check("heartbeat", Impact::Unhealthy);
+        let reported = self.check("node-status", Impact::Unhealthy);
+        let mut owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
             name: self.agent.name.clone(),
@@ -162,10 +183,13 @@ impl NodeKeeper {
             let mut first = FIRST.into_iter();
             loop {
                 let begun = self.agent.env.now();
-                let holds = self.renew(&owner).await;
+                let holds = self.renew(&owner, &heartbeat).await;
                 let next = begun + first.next().unwrap_or(holds / 4);
                 loop {
-                    self.report(&mut written, &mut at).await;
+                    match self.report(&mut written, &mut at, &mut owner).await {
+                        Ok(()) => reported.passed(),
+                        Err(cause) => reported.failed(cause),
+                    }
                     luthier_env::select! {
                         () = self.agent.env.sleep_until(next) => break,
                         () = self.agent.network.status_changed() => {}
@@ -176,34 +200,60 @@ impl NodeKeeper {
         luthier_env::select! { () = rounds => {}, () = cancel.cancelled() => {} }
     }
 
-    async fn report(&self, written: &mut NodeStatus, at: &mut Mono) {
-        let now = self.agent.env.now();
+    async fn report(
+        &self,
+        written: &mut NodeStatus,
+        at: &mut Mono,
+        owner: &mut OwnerReference,
+    ) -> Result<(), String> {
+        let agent = &self.agent;
+        let now = agent.env.now();
         let status = self.status().await;
         // A node that was silent is doubted, and believed again only when it speaks
-        let api = Api::<Node>::all(self.agent.client.clone());
-        let there = api.get_with(&self.agent.name, &GetParams::any()).await;
-        let there = there.ok().and_then(|node| node.status);
+        let api = Api::<Node>::all(agent.client.clone());
+        let node = match agent
+            .call(api.get_with(&agent.name, &GetParams::any()))
+            .await
+        {
+            Ok(node) => Arc::new(node),
+            Err(e) if e.is_not_found() => {
+                tracing::warn!(
+                    node = agent.name,
+                    "the Node was deleted: registering it again"
+                );
+                let claimed = self.claim().await;
+                let (node, status) =
+                    claimed.map_err(|(Refusal::Final(e) | Refusal::ForNow(e))| e.to_string())?;
+                (*written, *at) = (status, now);
+                owner.uid = node.metadata.uid.unwrap_or_default();
+                return Ok(());
+            }
+            Err(e) => return Err(error_chain(&e)),
+        };
+        owner.uid = node.metadata.uid.clone().unwrap_or_default();
+        *lock(&agent.last_node) = node.clone();
+        let there = &node.status;
         let doubted = |s: &NodeStatus| {
             let mut all = s.conditions.iter().flatten();
             all.any(|c| c.type_ == "Ready" && c.status == "Unknown")
         };
         if status == *written && now - *at < REPORT && !there.as_ref().is_some_and(doubted) {
-            return;
+            return Ok(());
         }
-        match self.write(&status, there.as_ref().or(Some(written))).await {
-            Ok(_) => (*written, *at) = (status, now),
-            Err(e) => tracing::warn!(node = self.agent.name, "status not written: {e}"),
-        }
+        let done = self.write(&status, there.as_ref().or(Some(written))).await;
+        done.map_err(|e| error_chain(&e))?;
+        (*written, *at) = (status, now);
+        Ok(())
     }
 
     /// Returns how long the lease holds.
-    async fn renew(&self, owner: &OwnerReference) -> Duration {
+    async fn renew(&self, owner: &OwnerReference, check: &Check) -> Duration {
         let api = Api::<Lease>::namespaced(self.agent.client.clone(), LEASES);
         let name = &self.agent.name;
         let now = MicroTime(luthier_kube::time(self.agent.env.wall()).0);
         let renewed = json!({"spec": {"renewTime": now, "holderIdentity": name}});
         let (params, renewed) = (PatchParams::default(), Patch::Merge(renewed));
-        let done = match api.patch(name, &params, &renewed).await {
+        let done = match self.agent.call(api.patch(name, &params, &renewed)).await {
             Err(e) if e.is_not_found() => {
                 let lease = Lease {
                     metadata: ObjectMeta {
@@ -219,12 +269,17 @@ impl NodeKeeper {
                         ..LeaseSpec::default()
                     }),
                 };
-                api.create(&PostParams::default(), &lease).await
+                self.agent
+                    .call(api.create(&PostParams::default(), &lease))
+                    .await
             }
             other => other,
         };
-        let lease = done.inspect_err(|e| tracing::warn!(node = name, "lease not renewed: {e}"));
-        let holds = lease.ok().and_then(|l| l.spec?.lease_duration_seconds);
+        match &done {
+            Ok(_) => check.passed(),
+            Err(e) => check.failed(error_chain(e)),
+        }
+        let holds = done.ok().and_then(|l| l.spec?.lease_duration_seconds);
         Duration::from_secs(holds.unwrap_or(HOLDS).clamp(1, HOLDS) as u64)
     }
 
@@ -256,7 +311,18 @@ impl NodeKeeper {
             .map(|ip| address("InternalIP", ip.to_string()))
             .collect();
         addresses.push(address("Hostname", agent.name.clone()));
+        let supports = |feature| Some(agent.runtime.capabilities().supports("", feature));
         NodeStatus {
+            features: Some(NodeFeatures {
+                supplemental_groups_policy: supports(Feature::StrictGroups),
+            }),
+            runtime_handlers: Some(vec![NodeRuntimeHandler {
+                name: Some(String::new()),
+                features: Some(NodeRuntimeHandlerFeatures {
+                    recursive_read_only_mounts: supports(Feature::RecursiveReadOnly),
+                    user_namespaces: supports(Feature::UserNamespace),
+                }),
+            }]),
             addresses: Some(addresses),
             allocatable: Some(self.machine.allocatable()),
             capacity: Some(self.machine.capacity()),
@@ -373,7 +439,9 @@ impl NodeKeeper {
         let api = Api::<Node>::all(self.agent.client.clone());
         let patch = Patch::Strategic(json!({"status": new}));
         let name = &self.agent.name;
-        api.patch_status(name, &PatchParams::default(), &patch)
+        let params = PatchParams::default();
+        self.agent
+            .call(api.patch_status(name, &params, &patch))
             .await
     }
 }

@@ -12,17 +12,27 @@
 //! | `probe <question> <id>` | asks until the probe's word changes |
 //! | `status`, `delete` | writes to the API, waits until the cache has it |
 //! | `refresh` | keeps mounted files up to date while the pod runs |
+//! | `node` | reads the Node before a pod is rejected because of it |
+//! | `resize` | applies allocated resources to running containers |
+//! | `storage`, `reclaim` | measures disk usage until a limit is exceeded; frees it after the eviction |
+//! | `checkpoint` | removes the checkpoint of a pod that ends |
 //! | `remove` | forgets a pod that the API no longer has |
 
+mod admit;
 mod files;
 mod known;
 mod look;
 mod probing;
 mod report;
+mod resize;
+mod storage;
 mod work;
 
 #[cfg(test)]
 mod tests;
+
+pub(crate) use files::node_references;
+pub(crate) use look::deadline;
 
 use crate::agent::Agent;
 use async_trait::async_trait;
@@ -78,10 +88,11 @@ impl ControlLoop for Pods {
     }
 
     fn sources(&self, s: &mut Sources<String>) {
-        let entries = self.entries.clone();
+        let (entries, ledger) = (self.entries.clone(), self.agent.ledger.clone());
         let here = self.pods.subscribe_index("node", &self.agent.name);
         s.deltas(here, move |pod: &Pod| {
             let uid = uid_of(pod);
+            lock(&ledger).observe(pod);
             lock(&entries).entry(uid.clone()).or_default().key = Some(key_of(pod));
             vec![uid]
         });
@@ -126,6 +137,7 @@ impl ControlLoop for Pods {
         match pod.filter(|p| p.metadata.uid.as_ref() == Some(uid)) {
             Some(pod) => Ok(look.tend(pod).await),
             None => {
+                lock(&self.agent.ledger).release(uid);
                 if look.forget() {
                     lock(&self.entries).remove(uid);
                 }

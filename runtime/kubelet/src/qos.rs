@@ -1,28 +1,29 @@
 //! Quality of service, and what follows from it for the kernel.
 
 use crate::{
+    admission::capacity,
     members::{Role, members},
-    quantity::{milli, positive, whole},
+    quantity::{Amounts, milli, positive, whole},
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::{
+    api::core::v1::{Container, Pod, ResourceRequirements},
+    apimachinery::pkg::api::resource::Quantity,
+};
 use luthier_runtime::Resources;
 
 const NAMES: [&str; 2] = ["cpu", "memory"];
 
 /// `Guaranteed` if every container has limits for processor and memory and asks for just these, `BestEffort` if none
-/// asks for anything, else `Burstable`.
+/// asks for anything, else `Burstable`. Pod-level resources take the place of the containers'.
 pub(crate) fn qos_class(pod: &Pod) -> &'static str {
     let members = members(pod);
-    let counted = || members.iter().filter(|m| m.role != Role::Ephemeral);
-    let asks = |c: &Container| {
-        let r = c.resources.as_ref();
+    let asks = |r: &Option<&ResourceRequirements>| {
         NAMES.iter().any(|n| {
             positive(r.and_then(|r| r.requests.as_ref()), n)
                 || positive(r.and_then(|r| r.limits.as_ref()), n)
         })
     };
-    let bound = |c: &Container| {
-        let r = c.resources.as_ref();
+    let bound = |r: &Option<&ResourceRequirements>| {
         NAMES.iter().all(|n| {
             let limit = r.and_then(|r| r.limits.as_ref()?.get(*n));
             let request = r.and_then(|r| r.requests.as_ref()?.get(*n));
@@ -31,9 +32,15 @@ pub(crate) fn qos_class(pod: &Pod) -> &'static str {
             })
         })
     };
-    if !counted().any(|m| asks(&m.container)) {
+    let of_pod = pod.spec.as_ref().and_then(|s| s.resources.as_ref());
+    let containers = members.iter().filter(|m| m.role != Role::Ephemeral);
+    let counted: Vec<_> = match asks(&of_pod) {
+        true => vec![of_pod],
+        false => containers.map(|m| m.container.resources.as_ref()).collect(),
+    };
+    if !counted.iter().any(asks) {
         "BestEffort"
-    } else if counted().all(|m| bound(&m.container)) {
+    } else if counted.iter().all(bound) {
         "Guaranteed"
     } else {
         "Burstable"
@@ -51,17 +58,46 @@ pub(crate) fn resources(pod: &Pod, c: &Container, capacity: u64) -> Resources {
     let cpu = request("cpu").and_then(milli).unwrap_or(0);
     let memory = request("memory").and_then(whole).unwrap_or(0);
     let mut out = Resources::default();
-    out.cpu_shares = Some((cpu.max(0) as u64 * 1024 / 1000).clamp(2, 262_144));
-    out.cpu_quota = limit("cpu")
-        .and_then(milli)
-        .filter(|m| *m > 0)
-        .map(|m| (m * 100).max(1000)); // of a period of 100,000 us
-    out.memory_limit = limit("memory")
-        .and_then(whole)
-        .filter(|b| *b > 0)
-        .map(|b| b as u64);
+    let limit = |name: &str| limit(name).or_else(|| pod_limits(pod)?.get(name));
+    out.cpu_shares = Some(cpu_shares(cpu.into()));
+    out.cpu_quota = limit("cpu").and_then(milli).and_then(cpu_quota);
+    out.memory_limit = limit("memory").and_then(whole).and_then(memory_limit);
     out.oom_score_adj = Some(oom_score(pod, memory.max(0) as u64, capacity));
     out
+}
+
+/// Returns the weight of the pod's cgroup, and its pod-level limits with their overhead.
+pub(crate) fn pod_resources(pod: &Pod) -> Resources {
+    let overhead = pod.spec.as_ref().and_then(|s| s.overhead.as_ref());
+    let limit = |name: &str, unit: fn(&Quantity) -> Option<i64>| {
+        let limit = unit(pod_limits(pod)?.get(name)?).filter(|limit| *limit > 0)?;
+        Some(limit.saturating_add(overhead.and_then(|o| unit(o.get(name)?)).unwrap_or(0)))
+    };
+    let mut out = Resources::default();
+    out.cpu_shares = Some(cpu_shares(
+        capacity::requests(pod).remove("cpu").unwrap_or(0),
+    ));
+    out.cpu_quota = limit("cpu", milli).and_then(cpu_quota);
+    out.memory_limit = limit("memory", whole).and_then(memory_limit);
+    out
+}
+
+/// Returns `spec.resources.limits`.
+pub(crate) fn pod_limits(pod: &Pod) -> Option<&Amounts> {
+    pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()
+}
+
+fn cpu_shares(millicores: i128) -> u64 {
+    (millicores * 1024 / 1000).clamp(2, 262_144) as u64
+}
+
+/// In microseconds of a period of 100,000, within the kernel's range.
+fn cpu_quota(millicores: i64) -> Option<i64> {
+    (millicores > 0).then(|| millicores.saturating_mul(100).clamp(1000, (1 << 44) - 1))
+}
+
+fn memory_limit(bytes: i64) -> Option<u64> {
+    (bytes > 0).then_some(bytes.unsigned_abs())
 }
 
 /// Who dies first when the machine runs out of memory (-1000 never, 1000 first).

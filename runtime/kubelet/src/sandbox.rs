@@ -1,12 +1,13 @@
 //! The configuration of a pod's sandbox, and the pods that this node cannot give one.
 
 use crate::{
+    admission::sysctls::dotted,
     agent::Agent,
     dns,
     environment::namespace,
     hosts, id_ranges,
     members::{Member, Role, members},
-    qos::qos_class,
+    qos::{self, qos_class},
 };
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use luthier_runtime::{NetworkOwner, SandboxConfig};
@@ -39,24 +40,8 @@ pub(crate) fn agent_connects(agent: &Agent) -> bool {
 
 /// Returns why this node cannot make the sandbox that the pod asks for. Retrying does not help.
 pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
-    let capabilities = agent.runtime.capabilities();
-    let lacks = |field: &str, what: &str| {
-        let runtime = &capabilities.name;
-        format!("{field} needs {what}, which the runtime {runtime:?} of this node does not support")
-    };
-    if is(pod, |s| s.host_users, false) {
-        if !capabilities.user_namespaces {
-            return Some(lacks("hostUsers: false", "user namespaces"));
-        }
-        if runs_host_programs(pod) {
-            return Some("hostUsers: false cannot be applied to a host: program".to_owned());
-        }
-    }
-    if is(pod, |s| s.share_process_namespace, true) && !capabilities.shared_pids {
-        // Programs of the host share the host's PID namespace anyway.
-        if !members(pod).iter().all(is_host_program) {
-            return Some(lacks("shareProcessNamespace", "shared PID namespaces"));
-        }
+    if is(pod, |s| s.host_users, false) && runs_host_programs(pod) {
+        return Some("hostUsers: false cannot be applied to a host: program".to_owned());
     }
     let hostname = hostname(agent, pod);
     (hostname.len() > MAX_HOSTNAME_BYTES).then(|| {
@@ -104,6 +89,7 @@ pub(crate) async fn config(
         .with_privileged(privileged)
         .with_log_directory(agent.logs_of(pod).unwrap_or_default())
         .with_cgroup_parent(group)
+        .with_resources(qos::pod_resources(pod))
         .with_sysctls(sysctls(pod))
         .with_dns(dns::for_pod(agent, pod).await?))
 }
@@ -136,16 +122,6 @@ fn sysctls(pod: &Pod) -> BTreeMap<String, String> {
         .into_iter()
         .flat_map(|s| s.sysctls.iter().flatten());
     all.map(|s| (dotted(&s.name), s.value.clone())).collect()
-}
-
-/// Converts `net/ipv4/conf/eth0.1/x` to `net.ipv4.conf.eth0/1.x`. The first separator of a sysctl's
-/// name decides which form it has.
-fn dotted(name: &str) -> String {
-    if name.chars().find(|c| matches!(c, '.' | '/')) != Some('/') {
-        return name.to_owned();
-    }
-    let parts: Vec<_> = name.split('/').map(|part| part.replace('.', "/")).collect();
-    parts.join(".")
 }
 
 #[cfg(test)]

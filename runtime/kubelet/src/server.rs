@@ -133,8 +133,13 @@ impl NodeApi {
     }
 
     async fn answer(&self, request: Request<Incoming>, known: bool) -> Response<Body> {
-        let answer = if request.uri().path() == "/healthz" {
-            Ok(full("text/plain", "ok"))
+        let (uri, health) = (request.uri(), self.agent.env.health());
+        let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), known);
+        let answer = if let Some((code, text)) = checked {
+            match code {
+                200 => Ok(full("text/plain", text)),
+                _ => Err(refuse(StatusCode::INTERNAL_SERVER_ERROR, text)),
+            }
         } else if !known {
             Err(refuse(StatusCode::UNAUTHORIZED, "Unauthorized"))
         } else {
@@ -153,6 +158,7 @@ impl NodeApi {
         let query = Query::read(request.uri().query().unwrap_or_default());
         let reads = request.method() == Method::GET;
         match *parts.as_slice() {
+            ["metrics"] if reads => Ok(full("text/plain", self.agent.env.health().to_string())),
             ["pods"] if reads => Ok(self.list()),
             ["stats", "summary"] if reads => stats::summary(&self.agent).await,
             ["containerLogs", ns, pod, container] if reads => {

@@ -22,6 +22,10 @@ use luthier_env::Wall;
 use luthier_runtime::{PodView, SandboxNetwork};
 use std::net::IpAddr;
 
+/// The conditions of a resize, which are removed once it is over.
+pub(crate) const RESIZE_PENDING: &str = "PodResizePending";
+pub(crate) const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
+
 /// What a status tells beside the pod and its containers.
 #[derive(Clone, Debug, Default)]
 pub struct Surroundings {
@@ -71,14 +75,10 @@ pub fn pod_status(
         ),
         start_time: old.start_time.clone().or_else(|| Some(time(now))),
         host_ip: around.host_ips.first().map(ToString::to_string),
-        host_ips: some(
-            around
-                .host_ips
-                .iter()
-                .map(|ip| HostIP { ip: ip.to_string() }),
-        ),
+        host_ips: some(one_per_family(&around.host_ips).map(|ip| HostIP { ip })),
         pod_ip: around.pod_ips.first().map(ToString::to_string),
-        pod_ips: some(around.pod_ips.iter().map(|ip| PodIP { ip: ip.to_string() })),
+        pod_ips: some(one_per_family(&around.pod_ips).map(|ip| PodIP { ip })),
+        resources: pod.spec.as_ref().and_then(|s| s.resources.clone()),
         ..PodStatus::default()
     };
     let phase = phase::phase(pod, &status, actions, around);
@@ -94,6 +94,58 @@ pub fn pod_status(
     });
     status.conditions = Some(conditions::conditions(pod, &status, sandbox));
     status
+}
+
+/// Returns the status of a pod that ended before anything of it was reported or started.
+pub(crate) fn unstarted_status(pod: &Pod, verdict: Option<Waiting>, now: Wall) -> PodStatus {
+    let mut status = pod.status.clone().unwrap_or_default();
+    if let Some(Waiting { reason, message }) = verdict {
+        status.phase = Some("Failed".to_owned());
+        (status.reason, status.message) = (Some(reason), Some(message));
+        status.start_time.get_or_insert_with(|| time(now));
+        status.observed_generation = pod.metadata.generation;
+    }
+    status
+}
+
+/// Reports `recursiveReadOnly: IfPossible` as enabled for the containers whose image `is_possible`.
+pub(crate) fn with_recursive_read_only(
+    pod: &Pod,
+    status: &mut PodStatus,
+    is_possible: impl Fn(&str) -> bool,
+) {
+    for member in members(pod) {
+        let c = &member.container;
+        for (index, mount) in c.volume_mounts.iter().flatten().enumerate() {
+            if mount.recursive_read_only.as_deref() != Some("IfPossible")
+                || !is_possible(c.image.as_deref().unwrap_or_default())
+            {
+                continue;
+            }
+            let lists = [
+                &mut status.container_statuses,
+                &mut status.init_container_statuses,
+                &mut status.ephemeral_container_statuses,
+            ];
+            let own = lists
+                .into_iter()
+                .flatten()
+                .flatten()
+                .find(|s| s.name == c.name);
+            if let Some(mount) = own.and_then(|s| s.volume_mounts.as_mut()?.get_mut(index)) {
+                mount.recursive_read_only = Some("Enabled".to_owned());
+            }
+        }
+    }
+}
+
+/// The API accepts one address of each family.
+fn one_per_family(all: &[IpAddr]) -> impl Iterator<Item = String> {
+    let first = all.first();
+    let other = all
+        .iter()
+        .find(|ip| first.is_some_and(|first| first.is_ipv4() != ip.is_ipv4()));
+    first.into_iter().chain(other).map(ToString::to_string)
 }
 
 fn some<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {

@@ -3,7 +3,7 @@
 //! | kind | what is there |
 //! |---|---|
 //! | emptyDir | a directory that goes with the pod; a tmpfs with `medium: Memory` |
-//! | hostPath, a claim bound to a hostPath or local volume | a link to that place |
+//! | hostPath; a claim or ephemeral volume bound to a hostPath or local volume | a link to that place |
 //! | configMap | files that follow the API, all at once ([`atomic`]) |
 //! | secret, downwardAPI, projected | the same on a tmpfs |
 //!
@@ -30,22 +30,23 @@ pub use unmount::unmount_volumes;
 use crate::{
     agent::Agent,
     environment::References,
-    fetch::{Fetched, volumes},
+    fetch::{Fetched, claim_name, is_projected, volumes},
     members::{Role, members},
     quantity::whole,
+    tree,
 };
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
 use nix::unistd::geteuid;
 use ownership::FsGroup;
 use std::{
     fs, io,
-    os::unix::fs::{PermissionsExt, chown, symlink},
+    os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink},
     path::{Path, PathBuf},
 };
 use tmpfs::Tmpfs;
 
-/// Sets up all volumes of a pod, or brings them up to date. Idempotent. A volume that cannot be
-/// updated keeps its files, with a warning event.
+/// Sets up the volumes of a pod, or brings them up to date: `all`, or those with files from the API.
+/// Idempotent. A volume that cannot be updated keeps its files, and the cause is returned.
 ///
 /// # Errors
 /// The volumes that cannot be used, and why. All others were set up.
@@ -54,19 +55,26 @@ pub(crate) async fn prepare(
     pod: &Pod,
     fetched: &Fetched,
     refs: &References,
-) -> Result<(), String> {
+    all: bool,
+) -> Result<Option<String>, String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let Some(folder) = agent.pod_folder(uid) else {
-        return Ok(());
+        return Ok(None);
     };
+    let mut bytes = 0;
     let plans: Vec<_> = volumes(pod)
-        .map(|volume| (volume.name.clone(), plan(pod, volume, fetched, refs)))
+        .filter(|volume| all || is_projected(volume))
+        .map(|volume| {
+            (
+                volume.name.clone(),
+                plan(pod, volume, fetched, refs, &mut bytes),
+            )
+        })
         .collect();
     let setup = Setup {
         base: folder.join("volumes"),
         fs_group: fs_group(pod),
-        // Simulated containers use no files, so their nodes leave no mounts behind.
-        may_mount: geteuid().is_root() && agent.runtime.capabilities().name != "simulated",
+        may_mount: may_mount(agent),
     };
     let guard = agent.pod_directory_locks.acquire(uid).await;
     let work = move || {
@@ -74,13 +82,33 @@ pub(crate) async fn prepare(
         setup.all(plans)
     };
     let Report { warnings, errors } = agent.env.blocking(work).await.map_err(|e| e.to_string())?;
+    let stale = warnings.iter().find(|(reason, _)| *reason == "FailedMount");
+    let stale = stale.map(|(_, note)| note.clone());
     for (reason, note) in warnings {
         agent.say(pod, true, reason, note);
     }
     match errors.is_empty() {
-        true => Ok(()),
+        true => Ok(stale),
         false => Err(errors.join("; ")),
     }
+}
+
+/// Simulated containers use no files, so their nodes leave no mounts behind.
+pub(crate) fn may_mount(agent: &Agent) -> bool {
+    geteuid().is_root() && agent.runtime.capabilities().name != "simulated"
+}
+
+/// Creates a directory that only the agent's user can enter, if possible a tmpfs with `in_memory`.
+pub(crate) fn private_directory(at: &Path, in_memory: bool) -> io::Result<()> {
+    let tmpfs = Tmpfs {
+        mode: 0o700,
+        group: None,
+        size_bytes: None,
+    };
+    if in_memory && tmpfs.ensure(at)? {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(at)
 }
 
 /// Unmounts a pod's memory volumes and subPaths. Its files on disk stay.
@@ -99,9 +127,7 @@ pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> R
     let work = move |folder: &Path| {
         unmount::below(folder)?;
         for folder in [folder].into_iter().chain(logs.as_deref()) {
-            if let Err(e) = fs::remove_dir_all(folder)
-                && e.kind() != io::ErrorKind::NotFound
-            {
+            if let Err(e) = tree::remove(folder) {
                 tracing::warn!(folder = %folder.display(), "not removed: {e}");
             }
         }
@@ -110,7 +136,8 @@ pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> R
     in_pod_directory(agent, uid, work).await
 }
 
-async fn in_pod_directory(
+/// Runs blocking work on a pod's directory under its lock.
+pub(crate) async fn in_pod_directory(
     agent: &Agent,
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
@@ -142,11 +169,20 @@ enum Plan {
     },
 }
 
-fn plan(pod: &Pod, volume: &Volume, fetched: &Fetched, refs: &References) -> Result<Plan, String> {
+fn plan(
+    pod: &Pod,
+    volume: &Volume,
+    fetched: &Fetched,
+    refs: &References,
+    pod_bytes: &mut usize,
+) -> Result<Plan, String> {
     let host_path = |source: &HostPathVolumeSource| Plan::Link {
         source: source.clone(),
         apply_fs_group: false,
     };
+    if let Some(why) = fetched.failures.get(&volume.name) {
+        return Err(why.clone());
+    }
     if let Some(empty_dir) = &volume.empty_dir {
         return match empty_dir.medium.as_deref().unwrap_or_default() {
             "" => Ok(Plan::Directory),
@@ -156,14 +192,12 @@ fn plan(pod: &Pod, volume: &Volume, fetched: &Fetched, refs: &References) -> Res
             medium => Err(format!("this node does not support the medium {medium:?}")),
         };
     }
-    if volume.ephemeral.is_some() {
-        return Ok(Plan::Directory);
-    }
     if let Some(source) = &volume.host_path {
         return Ok(host_path(source));
     }
-    if let Some(claim) = &volume.persistent_volume_claim {
-        let bound = fetched.claims.get(&claim.claim_name);
+    if let Some(name) = claim_name(pod, volume) {
+        let claim = volume.persistent_volume_claim.as_ref();
+        let bound = fetched.claims.get(&name);
         let spec = bound.and_then(|v| v.spec.as_ref());
         let spec = spec.ok_or("its claim is not bound")?;
         if let Some(source) = &spec.host_path {
@@ -176,10 +210,10 @@ fn plan(pod: &Pod, volume: &Volume, fetched: &Fetched, refs: &References) -> Res
                 path: local.path.clone(),
                 type_: Some("Directory".to_owned()),
             },
-            apply_fs_group: claim.read_only != Some(true),
+            apply_fs_group: claim.and_then(|c| c.read_only) != Some(true),
         });
     }
-    match payload::files(pod, volume, fetched, refs)? {
+    match payload::files(pod, volume, fetched, refs, pod_bytes)? {
         Some(files) => Ok(Plan::Files {
             files,
             in_memory: volume.config_map.is_none(),
@@ -276,7 +310,7 @@ impl Setup {
                     size_bytes,
                 };
                 let on_disk = !(self.may_mount && tmpfs.ensure(at)?) && self.directory(at)?;
-                Ok(on_disk.then_some("it is on disk and has no size limit: tmpfs needs root"))
+                Ok(on_disk.then_some("it is on disk: tmpfs needs root"))
             }
             Plan::Link {
                 source,
@@ -320,7 +354,9 @@ impl Setup {
         fs_group: Option<FsGroup>,
     ) -> io::Result<Option<&'static str>> {
         let target = host_path::check(source).map_err(io::Error::other)?;
-        if fs::read_link(at).is_ok_and(|there| there == target) {
+        // Earlier releases made an ephemeral volume a directory, which has the pod's data.
+        let is_directory = fs::symlink_metadata(at).is_ok_and(|found| found.is_dir());
+        if is_directory || fs::read_link(at).is_ok_and(|there| there == target) {
             return Ok(None);
         }
         let limitation = match fs_group.map_or(Ok(()), |group| group.apply(&target)) {

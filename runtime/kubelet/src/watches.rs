@@ -13,7 +13,7 @@ use kube::{
     core::PartialObjectMeta,
     discovery::ApiResource,
 };
-use luthier_env::{Env, Task};
+use luthier_env::{Check, Env, Impact, Task};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, Weak},
@@ -23,6 +23,10 @@ use tokio::sync::Notify;
 
 const MIN_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(30);
+/// The `timeoutSeconds` of a watch request.
+const WATCH_SECONDS: u32 = 290;
+/// A request that the server has not ended by then has lost its connection.
+const WATCH_LIMIT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
 
 /// An object in a pod's namespace whose content is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,20 +100,20 @@ pub(crate) fn subscribe(
 
 async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mutex<State>>) {
     let mut delay = MIN_RETRY;
+    let subject = format!("{}/{name}", api.resource_url());
+    let check = env.check("volume-watch", subject, Impact::Advisory);
     loop {
         let begun = env.now();
-        let result = follow(&api, &name, &state).await;
+        match env
+            .timeout(WATCH_LIMIT, follow(&api, &name, &state, &check))
+            .await
+        {
+            Ok(Ok(())) => check.passed(),
+            Ok(Err(cause)) => check.failed(cause),
+            Err(_) => check.failed("the connection is silent"),
+        }
         if env.now() - begun > MAX_RETRY {
             delay = MIN_RETRY;
-        }
-        if let Err(e) = result
-            && delay == MAX_RETRY
-        {
-            tracing::warn!(
-                url = api.resource_url(),
-                name,
-                "the watch keeps failing: {e}"
-            );
         }
         env.sleep(delay).await;
         delay = (delay * 2).min(MAX_RETRY);
@@ -121,8 +125,10 @@ async fn follow(
     api: &Api<PartialObjectMeta>,
     name: &str,
     state: &Mutex<State>,
+    check: &Check,
 ) -> Result<(), String> {
     let params = WatchParams::default().fields(&format!("metadata.name={name}"));
+    let params = params.timeout(WATCH_SECONDS);
     let events = api.watch(&params, "").await.map_err(|e| e.to_string())?;
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
@@ -131,9 +137,13 @@ async fn follow(
                 object.metadata.resource_version.unwrap_or_default()
             }
             WatchEvent::Deleted(_) => String::new(),
-            WatchEvent::Bookmark(_) => continue,
+            WatchEvent::Bookmark(_) => {
+                check.passed();
+                continue;
+            }
             WatchEvent::Error(status) => return Err(status.message.clone()),
         };
+        check.passed();
         let mut state = lock(state);
         state.version = Some(version);
         for subscriber in state.subscribers.iter().filter_map(Weak::upgrade) {

@@ -1,8 +1,10 @@
 //! A node in virtual time: the loop of pods over the simulated runtime, and as much of an API as it needs.
 
 use crate::{
+    admission::{Policy, sysctls::AllowList},
     agent::Agent,
     dns::{ClusterDns, ResolvConf},
+    machine::Machine,
     network::{self, PodNetwork},
     pods::Pods,
 };
@@ -83,7 +85,15 @@ impl World {
             name: "node".into(),
             addresses: vec![[192, 0, 2, 1].into()],
             root: None,
-            allocatable: BTreeMap::new(),
+            allocatable: Machine::simulated(4000, 16 << 30, 1000).allocatable(),
+            policy: Policy {
+                os: "linux".into(),
+                sysctls: AllowList::new("6.1", &["kernel.msg*".into()]).unwrap(),
+                selinux: false,
+            },
+            ledger: Arc::default(),
+            nodes: Arc::new(Shared::synced()),
+            last_node: Arc::default(),
             dns: ClusterDns::default(),
             api_address: None,
         });
@@ -107,6 +117,7 @@ impl World {
         self.agent = Arc::new(Agent {
             env: self.env.node("again", None),
             events: None,
+            ledger: Arc::default(),
             network: Arc::new(PodNetwork::new(self.plugin.clone())),
             ..(*self.agent).clone()
         });
@@ -149,6 +160,15 @@ impl World {
         let until = self.env.wall().0 + grace as u64 * 1_000_000_000;
         pod.metadata.deletion_timestamp = Some(time(luthier_env::Wall(until)));
         pod.metadata.deletion_grace_period_seconds = Some(grace);
+        self.api.put(&self.pods, pod);
+    }
+
+    /// Changes a pod's spec.
+    pub(crate) fn update(&self, name: &str, change: impl FnOnce(&mut Value)) {
+        let mut pod = json!(*self.get(name).unwrap());
+        change(&mut pod["spec"]);
+        let mut pod: Pod = serde_json::from_value(pod).unwrap();
+        pod.metadata.generation = pod.metadata.generation.map(|g| g + 1);
         self.api.put(&self.pods, pod);
     }
 
@@ -282,6 +302,10 @@ fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
                 let old = into.entry(key).or_insert_with(|| json!([]));
                 let old = old.as_array_mut().unwrap();
                 for c in list {
+                    if c["$patch"] == "delete" {
+                        old.retain(|o| o["type"] != c["type"]);
+                        continue;
+                    }
                     let mut c = c.clone();
                     c.as_object_mut().unwrap().retain(|_, v| !v.is_null());
                     match old.iter_mut().find(|o| o["type"] == c["type"]) {

@@ -3,9 +3,16 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use futures::future::join_all;
-use k8s_openapi::api::{
-    coordination::v1::Lease,
-    core::v1::{ConfigMap, Event, Namespace, Node, Pod, ServiceAccount},
+use k8s_openapi::{
+    api::{
+        coordination::v1::Lease,
+        core::v1::{
+            ConfigMap, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+            ServiceAccount,
+        },
+        node::v1::RuntimeClass,
+    },
+    serde::{Serialize, de::DeserializeOwned},
 };
 use kube::{
     Api, Client,
@@ -16,14 +23,14 @@ use luthier_env::Env;
 use luthier_kube::{Informers, Objects};
 use luthier_kubelet::{ErrorKind, Kubelet};
 use luthier_net::{AttachKey, AttachRequest, Attachment, NetworkPlugin, Place};
-use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
+use luthier_runtime::{ContainerRuntime, NetworkOwner, Program, Simulated};
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     fs,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::Duration,
@@ -349,4 +356,284 @@ async fn id_range_is_recorded_for_the_life_of_its_pod() {
         .unwrap();
     c.after(2).await;
     assert!(!record.exists());
+}
+
+impl Cluster {
+    async fn create<K>(&self, api: Api<K>, object: Value) -> K
+    where
+        K: Clone + std::fmt::Debug + Serialize + DeserializeOwned,
+    {
+        let object = serde_json::from_value(object).unwrap();
+        api.create(&PostParams::default(), &object).await.unwrap()
+    }
+
+    /// Creates a pod of the node `n1` without a token. Returns its UID.
+    async fn start_pod(&self, name: &str, mut spec: Value, mut container: Value) -> String {
+        (container["name"], container["image"]) = (json!("c"), json!("web"));
+        (spec["nodeName"], spec["containers"]) = (json!("n1"), json!([container]));
+        spec["automountServiceAccountToken"] = json!(false);
+        let pod = json!({"metadata": {"name": name}, "spec": spec});
+        self.create(self.pods(), pod).await.metadata.uid.unwrap()
+    }
+
+    /// Returns a pod's phase, reason and message.
+    async fn outcome(&self, name: &str) -> String {
+        let status = self.pods().get(name).await.unwrap().status.unwrap();
+        let parts = [status.phase, status.reason, status.message];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    async fn events(&self) -> String {
+        let events = Api::<Event>::namespaced(self.admin.clone(), "ns");
+        let events = events.list(&Default::default()).await.unwrap();
+        events.items.into_iter().filter_map(|e| e.message).collect()
+    }
+
+    /// Returns a client of the node `n1` whose requests get no response while `silent` is set.
+    fn flaky_client(&self, silent: Arc<AtomicBool>) -> Client {
+        let client = self
+            .api
+            .client(Identity::new("system:node:n1").group("system:nodes"));
+        let service = tower::service_fn(move |request| {
+            let (client, is_silent) = (client.clone(), silent.load(SeqCst));
+            async move {
+                match is_silent {
+                    true => std::future::pending().await,
+                    false => client.send(request).await,
+                }
+            }
+        });
+        Client::new(service, "default")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_kinds_handlers_and_taints_that_the_node_lacks_or_has_fail_a_pod() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    for handler in ["runsc", "runc"] {
+        let class = json!({"metadata": {"name": handler}, "handler": handler});
+        c.create(Api::<RuntimeClass>::all(c.admin.clone()), class)
+            .await;
+        c.start_pod(handler, json!({"runtimeClassName": handler}), json!({}))
+            .await;
+    }
+    let nfs = json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]});
+    c.start_pod("nfs", nfs, json!({})).await;
+    c.after(2).await;
+    let taint = json!({"spec": {"taints": [{"key": "k", "effect": "NoExecute"}]}});
+    let nodes = Api::<Node>::all(c.admin.clone());
+    nodes
+        .patch("n1", &PatchParams::default(), &Patch::Merge(taint))
+        .await
+        .unwrap();
+    c.start_pod("intolerant", json!({}), json!({})).await;
+    c.after(2).await;
+    for (name, expected) in [
+        ("runc", "Running"),
+        (
+            "runsc",
+            "Failed PodFeatureUnsupported Pod was rejected: spec.runtimeClassName",
+        ),
+        (
+            "nfs",
+            "Failed PodFeatureUnsupported Pod was rejected: spec.volumes[v].nfs",
+        ),
+        ("intolerant", "Failed TaintToleration"),
+    ] {
+        let outcome = c.outcome(name).await;
+        assert!(outcome.starts_with(expected), "{outcome}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn resize_conditions_come_and_go_in_the_api() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").start().await.unwrap();
+    let requests = |cpus: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpus}}});
+    c.start_pod("a", json!({}), requests("1")).await;
+    c.start_pod("other", json!({}), requests("2")).await;
+    for (cpus, in_force, is_pending) in [("3", "1", true), ("2", "2", false)] {
+        c.after(1).await;
+        let patch = Patch::Strategic(json!({"spec": {"containers": [requests(cpus)]}}));
+        let (pods, params) = (c.pods(), PatchParams::default());
+        pods.patch_subresource("resize", "a", &params, &patch)
+            .await
+            .unwrap();
+        c.after(1).await;
+        let status = json!(pods.get("a").await.unwrap().status);
+        assert_eq!(
+            status["containerStatuses"][0]["resources"]["requests"]["cpu"],
+            in_force
+        );
+        assert_eq!(
+            status.to_string().contains("PodResize"),
+            is_pending,
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_beyond_a_storage_limit_is_evicted_and_its_files_are_freed() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    let volume = |empty_dir: Value| json!({"volumes": [{"name": "v", "emptyDir": empty_dir}]});
+    let limited = json!({"resources": {"limits": {"ephemeral-storage": "1Mi"}}});
+    for (name, empty_dir, container, expected) in [
+        ("within", json!({"sizeLimit": "4Mi"}), json!({}), "Running"),
+        (
+            "size",
+            json!({"sizeLimit": "1Mi"}),
+            json!({}),
+            "Failed Evicted Usage of EmptyDir",
+        ),
+        (
+            "pod",
+            json!({}),
+            limited,
+            "Failed Evicted Pod ephemeral local storage",
+        ),
+    ] {
+        let uid = c.start_pod(name, volume(empty_dir), container).await;
+        c.after(1).await;
+        let file = root.path().join("pods").join(uid).join("volumes/v/file");
+        fs::write(&file, vec![1; 2 << 20]).unwrap();
+        c.after(15).await;
+        let outcome = c.outcome(name).await;
+        assert!(outcome.starts_with(expected), "{outcome}");
+        assert_eq!(file.exists(), expected == "Running");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_is_mounted_only_if_its_volume_names_it_and_an_ephemeral_one_only_by_its_owner() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let _kubelet = c.node("n1").root_dir(root.path()).start().await.unwrap();
+    let size = json!({"storage": "1Gi"});
+    let claim_spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": size}});
+    let ephemeral =
+        json!({"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim_spec}}});
+    let owner = c
+        .start_pod("owner", json!({"volumes": [ephemeral]}), json!({}))
+        .await;
+    let mut uids = Vec::new();
+    for name in ["owner-v", "stranger-v"] {
+        let owners = json!([{"apiVersion": "v1", "kind": "Pod", "name": "owner", "uid": owner, "controller": true}]);
+        let mut claim =
+            json!({"metadata": {"name": name, "ownerReferences": owners}, "spec": claim_spec});
+        claim["spec"]["volumeName"] = json!("data");
+        let claims = Api::<PersistentVolumeClaim>::namespaced(c.admin.clone(), "ns");
+        uids.push(c.create(claims, claim).await.metadata.uid);
+    }
+    let volume = json!({"metadata": {"name": "data"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "capacity": size, "hostPath": {"path": root.path()},
+        "claimRef": {"namespace": "ns", "name": "owner-v", "uid": uids[0]}
+    }});
+    c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
+        .await;
+    c.start_pod("stranger", json!({"volumes": [ephemeral]}), json!({}))
+        .await;
+    let borrowed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "stranger-v"}});
+    c.start_pod("borrower", json!({"volumes": [borrowed]}), json!({}))
+        .await;
+    c.after(10).await;
+    assert_eq!(c.outcome("owner").await, "Running");
+    let link = root.path().join("pods").join(owner).join("volumes/v");
+    assert_eq!(fs::read_link(link).unwrap(), root.path());
+    assert_eq!(
+        [c.outcome("stranger").await, c.outcome("borrower").await],
+        ["Pending"; 2]
+    );
+    let events = c.events().await;
+    assert!(
+        events.contains("ns/stranger-v was not created for this pod"),
+        "{events}"
+    );
+    assert!(
+        events.contains("data is not bound to the claim ns/stranger-v"),
+        "{events}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_restarts_with_its_environment_while_the_api_is_silent_across_agent_restarts() {
+    let (c, root) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let values = seen.clone();
+    let runtime = Simulated::new(c.env.node("runtime", None)).with_programs(move |config| {
+        let value = config.env.iter().find(|(name, _)| name == "key");
+        values.lock().unwrap().push(value.cloned().unwrap().1);
+        Program::new()
+    });
+    let silent = Arc::new(AtomicBool::new(false));
+    let start = |env: &Env| {
+        let client = c.flaky_client(silent.clone());
+        let builder = Kubelet::builder(env.clone(), client, Arc::new(runtime.clone()));
+        builder.node_name("n1").root_dir(root.path()).start()
+    };
+    let map = json!({"metadata": {"name": "m"}, "data": {"key": "value"}});
+    c.create(Api::<ConfigMap>::namespaced(c.admin.clone(), "ns"), map)
+        .await;
+    let spec = json!({"volumes": [{"name": "v", "configMap": {"name": "m"}}]});
+    let uid = c
+        .start_pod(
+            "a",
+            spec,
+            json!({"envFrom": [{"configMapRef": {"name": "m"}}]}),
+        )
+        .await;
+    let newest = async || {
+        runtime
+            .view(&uid)
+            .await
+            .unwrap()
+            .container("c")
+            .cloned()
+            .unwrap()
+    };
+    let crash = async || {
+        let before = newest().await;
+        runtime.exit(&before.id, 1);
+        c.after(30).await;
+        let after = newest().await;
+        assert!(after.attempt == before.attempt + 1 && after.state.is_running());
+    };
+    let env = c.env.node("n1", None);
+    let first = start(&env).await.unwrap();
+    c.after(2).await;
+    first.stop().await;
+
+    // The API goes away after the agent's restart.
+    let second = start(&env).await.unwrap();
+    c.after(2).await;
+    silent.store(true, SeqCst);
+    crash().await;
+    c.after(60).await;
+    let cause = env.health().failure("heartbeat").unwrap();
+    assert!(cause.contains("no response from the API"), "{cause}");
+    second.stop().await;
+
+    // The agent restarts while the API is away, and takes over once it is back.
+    let (third, ()) = futures::join!(start(&env), async {
+        crash().await;
+        silent.store(false, SeqCst);
+    });
+    let _third = third.unwrap();
+    c.after(600).await;
+    let status = c.pods().get("a").await.unwrap().status.unwrap();
+    assert_eq!(status.container_statuses.unwrap()[0].restart_count, 2);
+    assert_eq!(env.health().failure("heartbeat"), None);
+    assert_eq!(*seen.lock().unwrap(), ["value"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_node_is_registered_again() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").max_pods(7).start().await.unwrap();
+    let nodes = Api::<Node>::all(c.admin.clone());
+    nodes.delete("n1", &DeleteParams::default()).await.unwrap();
+    c.after(11).await;
+    let status = nodes.get("n1").await.unwrap().status.unwrap();
+    assert_eq!(status.allocatable.unwrap()["pods"].0, "7");
 }

@@ -1,14 +1,55 @@
+use super::ConfigError;
+use std::cell::Cell;
+
+/// The most that Linux passes to a program as arguments and environment.
+const MAX_BYTES: usize = 6 << 20;
+
+/// The bytes that a container's variables or arguments have used. References multiply sizes: forty
+/// variables that each repeat the one before would take a terabyte.
+#[derive(Debug, Default)]
+pub(crate) struct Budget(Cell<usize>);
+
+impl Budget {
+    pub(super) fn spend(&self, bytes: usize) -> Result<(), ConfigError> {
+        self.0.set(self.0.get().saturating_add(bytes));
+        match self.0.get() <= MAX_BYTES {
+            true => Ok(()),
+            false => Err(ConfigError(format!(
+                "the container's env, envFrom, command or args exceed {} MiB once expanded",
+                MAX_BYTES >> 20
+            ))),
+        }
+    }
+
+    /// Expands `text` as [`expand`] does, and pays for each value.
+    pub(crate) fn expand<'v>(
+        &self,
+        text: &str,
+        value_of: impl Fn(&str) -> Option<&'v str>,
+    ) -> Result<String, ConfigError> {
+        let paid = |name: &str| value_of(name).filter(|value| self.spend(value.len()).is_ok());
+        let text = expand(text, |name| paid(name).map(str::to_owned));
+        self.spend(0).map(|()| text)
+    }
+}
+
 /// Puts values in place of `$(NAME)`. `$$` is one `$`; a name that `value_of` does not know stays as it stands.
-pub(crate) fn expand(text: &str, value_of: impl Fn(&str) -> Option<String>) -> String {
+fn expand(text: &str, value_of: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
+    // Without this, many `$(` that are never closed would each be searched to the end.
+    let unclosed = text.len() - text.rfind(')').map_or(0, |at| at + 1);
     while let Some(at) = rest.find('$') {
         out.push_str(&rest[..at]);
         rest = &rest[at + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|r| r.split_once(')')) {
+        } else if let Some((name, after)) = rest
+            .strip_prefix('(')
+            .filter(|r| r.len() > unclosed)
+            .and_then(|r| r.split_once(')'))
+        {
             match value_of(name) {
                 Some(value) => out.push_str(&value),
                 None => {

@@ -143,3 +143,10 @@ fn services_are_named_as_container_links_do() {
     assert!(!env.contains_key("OTHER_SERVICE_HOST") && !env.contains_key("HEADLESS_SERVICE_HOST"));
     assert!(!run(json!({}), false).unwrap().contains_key("MY_DB_PORT"));
 }
+
+#[test]
+fn variables_that_double_each_other_are_refused_at_the_size_limit() {
+    let doubled = json!({"name": "A", "value": "x$(A)$(A)"});
+    let error = run(json!({"env": vec![doubled; 60]}), false).unwrap_err();
+    assert!(error.contains("exceed 6 MiB"), "{error}");
+}

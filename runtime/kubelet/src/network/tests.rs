@@ -263,7 +263,7 @@ async fn host_program_is_refused_in_a_pod_with_its_own_network_or_users() {
     w.add(pod("b", "host:/bin/sh", json!({"hostUsers": false})));
     w.after(1.0).await;
     assert_eq!(w.told("a"), "Running ready c#0:runs");
-    assert_eq!(w.told("b"), "Pending c#0:CreateContainerConfigError");
+    assert_eq!(w.told("b"), "Failed");
     let events = w.events().join("\n");
     assert!(
         events.contains("cannot join a pod that has a network of its own"),

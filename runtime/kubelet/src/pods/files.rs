@@ -5,7 +5,7 @@ use crate::{
     agent::Agent,
     environment::{References, namespace},
     fetch::{self, Fetched},
-    volumes, watches,
+    qos, volumes, watches,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_kube::ObjectKey;
@@ -23,35 +23,49 @@ const MIN_REFRESH_GAP: Duration = Duration::from_millis(200);
 /// How long a restarting container waits for the API before it takes its earlier environment.
 const RESTART_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What has run in the pod's live sandbox, perhaps under an earlier agent.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Past {
+    Nothing,
+    OtherContainers,
+    /// A container that is about to start again.
+    SameContainer,
+}
+
 /// Gets ready to start containers. Volumes are set up once, and [`follow`] keeps them current, so a
-/// container restarts without the API and after its ConfigMap was deleted.
+/// container restarts without the API and after its ConfigMap was deleted. Also returns whether
+/// containers have to take their environment from their checkpoints.
 pub(super) async fn prepare(
     agent: &Agent,
     known: &Mutex<Known>,
     pod: &Pod,
     addresses: Vec<IpAddr>,
-) -> Result<References, String> {
+    past: Past,
+) -> Result<(References, bool), String> {
     let mount = async {
-        let mounted = lock(known).refreshed.is_some();
-        match mounted {
-            true => Ok(()),
-            false => refresh(agent, known, pod).await,
+        if past == Past::Nothing && !lock(known).mounted {
+            refresh(agent, known, pod, true).await?;
+            lock(known).mounted = true;
         }
+        Ok::<(), String>(())
     };
-    let (mounted, fetched) = futures::join!(mount, environment(agent, known, pod));
+    let (mounted, fetched) = futures::join!(mount, environment(agent, known, pod, past));
     mounted?;
     let fetched = fetched?;
+    let from_checkpoint = fetched.is_none();
+    let fetched = fetched.unwrap_or_default();
     let mut services = agent.services.by_index("namespace", namespace(pod));
     if namespace(pod) != "default" {
         services.extend(agent.services.get(&ObjectKey::new("default", "kubernetes")));
     }
-    Ok(References {
+    let refs = References {
         config_maps: fetched.config_maps.clone(),
         secrets: fetched.secrets.clone(),
         services,
         pod_ips: addresses,
-        ..node_references(agent)
-    })
+        ..node_references(agent, pod)
+    };
+    Ok((refs, from_checkpoint))
 }
 
 /// Keeps the pod's mounted files current for as long as it is polled.
@@ -67,7 +81,8 @@ pub(super) async fn follow(agent: &Agent, known: &Mutex<Known>, first: &Pod) {
             return true;
         };
         let mut watches = watches.iter();
-        last.labels != pod.metadata.labels
+        last.generation != pod.metadata.generation
+            || last.labels != pod.metadata.labels
             || last.annotations != pod.metadata.annotations
             || watches.any(|(source, watch)| watch.differs_from(last.fetched.version(source)))
     };
@@ -83,57 +98,72 @@ pub(super) async fn follow(agent: &Agent, known: &Mutex<Known>, first: &Pod) {
         }
         let pod = lock(known).pod.clone();
         let pod = pod.as_deref().unwrap_or(first);
-        let wait = match refresh(agent, known, pod).await {
-            Ok(()) => REFRESH_PERIOD,
+        let (wait, failure) = match refresh(agent, known, pod, false).await {
+            Ok(stale) => (REFRESH_PERIOD, stale),
             Err(e) => {
                 let note = format!("Unable to update volumes: {e}");
                 agent.say(pod, true, "FailedMount", note);
-                REFRESH_RETRY
+                (REFRESH_RETRY, Some(e))
             }
         };
+        lock(known).record(agent, "volume-refresh", failure.as_deref());
         due = agent.env.now() + wait;
         agent.env.sleep(MIN_REFRESH_GAP).await;
     }
 }
 
-async fn refresh(agent: &Agent, known: &Mutex<Known>, pod: &Pod) -> Result<(), String> {
+/// Sets up `all` volumes, or those with files from the API. Returns why one kept its old files.
+async fn refresh(
+    agent: &Agent,
+    known: &Mutex<Known>,
+    pod: &Pod,
+    all: bool,
+) -> Result<Option<String>, String> {
     if agent.root.is_none() {
-        return Ok(());
+        return Ok(None);
     }
     let before = lock(known).refreshed.as_ref().map(|r| r.fetched.clone());
-    let fetched = fetch::for_volumes(agent, pod, &before.unwrap_or_default()).await?;
-    volumes::prepare(agent, pod, &fetched, &node_references(agent)).await?;
+    let fetched = fetch::for_volumes(agent, pod, &before.unwrap_or_default(), all).await?;
+    let stale = volumes::prepare(agent, pod, &fetched, &node_references(agent, pod), all).await?;
     lock(known).refreshed = Some(Refreshed {
         fetched: Arc::new(fetched),
+        generation: pod.metadata.generation,
         labels: pod.metadata.labels.clone(),
         annotations: pod.metadata.annotations.clone(),
     });
-    Ok(())
+    Ok(stale)
 }
 
+/// Returns `None` if only the checkpoints have the environment.
 async fn environment(
     agent: &Agent,
     known: &Mutex<Known>,
     pod: &Pod,
-) -> Result<Arc<Fetched>, String> {
+    past: Past,
+) -> Result<Option<Arc<Fetched>>, String> {
     let before = lock(known).environment.clone();
+    let before = before.filter(|before| before.covers_environment(pod));
+    let has_checkpoint = past == Past::SameContainer && agent.root.is_some();
     let fetch = fetch::for_environment(agent, pod);
-    let fetched = match before.filter(|before| before.covers_environment(pod)) {
-        None => fetch.await?,
-        Some(before) => match agent.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
+    let fetched = match before.is_some() || has_checkpoint {
+        false => fetch.await?,
+        true => match agent.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
             Ok(Ok(fetched)) => fetched,
             _ => return Ok(before),
         },
     };
     let fetched = Arc::new(fetched);
     lock(known).environment = Some(fetched.clone());
-    Ok(fetched)
+    Ok(Some(fetched))
 }
 
-fn node_references(agent: &Agent) -> References {
+/// Returns what the downward API knows without the API. A container's limit defaults to its pod's.
+pub(crate) fn node_references(agent: &Agent, pod: &Pod) -> References {
+    let mut allocatable = agent.allocatable.clone();
+    allocatable.extend(qos::pod_limits(pod).cloned().unwrap_or_default());
     References {
         host_ips: agent.addresses.clone(),
-        allocatable: agent.allocatable.clone(),
+        allocatable,
         ..References::default()
     }
 }

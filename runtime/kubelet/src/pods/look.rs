@@ -1,27 +1,32 @@
 use super::{
-    files,
+    admit, files,
     known::{Known, lock},
     probing,
     report::{self, Told},
-    work,
+    resize, storage, work,
 };
 use crate::{
     actions::{Actions, Stop, Waiting, Why, compute_pod_actions, described},
+    admission::{
+        self,
+        capacity::{Standing, is_terminal},
+    },
     agent::Agent,
-    ending::{end_container, grace, next_to_end},
+    checkpoint,
+    ending::{end_container, grace, grace_period, next_to_end},
     fetch::{is_projected, volumes},
     members::{member, members},
     message::add_messages,
     network,
     probe::Question,
     sandbox,
-    status::{Surroundings, pod_status},
+    status::{Surroundings, pod_status, unstarted_status, with_recursive_read_only},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
 use luthier_env::{Mono, Wall};
 use luthier_kube::Objects;
-use luthier_runtime::{ContainerId, ContainerView, PodView, State};
+use luthier_runtime::{ContainerId, ContainerView, Feature, PodView, State};
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},
@@ -43,10 +48,18 @@ impl Look<'_> {
         let mut messages = std::mem::take(&mut lock(&self.known).messages);
         add_messages(self.agent, &pod, &mut self.view, &mut messages).await;
         let (now, wall) = (self.agent.env.now(), self.agent.env.wall());
-        let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-        let over = matches!(phase, Some("Succeeded" | "Failed"));
+        let over = is_terminal(&pod);
         let deleted = pod.metadata.deletion_timestamp.is_some();
-        let (verdict, left) = deadline(&pod, wall);
+        if !over
+            && !deleted
+            && let Err(wait) = admit::decide(&self, &pod, now)
+        {
+            return Next::After(wait);
+        }
+        let (late, left) = deadline(&pod, wall);
+        let verdict = lock(&self.known).verdict.clone().or(late).filter(|_| !over);
+        let stops = over || deleted || verdict.is_some();
+        let (pod, deferred) = resize::allocate(&self, &pod, stops);
 
         let memory = {
             let mut known = lock(&self.known);
@@ -58,16 +71,21 @@ impl Look<'_> {
             self.keep_memory(&mut known);
             known.memory.clone()
         };
-        let mut actions = if over || deleted || verdict.is_some() {
+        let mut actions = if stops {
             Actions::default()
         } else {
             compute_pod_actions(&pod, &self.view, &memory, wall)
         };
-        let ends = over || deleted || verdict.is_some() || actions.finished;
+        let ends = stops || actions.finished;
+        let reported = pod.status.as_ref().and_then(|s| s.reason.as_deref());
+        let evicted = verdict.as_ref().map(|v| &*v.reason).or(reported) == Some(storage::EVICTED);
         let mut ended = false;
         if ends {
-            ended = self.wind_down(Some(&pod), grace(&pod), now);
+            let time = if evicted { storage::GRACE } else { grace(&pod) };
+            ended = self.wind_down(Some(&pod), time, now);
         } else {
+            resize::apply(&self, &pod, &mut actions);
+            storage::watch(&self, &pod);
             for stop in &actions.stop {
                 self.replace(&pod, stop, now);
             }
@@ -76,6 +94,15 @@ impl Look<'_> {
             self.start_work(&pod, &actions, now);
             self.follow_files(&pod);
         }
+        {
+            let mut ledger = lock(&self.agent.ledger);
+            match (over || ended, ends) {
+                (true, _) => ledger.release(&self.view.pod_uid),
+                (false, true) => ledger.set_standing(&self.view.pod_uid, Standing::Leaving),
+                (false, false) => ledger.set_standing(&self.view.pod_uid, Standing::Staying),
+            }
+        }
+        self.report_notices(&pod);
         self.hide_until_post_start();
         probing::tend(&self, &pod, &memory, ends, wall);
 
@@ -86,14 +113,48 @@ impl Look<'_> {
             verdict,
             ended,
         };
-        let status = pod_status(&pod, &self.view, &memory, &actions, &around, wall);
-        let mut soon = [actions.again, left].into_iter().flatten().min();
+        let unstarted = self.view.sandboxes.is_empty()
+            && pod
+                .status
+                .as_ref()
+                .is_none_or(|s| s.container_statuses.is_none());
+        let status = if unstarted && (over || around.verdict.is_some()) {
+            unstarted_status(&pod, around.verdict, wall)
+        } else {
+            let mut status = pod_status(&pod, &self.view, &memory, &actions, &around, wall);
+            resize::report(&self, &pod, &mut status);
+            let runtime = self.agent.runtime.capabilities();
+            let is_possible = |image: &str| runtime.supports(image, Feature::RecursiveReadOnly);
+            with_recursive_read_only(&pod, &mut status, is_possible);
+            status
+        };
+        let mut soon = [actions.again, left, deferred].into_iter().flatten().min();
         match report::status(&self, &pod, status, wall) {
             Told::Yes if ended && deleted => report::delete(&self, &pod),
+            Told::Yes if ended && evicted => storage::reclaim(&self),
             Told::Later(d) => soon = Some(soon.map_or(d, |s| s.min(d))),
             Told::Yes | Told::Soon => {}
         }
         self.next(soon, ends, now)
+    }
+
+    /// Turns each of the runtime's notices into one event.
+    fn report_notices(&self, pod: &Pod) {
+        for container in self
+            .view
+            .containers
+            .iter()
+            .filter(|c| !c.notices.is_empty())
+        {
+            let (id, all) = (container.id.clone(), &container.notices);
+            let reported = lock(&self.known).notices.insert(id, all.len());
+            for notice in all.iter().skip(reported.unwrap_or(0)) {
+                if let Some(member) = member(pod, &container.name) {
+                    self.agent
+                        .say_of(pod, &member, true, "RuntimeLimited", notice);
+                }
+            }
+        }
     }
 
     /// Keeps a container from being probed or reported as running until its postStart hook has
@@ -136,12 +197,21 @@ impl Look<'_> {
 
     /// Ends all that runs, in its order, and then the sandbox. True once nothing is left.
     fn wind_down(&self, pod: Option<&Pod>, grace: Duration, now: Mono) -> bool {
-        self.cx.stop_child("work");
-        self.cx.stop_child("refresh");
+        for child in ["work", "refresh", "resize", "storage"] {
+            self.cx.stop_child(child);
+        }
+        let begins = lock(&self.known).deadline.is_none();
+        if begins && self.agent.root.is_some() {
+            let (agent, uid) = (self.agent.clone(), self.view.pod_uid.clone());
+            self.cx.child("checkpoint", async move {
+                checkpoint::remove_pod(&agent, &uid).await;
+            });
+        }
         let deadline = {
             let mut known = lock(&self.known);
             let until = known.deadline.map_or(now + grace, |d| d.min(now + grace));
             known.deadline = Some(until);
+            known.withdraw_failures();
             until
         };
         for container in next_to_end(pod, &self.view) {
@@ -166,8 +236,9 @@ impl Look<'_> {
             return true;
         };
         let (agent, pod, uid) = (self.agent.clone(), pod.cloned(), self.view.pod_uid.clone());
+        let known = self.known.clone();
         self.cx.child("sandbox", async move {
-            work::stop_sandbox(&agent, pod.as_ref(), &uid, &live).await;
+            work::stop_sandbox(&agent, &known, pod.as_ref(), &uid, &live).await;
         });
         false
     }
@@ -187,7 +258,7 @@ impl Look<'_> {
             let probe = q.of(&member.as_ref()?.container)?;
             probe.termination_grace_period_seconds
         });
-        let time = own.map_or_else(|| grace(pod), |s| Duration::from_secs(s.max(0) as u64));
+        let time = own.map_or_else(|| grace(pod), grace_period);
         let why = match stop.why {
             Why::Changed => "definition changed",
             Why::Liveness => "failed liveness probe",
@@ -235,12 +306,15 @@ impl Look<'_> {
         });
     }
 
-    /// Leaves a pod Pending, with the reason in its status, if its sandbox cannot be made here. A
-    /// failed pod would be replaced at once by its controller, and that one would fail too.
+    /// Leaves a pod Pending, with the reason in its status, if it needs a new sandbox and would no
+    /// longer be admitted. It starts again once the node's settings allow it.
     fn refuse_if_unsupported(&self, pod: &Pod, actions: &mut Actions) {
-        let Some(why) = actions
-            .sandbox
-            .and_then(|_| sandbox::refusal(self.agent, pod))
+        let admitted = lock(&self.known).admitted_generation;
+        if actions.sandbox.is_none() || (admitted.is_some() && admitted == pod.metadata.generation)
+        {
+            return;
+        }
+        let Err(admission::Rejection { message: why, .. }) = admission::check_spec(self.agent, pod)
         else {
             return;
         };
@@ -310,6 +384,7 @@ impl Look<'_> {
         known.memory.replaced.retain(|id| there(id));
         known.stopping.retain(|id, _| there(id));
         known.told.retain(|id| there(id));
+        known.notices.retain(|id, _| there(id));
         let ready = self.view.sandbox().filter(|s| s.ready);
         if let Some(addresses) = ready.and_then(|s| network::addresses(self.agent, s)) {
             known.addresses = Some(addresses);
@@ -343,14 +418,14 @@ impl Look<'_> {
 }
 
 /// Whether the pod has been active for longer than its spec allows, and how long it still may be.
-fn deadline(pod: &Pod, now: Wall) -> (Option<Waiting>, Option<Duration>) {
+pub(crate) fn deadline(pod: &Pod, now: Wall) -> (Option<Waiting>, Option<Duration>) {
     let limit = pod.spec.as_ref().and_then(|s| s.active_deadline_seconds);
     let started = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
     let (Some(limit), Some(started)) = (limit, started) else {
         return (None, None);
     };
-    let until = i128::from(started.0.as_second() + limit) * 1_000_000_000;
-    match u64::try_from(until - i128::from(now.0)) {
+    let until = (i128::from(started.0.as_second()) + i128::from(limit)) * 1_000_000_000;
+    match u64::try_from((until - i128::from(now.0)).min(i64::MAX.into())) {
         Ok(left) if left > 0 => (None, Some(Duration::from_nanos(left))),
         _ => {
             let why = "Pod was active on the node longer than the specified deadline";

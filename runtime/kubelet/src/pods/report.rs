@@ -10,6 +10,7 @@ use kube::{
     Api,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
+use luthier_core::error_chain;
 use luthier_env::Wall;
 use luthier_kube::{ApiError, version_of};
 use serde_json::json;
@@ -38,7 +39,11 @@ pub(super) enum Told {
 pub(super) fn status(look: &Look<'_>, pod: &Arc<Pod>, mut status: PodStatus, now: Wall) -> Told {
     with_transitions(pod, &mut status, now);
     if has_status(pod.status.as_ref(), &status) {
-        lock(&look.known).stale = None;
+        let mut known = lock(&look.known);
+        known.stale = None;
+        if pod.metadata.deletion_timestamp.is_none() {
+            known.record(look.agent, "pod-status", None);
+        }
         return Told::Yes;
     }
     if look.cx.running("status") {
@@ -63,12 +68,12 @@ pub(super) fn status(look: &Look<'_>, pod: &Arc<Pod>, mut status: PodStatus, now
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let patch = status_patch(pod.status.as_ref(), &status);
         let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
-        let written = api
-            .patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
-            .await;
+        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+        let written = agent.call(api.patch_status(name, &params, &patch)).await;
         match written {
             Ok(new) => {
                 lock(&known).sent = Some(status);
+                lock(&known).record(&agent, "pod-status", None);
                 let _ = agent
                     .env
                     .timeout(SEEN, pods.observed(version_of(&new)))
@@ -79,7 +84,7 @@ pub(super) fn status(look: &Look<'_>, pod: &Arc<Pod>, mut status: PodStatus, now
                 agent.env.sleep(Duration::from_millis(100)).await;
             }
             Err(e) => {
-                tracing::warn!(pod = name, "status not written: {e}");
+                lock(&known).record(&agent, "pod-status", Some(&error_chain(&e)));
                 agent.env.sleep(Duration::from_secs(1)).await;
             }
         }
@@ -103,6 +108,7 @@ fn matters(pod: &Pod, new: &PodStatus) -> bool {
 /// Lets go of a pod that was deleted and has ended: only now does it leave the API.
 pub(super) fn delete(look: &Look<'_>, pod: &Arc<Pod>) {
     let (agent, pods, pod) = (look.agent.clone(), look.pods.clone(), pod.clone());
+    let known = look.known.clone();
     look.cx.child("delete", async move {
         let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
         let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -111,7 +117,7 @@ pub(super) fn delete(look: &Look<'_>, pod: &Arc<Pod>) {
             resource_version: None,
         };
         let now = DeleteParams::default().grace_period(0).preconditions(same);
-        match api.delete(name, &now).await {
+        match agent.call(api.delete(name, &now)).await {
             Ok(answer) => {
                 if let Some(last) = answer.left() {
                     let seen = pods.observed(version_of(&last));
@@ -120,7 +126,8 @@ pub(super) fn delete(look: &Look<'_>, pod: &Arc<Pod>) {
             }
             Err(e) if e.is_not_found() || e.is_conflict() => {}
             Err(e) => {
-                tracing::warn!(pod = name, "not deleted: {e}");
+                let cause = format!("cannot delete the pod: {}", error_chain(&e));
+                lock(&known).record(&agent, "pod-status", Some(&cause));
                 agent.env.sleep(Duration::from_secs(1)).await;
             }
         }

@@ -326,3 +326,30 @@ async fn a_pod_that_comes_up_at_once_costs_one_write() {
     assert_eq!(w.told("p499"), "Running ready c#0:runs");
     assert_eq!(w.writes(), 500);
 }
+
+#[tokio::test(start_paused = true)]
+async fn failed_post_start_hook_is_followed_by_pre_stop_and_the_grace_period() {
+    let w = world();
+    let mut spec = one("stubborn");
+    spec["terminationGracePeriodSeconds"] = json!(20);
+    let fail = json!({"exec": {"command": ["exit", "1"]}});
+    spec["containers"][0]["lifecycle"] = json!({"postStart": fail, "preStop": fail});
+    w.add(pod("a", spec));
+    w.after(19.0).await;
+    assert_eq!(w.container("a", "c").await.attempt, 0);
+    assert!(w.events().join("\n").contains("FailedPreStopHook"));
+    w.after(3.0).await;
+    assert_eq!(w.container("a", "c").await.attempt, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deadline_that_passes_after_success_leaves_the_status_alone() {
+    let w = world();
+    let mut spec = one("job");
+    (spec["restartPolicy"], spec["activeDeadlineSeconds"]) = (json!("Never"), json!(10));
+    w.add(pod("a", spec));
+    w.after(20.0).await;
+    w.update("a", |_| {});
+    w.after(1.0).await;
+    assert_eq!(w.get("a").unwrap().status.as_ref().unwrap().reason, None);
+}

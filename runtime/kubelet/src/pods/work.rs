@@ -1,16 +1,22 @@
 //! What takes time for one pod. Each of these may be dropped where it stands and started over.
 
 use super::{
-    files,
+    admit,
+    files::{self, Past},
     known::{Known, lock},
 };
 use crate::{
-    actions::Actions, agent::Agent, hooks, launch::Ground, members::member, network, sandbox,
-    volumes,
+    actions::Actions,
+    admission,
+    agent::Agent,
+    checkpoint, hooks,
+    launch::{Ground, has_run},
+    members::member,
+    network, sandbox, tree, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{PodView, SandboxView};
-use std::{sync::Mutex, time::Duration};
+use std::{path::Path, sync::Mutex, time::Duration};
 
 /// How long a pod waits for the node's network before an event reports it.
 const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
@@ -28,7 +34,10 @@ pub(super) async fn work(
     view: &PodView,
     actions: &Actions,
 ) {
-    match steps(agent, known, pod, view, actions).await {
+    let done = steps(agent, known, pod, view, actions).await;
+    let failure = done.as_ref().err().map(|(_, note)| note.as_str());
+    lock(known).record(agent, "pod-setup", failure);
+    match done {
         Ok(()) => lock(known).trouble = None,
         Err((reason, note)) => {
             agent.say(pod, true, reason, note);
@@ -48,12 +57,14 @@ async fn steps(
         if let Err(e) = agent.runtime.remove(&old.id).await {
             tracing::warn!(container = %old.id, "not removed: {e}");
         } else if let Some(logs) = agent.logs_of(pod) {
-            let folder = logs.join(&old.name);
-            let attempt = old.attempt;
-            let _ = agent
-                .env
-                .blocking(move || crate::logs::remove(&folder, attempt))
-                .await;
+            let (name, attempt) = (old.name.clone(), old.attempt);
+            let remove = move |folder: &Path| {
+                crate::logs::remove(&logs.join(&name), attempt);
+                tree::remove(&volumes::termination_file(folder, &name, attempt))
+            };
+            if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
+                tracing::warn!(container = %old.id, "termination log not removed: {e}");
+            }
         }
     }
     if let Some(attempt) = actions.sandbox {
@@ -63,6 +74,17 @@ async fn steps(
                 format!("Failed to create pod sandbox: {e}"),
             )
         };
+        if let Some(rejection) = admission::check_runtime_class(agent, pod)
+            .await
+            .map_err(fails)?
+        {
+            if view.sandbox().is_some() {
+                return Err(fails(rejection.message));
+            }
+            let rejected = admit::reject(agent, pod, rejection);
+            lock(known).admission = rejected;
+            return Ok(());
+        }
         if let Some(old) = view.sandbox() {
             agent.say(
                 pod,
@@ -91,14 +113,23 @@ async fn steps(
     if actions.start.is_empty() {
         return Ok(());
     }
-    let refs = files::prepare(agent, known, pod, addresses)
+    let past = if actions.start.iter().any(|s| has_run(view, &s.name)) {
+        Past::SameContainer
+    } else if view.containers.iter().any(|c| c.sandbox == ready.id) {
+        Past::OtherContainers
+    } else {
+        Past::Nothing
+    };
+    let (refs, from_checkpoint) = files::prepare(agent, known, pod, addresses, past)
         .await
         .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
+    checkpoint::save_pod(agent, pod, &refs.pod_ips).await;
     let ground = Ground {
         agent,
         pod,
         sandbox: ready,
         refs: &refs,
+        from_checkpoint,
     };
     for start in &actions.start {
         let Some(member) = member(pod, &start.name) else {
@@ -108,6 +139,12 @@ async fn steps(
         if hooks::post_start(&member).is_some() {
             let pending = &mut lock(known).post_start_pending;
             pending.insert(start.name.clone(), start.attempt);
+        }
+        if view
+            .container(&start.name)
+            .is_none_or(|c| c.attempt != start.attempt)
+        {
+            lock(known).resize.created(&member.container, start.attempt);
         }
         let done = ground.start(&member, start, before.as_ref()).await;
         let mut known = lock(known);
@@ -119,6 +156,8 @@ async fn steps(
             Ok(_) => drop(failures.remove(&start.name)),
             Err(failure) => drop(failures.insert(start.name.clone(), failure)),
         }
+        let failure = failures.values().next().map(|f| f.first.message.clone());
+        known.record(agent, "container-start", failure.as_deref());
     }
     Ok(())
 }
@@ -145,6 +184,7 @@ async fn wait_for_network(agent: &Agent, pod: &Pod) {
 /// sandbox goes last, so an agent that is killed here starts over.
 pub(super) async fn stop_sandbox(
     agent: &Agent,
+    known: &Mutex<Known>,
     pod: Option<&Pod>,
     uid: &str,
     sandbox: &SandboxView,
@@ -155,8 +195,9 @@ pub(super) async fn stop_sandbox(
         let stopped = agent.runtime.stop_sandbox(&sandbox.id).await;
         stopped.map_err(|e| e.to_string())
     };
-    if let Err(e) = steps.await {
-        tracing::warn!(sandbox = %sandbox.id, "not stopped: {e}");
+    let failure = steps.await.err();
+    lock(known).record(agent, "pod-teardown", failure.as_deref());
+    if let Some(e) = failure {
         if let Some(pod) = pod {
             agent.say(
                 pod,
@@ -173,7 +214,7 @@ pub(super) async fn stop_sandbox(
 pub(super) async fn remove(agent: &Agent, known: &Mutex<Known>, pod: Option<&Pod>, view: &PodView) {
     for sandbox in &view.sandboxes {
         if let Err(e) = agent.runtime.remove_sandbox(&sandbox.id).await {
-            tracing::warn!(sandbox = %sandbox.id, "not removed: {e}");
+            lock(known).record(agent, "pod-teardown", Some(&e.to_string()));
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
@@ -184,7 +225,7 @@ pub(super) async fn remove(agent: &Agent, known: &Mutex<Known>, pod: Option<&Pod
     };
     let logs = pod.and_then(|p| agent.logs_of(p)).or_else(of_view);
     if let Err(e) = volumes::remove(agent, &view.pod_uid, logs).await {
-        tracing::warn!(pod = view.pod_uid, "volumes not removed: {e}");
+        lock(known).record(agent, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }
     agent.id_ranges.release(&view.pod_uid);

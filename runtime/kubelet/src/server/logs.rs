@@ -1,5 +1,6 @@
 use super::{Answer, Body, NodeApi, Refusal, bad, query::Query, refuse};
 use crate::{
+    actions::reported,
     logs::{LogOptions, read},
     members::member,
 };
@@ -33,7 +34,10 @@ pub(super) async fn answer(api: &NodeApi, pod: &Pod, container: &str, query: &Qu
         return Err(bad(why));
     };
     let mut attempt = newest.attempt;
-    if query.is(&["previous"]) {
+    // In a back-off, `lastState` is the run that has just ended.
+    let last = reported(pod, container).and_then(|s| s.last_state.as_ref()?.terminated.as_ref());
+    let last = last.and_then(|t| t.container_id.as_deref()?.split_once("://"));
+    if query.is(&["previous"]) && last.is_none_or(|(_, id)| id != newest.id.0) {
         let before = view.containers.iter().filter(|c| c.name == container);
         let before = before.map(|c| c.attempt).filter(|a| *a < attempt).max();
         attempt = before.ok_or_else(|| {
@@ -44,7 +48,9 @@ pub(super) async fn answer(api: &NodeApi, pod: &Pod, container: &str, query: &Qu
     }
     let folder = agent.logs_of(pod).map(|l| l.join(container));
     let folder = folder.ok_or_else(|| bad("this node keeps no logs"))?;
-    let id = newest.id.clone();
+    let mut runs = view.containers.iter();
+    let shown = runs.find(|c| c.name == container && c.attempt == attempt);
+    let id = shown.unwrap_or(newest).id.clone();
     let runtime = agent.runtime.clone();
     let ended = async move {
         let over = |v: &luthier_runtime::PodView| {

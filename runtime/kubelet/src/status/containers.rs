@@ -46,6 +46,9 @@ impl Describe<'_> {
         status: &mut ContainerStatus,
     ) {
         if newest.state != State::Created {
+            if !newest.image.is_empty() {
+                status.image.clone_from(&newest.image);
+            }
             status.container_id = Some(self.id(newest));
             status.image_id.clone_from(&newest.image_id);
         }
@@ -207,7 +210,10 @@ fn volume_mounts(member: &Member<'_>) -> Option<Vec<VolumeMountStatus>> {
         name: m.name.clone(),
         mount_path: m.mount_path.clone(),
         read_only: m.read_only,
-        recursive_read_only: (m.read_only == Some(true)).then(|| "Disabled".to_owned()),
+        recursive_read_only: match m.recursive_read_only.as_deref() {
+            Some("Enabled") => Some("Enabled".to_owned()),
+            _ => (m.read_only == Some(true)).then(|| "Disabled".to_owned()),
+        },
         ..VolumeMountStatus::default()
     });
     Some(status.collect())

@@ -1,3 +1,4 @@
+use super::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
 use serde_json::{Map, Value, json};
 
@@ -18,7 +19,7 @@ macro_rules! fields {
 fields!(
     phase "phase", reason "reason", message "message", start_time "startTime",
     observed_generation "observedGeneration", qos_class "qosClass",
-    host_ip "hostIP", pod_ip "podIP",
+    host_ip "hostIP", pod_ip "podIP", resources "resources",
     container_statuses "containerStatuses",
     init_container_statuses "initContainerStatuses",
     ephemeral_container_statuses "ephemeralContainerStatuses"
@@ -31,7 +32,15 @@ pub(crate) fn has_status(old: Option<&PodStatus>, new: &PodStatus) -> bool {
             && old.host_ips == new.host_ips
             && old.pod_ips == new.pod_ips
             && new.conditions.iter().flatten().all(|c| there(old, c))
+            && obsolete(old, new).next().is_none()
     })
+}
+
+/// Returns the types of the resize conditions that only `old` has.
+fn obsolete(old: &PodStatus, new: &PodStatus) -> impl Iterator<Item = &'static str> {
+    let has = |s: &PodStatus, type_: &str| s.conditions.iter().flatten().any(|c| c.type_ == type_);
+    let types = [RESIZE_PENDING, RESIZE_IN_PROGRESS].into_iter();
+    types.filter(move |type_| has(old, type_) && !has(new, type_))
 }
 
 fn there(old: &PodStatus, condition: &PodCondition) -> bool {
@@ -75,6 +84,7 @@ pub(crate) fn status_patch(old: Option<&PodStatus>, new: &PodStatus) -> Value {
             }
             value
         })
+        .chain(obsolete(old, new).map(|type_| json!({"type": type_, "$patch": "delete"})))
         .collect();
     if !changed.is_empty() {
         patch.insert("conditions".into(), Value::Array(changed));

@@ -5,6 +5,7 @@
 //! links, so the mount points of nested mounts stay.
 
 use super::payload::File;
+use crate::tree;
 use std::{
     collections::BTreeSet,
     fs,
@@ -89,7 +90,15 @@ pub(super) fn create_mount_point(base: &Path, path: &Path, is_dir: bool) -> io::
 /// Reads the link `..data`, whose target is never used as a path.
 fn version(folder: &Path) -> Option<u64> {
     let target = fs::read_link(folder.join(DATA)).ok()?;
-    target.to_str()?.strip_prefix(VERSION_PREFIX)?.parse().ok()
+    let number = target
+        .to_str()?
+        .strip_prefix(VERSION_PREFIX)?
+        .parse()
+        .ok()?;
+    // Containers that earlier releases started can write here.
+    let name = format!("{VERSION_PREFIX}{number}");
+    let found = fs::symlink_metadata(folder.join(&name)).ok()?;
+    (found.is_dir() && target == Path::new(&name)).then_some(number)
 }
 
 fn remove_other_versions(folder: &Path, keep: Option<&str>) -> io::Result<()> {
@@ -98,7 +107,7 @@ fn remove_other_versions(folder: &Path, keep: Option<&str>) -> io::Result<()> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with(VERSION_PREFIX) && keep != Some(&*name) {
-            fs::remove_dir_all(entry.path())?;
+            tree::remove(&entry.path())?;
         }
     }
     Ok(())
@@ -160,7 +169,7 @@ fn holds(data: &Path, files: &[File]) -> bool {
         let path = data.join(&file.path);
         let mode = fs::metadata(&path).map(|m| m.permissions().mode() & 0o777);
         mode.is_ok_and(|mode| mode == file.mode || mode == file.mode | FS_GROUP_BITS)
-            && fs::read(&path).is_ok_and(|content| content == file.data)
+            && tree::has_content(&path, &file.data)
     };
     let wanted: BTreeSet<_> = files.iter().map(|file| data.join(&file.path)).collect();
     files.iter().all(is_there) && has_only(data, &wanted).unwrap_or(false)
@@ -263,6 +272,20 @@ mod tests {
         assert_eq!(names(at), ["..data", "..v2", "conf", "key"]);
         assert_eq!(names(&at.join("conf")), ["b", "inner"]);
         assert_eq!(read("conf/b"), "3");
+    }
+
+    #[test]
+    fn version_that_was_swapped_for_a_link_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (at, outside) = (dir.path().join("v"), dir.path().join("outside"));
+        write(&outside, &[file("a", "1")], None).unwrap();
+        write(&at, &[file("a", "1")], None).unwrap();
+        fs::remove_dir_all(at.join("..v1")).unwrap();
+        symlink(outside.join("..v1"), at.join("..v1")).unwrap();
+        assert_eq!(current(&at), None);
+        write(&at, &[file("a", "2")], None).unwrap();
+        let read = |folder: &Path| fs::read_to_string(folder.join("a")).unwrap();
+        assert_eq!([read(&at), read(&outside)], ["2", "1"]);
     }
 
     #[test]

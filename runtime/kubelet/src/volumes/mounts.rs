@@ -3,12 +3,13 @@
 use super::{atomic, host_path, sub_path};
 use crate::{
     agent::Agent,
-    environment::{ConfigError, expand},
+    environment::{Budget, ConfigError},
     fetch::{is_projected, volumes},
     members::Member,
+    tree,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
-use luthier_runtime::{Mount, Propagation};
+use luthier_runtime::{Feature, Mount, Propagation};
 use std::{
     cell::RefCell,
     fs, io,
@@ -17,6 +18,8 @@ use std::{
 };
 
 const HOSTS_PATH: &str = "/etc/hosts";
+/// The kernel's limit.
+const MAX_PATH_BYTES: usize = 4096;
 
 /// The file in which a container may say why it ended.
 pub(crate) fn termination_file(pod_folder: &Path, container: &str, attempt: u32) -> PathBuf {
@@ -45,7 +48,12 @@ pub(crate) async fn place(
     let mounts = c.volume_mounts.iter().flatten();
     let wanted = mounts.map(|mount| Wanted::of(pod, mount, env));
     let message = c.termination_message_path.as_deref();
+    let image = c.image.as_deref().unwrap_or_default();
     let work = Place {
+        has_recursive_read_only: agent
+            .runtime
+            .capabilities()
+            .supports(image, Feature::RecursiveReadOnly),
         wanted: wanted.collect::<Result<_, _>>().map_err(ConfigError)?,
         end: termination_file(&folder, member.name(), attempt),
         message: message.unwrap_or("/dev/termination-log").to_owned(),
@@ -72,6 +80,7 @@ pub(super) struct Wanted {
     /// Whether the agent writes the volume's files.
     projected: bool,
     read_only: bool,
+    recursive_read_only: Option<String>,
     propagation: Propagation,
 }
 
@@ -84,11 +93,6 @@ impl Wanted {
         let name = &mount.name;
         let volume = volumes(pod).find(|v| v.name == *name);
         let volume = volume.ok_or_else(|| format!("no volume {name:?} in the pod"))?;
-        if mount.recursive_read_only.as_deref() == Some("Enabled") {
-            return Err(format!(
-                "volume {name:?}: this node does not support recursiveReadOnly: Enabled"
-            ));
-        }
         let claim = volume.persistent_volume_claim.as_ref();
         let projected = is_projected(volume);
         Ok(Self {
@@ -100,6 +104,7 @@ impl Wanted {
             read_only: projected
                 || mount.read_only == Some(true)
                 || claim.is_some_and(|claim| claim.read_only == Some(true)),
+            recursive_read_only: mount.recursive_read_only.clone(),
             propagation: match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => Propagation::HostToContainer,
                 Some("Bidirectional") => Propagation::Bidirectional,
@@ -116,16 +121,21 @@ fn sub_path_of(mount: &VolumeMount, env: &[(String, String)]) -> Result<Option<P
         if found.is_none() {
             missing.borrow_mut().push(name.to_owned());
         }
-        found.map(|(_, value)| value.clone())
+        found.map(|(_, value)| value.as_str())
     };
     let path = PathBuf::from(match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => path.clone(),
-        (_, Some(text)) if !text.is_empty() => expand(text, value_of),
+        (_, Some(text)) if !text.is_empty() => {
+            Budget::default().expand(text, value_of).map_err(|e| e.0)?
+        }
         _ => return Ok(None),
     });
     let missing = missing.into_inner().join(", ");
     if !missing.is_empty() {
         return Err(format!("subPathExpr: missing value for {missing}"));
+    }
+    if path.as_os_str().len() > MAX_PATH_BYTES {
+        return Err(format!("subPath is longer than {MAX_PATH_BYTES} bytes"));
     }
     if !is_inside(&path) {
         return Err(format!(
@@ -147,6 +157,7 @@ pub(super) struct Place {
     pub(super) end: PathBuf,
     pub(super) message: String,
     pub(super) hosts: Option<String>,
+    pub(super) has_recursive_read_only: bool,
 }
 
 impl Place {
@@ -156,8 +167,14 @@ impl Place {
             let source = self.source(wanted, index).map_err(|e| {
                 io::Error::new(e.kind(), format!("volume {:?}: {e}", wanted.volume))
             })?;
+            let recursive = match wanted.recursive_read_only.as_deref() {
+                Some("IfPossible") => self.has_recursive_read_only,
+                other => other == Some("Enabled"),
+            };
             let mount = Mount::new(source, &wanted.path)
                 .with_read_only(wanted.read_only)
+                .with_recursive_read_only(recursive)
+                .with_generated(wanted.projected)
                 .with_propagation(wanted.propagation);
             mounts.push(mount);
         }
@@ -165,13 +182,13 @@ impl Place {
         if let Some(text) = self.hosts.as_ref().filter(|_| !has_own_hosts) {
             let path = self.folder.join("hosts");
             // Running containers have this file mounted, and would see it empty for a moment.
-            if fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
+            if !tree::has_content(&path, text.as_bytes()) {
                 write(&path, text, 0o644)?;
             }
-            mounts.push(Mount::new(path, HOSTS_PATH));
+            mounts.push(Mount::new(path, HOSTS_PATH).with_generated(true));
         }
         write(&self.end, "", 0o666)?;
-        mounts.push(Mount::new(&self.end, &self.message));
+        mounts.push(Mount::new(&self.end, &self.message).with_generated(true));
         for mount in &mounts {
             self.make_nested_mount_point(mount).map_err(|e| {
                 let path = mount.container_path.display();

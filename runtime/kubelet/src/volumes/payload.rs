@@ -6,6 +6,12 @@ use crate::{
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use std::collections::BTreeMap;
 
+/// The most that the files of one pod's volumes may have, since they are built in memory. One key
+/// can be projected to any number of paths.
+const MAX_POD_BYTES: usize = 128 << 20;
+/// The least that a file takes on disk or in a tmpfs.
+const MIN_FILE_BYTES: usize = 4096;
+
 /// A file of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct File {
@@ -17,20 +23,23 @@ pub(super) struct File {
     pub(super) owner: Option<u32>,
 }
 
-/// The files of a volume that the API fills; `None` for other kinds.
+/// The files of a volume that the API fills; `None` for other kinds. Their size is added to
+/// `pod_bytes`.
 ///
 /// # Errors
-/// When something that is not optional is missing.
+/// When something that is not optional is missing, or `pod_bytes` exceeds [`MAX_POD_BYTES`].
 pub(super) fn files(
     pod: &Pod,
     volume: &Volume,
     fetched: &Fetched,
     refs: &References,
+    pod_bytes: &mut usize,
 ) -> Result<Option<Vec<File>>, String> {
     let mut all = Collect {
         pod,
         fetched,
         refs,
+        pod_bytes,
         files: BTreeMap::new(),
         mode: 0o644,
     };
@@ -75,6 +84,7 @@ struct Collect<'a> {
     pod: &'a Pod,
     fetched: &'a Fetched,
     refs: &'a References,
+    pod_bytes: &'a mut usize,
     /// Later ones take the place of earlier ones.
     files: BTreeMap<String, File>,
     mode: u32,
@@ -185,6 +195,11 @@ impl Collect<'_> {
     }
 
     fn insert(&mut self, mut file: File) -> Result<(), String> {
+        *self.pod_bytes += file.data.len().max(MIN_FILE_BYTES);
+        if *self.pod_bytes > MAX_POD_BYTES {
+            let limit = MAX_POD_BYTES >> 20;
+            return Err(format!("the files of the pod's volumes exceed {limit} MiB"));
+        }
         let parts = file
             .path
             .split('/')
@@ -253,7 +268,7 @@ mod tests {
             "spec": {"containers": [{"name": "c", "resources": {"limits": {"cpu": "2"}}}]}}))
         .unwrap();
         let volume: Volume = from_value(volume).unwrap();
-        let files = files(&pod, &volume, &fetched, &References::default())?;
+        let files = files(&pod, &volume, &fetched, &References::default(), &mut 0)?;
         let told = files.unwrap().into_iter().map(|f| {
             format!(
                 "{}={}:{:o}",
@@ -263,6 +278,14 @@ mod tests {
             )
         });
         Ok(told.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn one_key_at_too_many_paths_is_refused() {
+        let item = |i: usize| json!({"key": "a", "path": i.to_string()});
+        let items: Vec<_> = (0..=MAX_POD_BYTES / MIN_FILE_BYTES).map(item).collect();
+        let error = run(json!({"configMap": {"name": "m", "items": items}})).unwrap_err();
+        assert!(error.contains("exceed 128 MiB"), "{error}");
     }
 
     #[test]

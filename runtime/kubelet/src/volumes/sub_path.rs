@@ -24,12 +24,13 @@ const FOLDER: &str = "parts";
 /// # Errors
 /// When the path leads out of the volume.
 fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
-    let root = fs::File::open(volume)?;
+    // Opening a FIFO or a device to read it could block.
+    let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let mode = Mode::from_bits_truncate(fstat(&root)?.st_mode);
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let mut at: OwnedFd = root.into();
+    let mut at = root;
     let base = at.try_clone()?;
     let mut walked = PathBuf::new();
     for name in part {

@@ -42,7 +42,12 @@ impl Node {
             may_mount,
         };
         let refs = References::default();
-        let plan = |v: &Volume| (v.name.clone(), plan(&self.pod, v, &self.fetched, &refs));
+        let plan = |v: &Volume| {
+            (
+                v.name.clone(),
+                plan(&self.pod, v, &self.fetched, &refs, &mut 0),
+            )
+        };
         setup.all(volumes(&self.pod).map(plan).collect())
     }
 
@@ -58,6 +63,7 @@ impl Node {
             container: "c".into(),
             message: "/dev/termination-log".into(),
             hosts: Some("managed".into()),
+            has_recursive_read_only: true,
             folder,
         };
         place.carry_out().map_err(|e| e.to_string())

@@ -1,0 +1,108 @@
+//! Admission: the pods that this node refuses to run, and why (Kubernetes: pkg/kubelet/lifecycle).
+//!
+//! | module | holds a pod against |
+//! |---|---|
+//! | [`fields`] | the [`table`] of pod fields and the runtime's capabilities |
+//! | [`sysctls`] | the allow list |
+//! | [`placement`] | the Node's labels and taints |
+//! | [`capacity`] | the resources and host ports that other pods leave |
+
+pub(crate) mod capacity;
+pub(crate) mod fields;
+pub(crate) mod placement;
+pub(crate) mod sysctls;
+mod table;
+
+#[cfg(test)]
+mod table_tests;
+#[cfg(test)]
+mod tests;
+
+use crate::{agent::Agent, sandbox};
+use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
+use kube::Api;
+
+const OS_LABEL: &str = "kubernetes.io/os";
+/// The handler that containerd has by default. It promises no more than namespaces and cgroups.
+const DEFAULT_HANDLER: &str = "runc";
+/// Kubernetes' reason for a pod that needs a feature which its node lacks.
+const UNSUPPORTED: &str = "PodFeatureUnsupported";
+
+/// The reason and message with which a pod is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rejection {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+}
+
+impl Rejection {
+    fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self {
+            reason: reason.into(),
+            message: message.into(),
+        }
+    }
+}
+
+/// The settings of a node that admission depends on.
+#[derive(Clone, Debug)]
+pub(crate) struct Policy {
+    /// As in `spec.os.name`.
+    pub(crate) os: String,
+    pub(crate) sysctls: sysctls::AllowList,
+    /// Whether the host has SELinux. Without it, `seLinuxOptions` have no effect.
+    pub(crate) selinux: bool,
+}
+
+/// Checks what depends only on the pod and on this node's settings. Ephemeral containers are left
+/// to [`fields::check_container`]. Returns warnings about fields that have no effect here.
+pub(crate) fn check_spec(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejection> {
+    let os = &agent.policy.os;
+    let label = pod.metadata.labels.as_ref().and_then(|l| l.get(OS_LABEL));
+    if let Some(label) = label.filter(|label| *label != os) {
+        let message = format!("the pod's label {OS_LABEL} is {label}, and this node runs {os}");
+        return Err(Rejection::new(
+            "PodOSSelectorNodeLabelDoesNotMatch",
+            message,
+        ));
+    }
+    let wanted = pod.spec.as_ref().and_then(|s| s.os.as_ref());
+    if let Some(wanted) = wanted.filter(|wanted| wanted.name != *os) {
+        let message = format!("spec.os.name is {}, and this node runs {os}", wanted.name);
+        return Err(Rejection::new("PodOSNotSupported", message));
+    }
+    let own_network = sandbox::has_own_network(agent, pod);
+    agent.policy.sysctls.check(pod, own_network)?;
+    if let Some(why) = sandbox::refusal(agent, pod) {
+        return Err(Rejection::new(UNSUPPORTED, why));
+    }
+    fields::check_pod(agent, pod)
+}
+
+/// Returns a rejection if the pod's RuntimeClass names a handler that this node lacks.
+///
+/// # Errors
+/// The class cannot be read.
+pub(crate) async fn check_runtime_class(
+    agent: &Agent,
+    pod: &Pod,
+) -> Result<Option<Rejection>, String> {
+    let name = pod
+        .spec
+        .as_ref()
+        .and_then(|s| s.runtime_class_name.as_deref());
+    let Some(name) = name.filter(|name| !name.is_empty()) else {
+        return Ok(None);
+    };
+    let classes = Api::<RuntimeClass>::all(agent.client.clone());
+    let class = agent.call(classes.get(name)).await;
+    let class = class.map_err(|e| format!("reading RuntimeClass {name}: {e}"))?;
+    let (handler, own) = (&class.handler, &agent.runtime.capabilities().name);
+    Ok((handler != own && handler != DEFAULT_HANDLER).then(|| {
+        let message = format!(
+            "spec.runtimeClassName: RuntimeClass {name} needs the handler {handler:?}, and this \
+             node has only {own:?} (also named {DEFAULT_HANDLER:?})"
+        );
+        Rejection::new(UNSUPPORTED, message)
+    }))
+}

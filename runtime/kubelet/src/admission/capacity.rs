@@ -1,0 +1,316 @@
+//! The resources and host ports of a node's pods.
+//!
+//! A pod is rejected only because of pods that are known to stay. If it lacks room because of pods
+//! that are terminating, were not yet inspected after a restart, or are older and still undecided,
+//! it waits. So pods are admitted in creation order, whatever the order of their reconciles.
+
+use super::Rejection;
+use crate::{
+    members::{Role, members},
+    network::host_ports,
+    quantity::Amounts,
+};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
+use luthier_env::Mono;
+use luthier_kube::{Amount, ObjectKey, controller_of, key_of, version_of};
+use luthier_net::HostPort;
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The pods of one controller that fail without delay.
+const PROMPT_REJECTIONS: u32 = 10;
+const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
+
+/// Amounts by resource name: millicores for `cpu`, else whole units.
+pub(crate) type Units = BTreeMap<String, i128>;
+
+/// The pods that hold or want a share of the node.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// By pod UID.
+    entries: BTreeMap<String, Entry>,
+    /// The sum of all entries. A node that has room for it needs no scan.
+    total: Units,
+    /// By controller UID, the count of its rejected pods and the time of the last.
+    rejections: BTreeMap<String, (u32, Mono)>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    key: ObjectKey,
+    /// Creation time in seconds, then resourceVersion.
+    order: (i64, u64),
+    requests: Units,
+    ports: Vec<HostPort>,
+    standing: Standing,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Undecided,
+    /// Admitted, but it may be about to free its share.
+    Leaving,
+    Staying,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fit {
+    Yes,
+    Later,
+    No(Rejection),
+}
+
+impl Ledger {
+    /// Enters a pod that is new to the ledger and not terminal.
+    pub(crate) fn observe(&mut self, pod: &Pod) {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        if self.entries.contains_key(uid) || is_terminal(pod) {
+            return;
+        }
+        let created = pod.metadata.creation_timestamp.as_ref();
+        let entry = Entry {
+            key: key_of(pod),
+            order: (created.map_or(0, |t| t.0.as_second()), version_of(pod)),
+            requests: requests(pod),
+            ports: host_ports(pod).into_iter().collect(),
+            standing: match was_admitted(pod) {
+                true => Standing::Leaving,
+                false => Standing::Undecided,
+            },
+        };
+        add(&mut self.total, &entry.requests, 1);
+        self.entries.insert(uid.to_owned(), entry);
+    }
+
+    pub(crate) fn set_standing(&mut self, uid: &str, standing: Standing) {
+        if let Some(entry) = self.entries.get_mut(uid) {
+            entry.standing = standing;
+        }
+    }
+
+    pub(crate) fn set_requests(&mut self, uid: &str, requests: Units) {
+        if let Some(entry) = self.entries.get_mut(uid) {
+            add(&mut self.total, &entry.requests, -1);
+            add(&mut self.total, &requests, 1);
+            entry.requests = requests;
+        }
+    }
+
+    pub(crate) fn release(&mut self, uid: &str) {
+        if let Some(entry) = self.entries.remove(uid) {
+            add(&mut self.total, &entry.requests, -1);
+        }
+    }
+
+    /// Decides whether the pod has room, and books it if so. `current` returns the API's version
+    /// of another pod, which may be ahead of that pod's reconcile.
+    pub(crate) fn admit(
+        &mut self,
+        pod: &Pod,
+        allocatable: &Units,
+        current: impl Fn(&ObjectKey) -> Option<Arc<Pod>>,
+    ) -> Fit {
+        self.observe(pod);
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        self.set_requests(uid, requests(pod));
+        let Some(own) = self.entries.get(uid) else {
+            return Fit::Later;
+        };
+        let mut others = self.total.clone();
+        add(&mut others, &own.requests, -1);
+        if !own.ports.is_empty() || shortage(&own.requests, &others, allocatable).is_some() {
+            let (mut staying, mut all) = (Units::new(), Units::new());
+            let mut port_frees_later = false;
+            for (other_uid, other) in &self.entries {
+                let is_younger = (other.order, other_uid.as_str()) > (own.order, uid);
+                if other_uid == uid || (other.standing == Standing::Undecided && is_younger) {
+                    continue;
+                }
+                let is_live =
+                    |p: &Pod| p.metadata.uid.as_ref() == Some(other_uid) && !is_terminal(p);
+                let Some(live) = current(&other.key).filter(|p| is_live(p)) else {
+                    continue;
+                };
+                let stays = other.standing == Standing::Staying
+                    && live.metadata.deletion_timestamp.is_none();
+                let taken = |port: &&HostPort| other.ports.iter().any(|o| conflict(port, o));
+                match own.ports.iter().find(taken) {
+                    Some(port) if stays => return Fit::No(port_in_use(port)),
+                    taken => port_frees_later |= taken.is_some(),
+                }
+                add(&mut all, &other.requests, 1);
+                add(&mut staying, &other.requests, i128::from(stays));
+            }
+            if let Some(rejection) = shortage(&own.requests, &staying, allocatable) {
+                return Fit::No(rejection);
+            }
+            if port_frees_later || shortage(&own.requests, &all, allocatable).is_some() {
+                return Fit::Later;
+            }
+        }
+        self.set_standing(uid, Standing::Staying);
+        Fit::Yes
+    }
+
+    /// Books new requests for an admitted pod.
+    ///
+    /// # Errors
+    /// The reason and message of the condition `PodResizePending`.
+    pub(crate) fn resize(
+        &mut self,
+        uid: &str,
+        requests: Units,
+        allocatable: &Units,
+    ) -> Result<(), Rejection> {
+        let held = self.entries.get(uid).map(|entry| &entry.requests);
+        let mut growing = requests.clone();
+        growing.retain(|name, units| held.and_then(|held| held.get(name)) < Some(units));
+        let mut used = Units::new();
+        if let Some(short) = shortage(&growing, &used, allocatable) {
+            return Err(Rejection::new("Infeasible", short.message));
+        }
+        for (other_uid, other) in &self.entries {
+            if other_uid != uid && other.standing != Standing::Undecided {
+                add(&mut used, &other.requests, 1);
+            }
+        }
+        if let Some(short) = shortage(&growing, &used, allocatable) {
+            return Err(Rejection::new("Deferred", short.message));
+        }
+        self.set_requests(uid, requests);
+        Ok(())
+    }
+
+    /// Counts a rejection and returns how long the pod stays Pending first. A controller replaces a
+    /// failed pod at once, so without a delay it would fill the API with failed pods.
+    pub(crate) fn rejection_delay(&mut self, pod: &Pod, now: Mono) -> Duration {
+        let Some(owner) = controller_of(pod) else {
+            return Duration::ZERO;
+        };
+        self.rejections
+            .retain(|_, (_, last)| now - *last < 2 * MAX_REJECTION_DELAY);
+        let (count, last) = self.rejections.entry(owner.uid.clone()).or_insert((0, now));
+        (*count, *last) = (count.saturating_add(1), now);
+        match count.checked_sub(PROMPT_REJECTIONS + 1) {
+            None => Duration::ZERO,
+            Some(doublings) => Duration::from_secs(1 << doublings.min(9)).min(MAX_REJECTION_DELAY),
+        }
+    }
+}
+
+/// Returns whether an agent has reported on the pod, which it does only after admitting it.
+pub(crate) fn was_admitted(pod: &Pod) -> bool {
+    pod.status.as_ref().is_some_and(|s| s.start_time.is_some())
+}
+
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+/// Returns the machine's resources, and the extended ones that were added to its Node.
+pub(crate) fn allocatable(machine: &Amounts, node: &Node) -> Units {
+    let of_node = node.status.iter().flat_map(|s| {
+        let all = s.allocatable.iter().chain(&s.capacity);
+        all.flatten().filter(|(name, _)| is_extended(name))
+    });
+    let all = machine.iter().chain(of_node);
+    all.filter_map(|(name, q)| Some((name.clone(), units(name, Amount::of(q)?))))
+        .collect()
+}
+
+/// Returns the most that the pod requests at any time, with its overhead.
+pub(crate) fn requests(pod: &Pod) -> Units {
+    let mut all = peak(pod, |r| r.requests.as_ref());
+    let spec = pod.spec.as_ref();
+    all.extend(amounts(
+        spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()),
+    ));
+    for (name, amount) in amounts(spec.and_then(|s| s.overhead.as_ref())) {
+        let sum = all.entry(name).or_default();
+        *sum = *sum + amount;
+    }
+    let all = all
+        .into_iter()
+        .map(|(name, sum)| (name.to_owned(), units(name, sum)));
+    all.chain([("pods".to_owned(), 1)]).collect()
+}
+
+/// Returns the largest sum of requests or limits over containers that run at the same time.
+pub(crate) fn peak(
+    pod: &Pod,
+    which: fn(&ResourceRequirements) -> Option<&Amounts>,
+) -> BTreeMap<&str, Amount> {
+    let (mut running, mut peak) = (BTreeMap::new(), BTreeMap::new());
+    for member in members(pod) {
+        // Ephemeral containers, the only owned ones, have no resources.
+        let Cow::Borrowed(container) = member.container else {
+            continue;
+        };
+        for (name, amount) in amounts(container.resources.as_ref().and_then(which)) {
+            let beside: &mut Amount = running.entry(name).or_default();
+            let most: &mut Amount = peak.entry(name).or_default();
+            *most = (*most).max(*beside + amount);
+            if member.role != Role::Init {
+                *beside = *beside + amount;
+            }
+        }
+    }
+    peak
+}
+
+/// A quantity that is too large to be read counts as the largest.
+fn amounts(list: Option<&Amounts>) -> impl Iterator<Item = (&str, Amount)> {
+    let all = list.into_iter().flatten();
+    all.map(|(name, q)| (&**name, Amount::of(q).unwrap_or(Amount::whole(i64::MAX))))
+}
+
+fn units(name: &str, amount: Amount) -> i128 {
+    i128::from(match name {
+        "cpu" => amount.to_milli().max(0),
+        _ => amount.to_whole().max(0),
+    })
+}
+
+fn is_extended(name: &str) -> bool {
+    name.contains('/')
+}
+
+fn add(sum: &mut Units, units: &Units, factor: i128) {
+    for (name, units) in units {
+        match sum.get_mut(name) {
+            Some(sum) => *sum += units * factor,
+            None => drop(sum.insert(name.clone(), units * factor)),
+        }
+    }
+    sum.retain(|_, units| *units != 0);
+}
+
+/// As in Kubernetes, an extended resource that the Node does not list is not the node's to count.
+fn shortage(requests: &Units, used: &Units, allocatable: &Units) -> Option<Rejection> {
+    requests.iter().find_map(|(name, &requested)| {
+        let capacity = allocatable.get(name).copied();
+        let capacity = capacity.or((!is_extended(name)).then_some(0))?;
+        let used = used.get(name).copied().unwrap_or(0);
+        (requested > 0 && used + requested > capacity).then(|| {
+            let message = format!(
+                "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, \
+                 capacity: {capacity}"
+            );
+            Rejection::new(format!("OutOf{name}"), message)
+        })
+    })
+}
+
+fn conflict(a: &HostPort, b: &HostPort) -> bool {
+    (a.protocol, a.host) == (b.protocol, b.host)
+        && (a.address.is_none() || b.address.is_none() || a.address == b.address)
+}
+
+fn port_in_use(port: &HostPort) -> Rejection {
+    let message = format!(
+        "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports \
+         (hostPort {})",
+        port.host
+    );
+    Rejection::new("NodePorts", message)
+}

@@ -1,0 +1,228 @@
+//! Holds a pod against the table of fields and the runtime's capabilities.
+
+use super::{
+    Rejection, UNSUPPORTED,
+    table::{Row, Support, TABLE, When},
+};
+use crate::{
+    agent::Agent,
+    fetch::{is_projected, volumes},
+    members::{Member, Role, members},
+    sandbox::is_host_program,
+    security::{self, APP_ARMOR_ANNOTATION},
+};
+use k8s_openapi::api::core::v1::Pod;
+use luthier_runtime::{AppArmor, ErrorKind, Feature};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fmt::Write, sync::LazyLock};
+
+/// The table's rows by type and field.
+pub(super) static ROWS: LazyLock<BTreeMap<&str, BTreeMap<&str, Vec<&Row>>>> = LazyLock::new(|| {
+    let mut all: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    for section in TABLE {
+        for type_name in section.types.split(' ') {
+            let fields = all.entry(type_name).or_default();
+            for row in section.rows {
+                for field in row.0.split(' ') {
+                    fields.entry(field).or_default().push(row);
+                }
+            }
+        }
+    }
+    all
+});
+
+/// The row of a field that a newer API has.
+const UNKNOWN: Row = Row(
+    "",
+    When::Set,
+    Support::Refused,
+    "this node does not know the field",
+);
+
+/// Checks the pod and all but its ephemeral containers. Returns warnings about fields that have no
+/// effect here.
+pub(super) fn check_pod(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejection> {
+    let found = findings(agent, pod);
+    let mut warnings = Vec::new();
+    for member in members(pod).iter().filter(|m| m.role != Role::Ephemeral) {
+        warnings.extend(check(agent, pod, member, &found)?);
+    }
+    warnings.sort();
+    warnings.dedup();
+    Ok(warnings)
+}
+
+/// Checks one container and the pod's fields that apply to it. Containers are added and images
+/// change after admission, and pods outlive the settings of the agent that admitted them.
+pub(crate) fn check_container(
+    agent: &Agent,
+    pod: &Pod,
+    member: &Member<'_>,
+) -> Result<(), Rejection> {
+    check(agent, pod, member, &findings(agent, pod)).map(drop)
+}
+
+/// A field that is set and is not simply implemented.
+struct Finding {
+    /// Such as `spec.containers[web].securityContext.privileged`.
+    path: String,
+    /// `None` for a field of the pod.
+    container: Option<String>,
+    row: &'static Row,
+}
+
+fn check(
+    agent: &Agent,
+    pod: &Pod,
+    member: &Member<'_>,
+    found: &[Finding],
+) -> Result<Vec<String>, Rejection> {
+    let image = member.container.image.as_deref().unwrap_or_default();
+    let runtime = |path: &str, feature: Option<Feature>| {
+        let checked = agent.runtime.capabilities().check(image, feature);
+        checked.map_err(|kind| {
+            let reason = match feature {
+                Some(Feature::AppArmor) => "AppArmor",
+                Some(Feature::StrictGroups) => "SupplementalGroupsPolicyNotSupported",
+                Some(Feature::PodLimits) => "PodLevelResourcesNotSupported",
+                _ => UNSUPPORTED,
+            };
+            let why = match kind {
+                ErrorKind::Unsupported(why) => why,
+                other => other.to_string(),
+            };
+            Rejection::new(reason, format!("{path}: {why}"))
+        })
+    };
+    runtime(&format!("container {}", member.name()), None)?;
+    let mut warnings = Vec::new();
+    let applies = |f: &&Finding| f.container.as_deref().is_none_or(|c| c == member.name());
+    for Finding { path, row, .. } in found.iter().filter(applies) {
+        let Row(_, _, support, note) = row;
+        match *support {
+            Support::Refused => return Err(Rejection::new(UNSUPPORTED, format!("{path}: {note}"))),
+            Support::Warned => warnings.push(format!("{path}: {note}")),
+            Support::Needs(Feature::SeLinux) if !agent.policy.selinux => {
+                warnings.push(format!("{path}: the host has no SELinux"));
+            }
+            Support::Needs(feature) if is_needed(feature, pod, member) => {
+                runtime(path, Some(feature))?;
+            }
+            _ => {}
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns false if the container overrides or does not use a field that asks for `feature`.
+fn is_needed(feature: Feature, pod: &Pod, member: &Member<'_>) -> bool {
+    let container = &member.container;
+    match feature {
+        Feature::Seccomp => security::seccomp_profile(pod, container).is_some(),
+        Feature::AppArmor => security::app_armor(pod, container) != AppArmor::Unconfined,
+        Feature::SeLinux => security::se_linux(pod, container).is_some(),
+        // Programs of the host see each other's processes anyway.
+        Feature::SharedPids => {
+            !is_host_program(member)
+                || (member.role != Role::Ephemeral && !members(pod).iter().all(is_host_program))
+        }
+        Feature::ReadOnlyMounts => container.volume_mounts.iter().flatten().any(|mount| {
+            volumes(pod).any(|v| {
+                let claim = v.persistent_volume_claim.as_ref();
+                let read_only = [mount.read_only, claim.and_then(|c| c.read_only)];
+                v.name == mount.name && !is_projected(v) && read_only.contains(&Some(true))
+            })
+        }),
+        _ => true,
+    }
+}
+
+fn findings(agent: &Agent, pod: &Pod) -> Vec<Finding> {
+    let mut walk = Walk {
+        has_volumes: agent.root.is_some(),
+        path: "spec".to_owned(),
+        found: Vec::new(),
+    };
+    walk.object("PodSpec", &json!(pod.spec), None);
+    for (key, value) in pod.metadata.annotations.iter().flatten() {
+        if let Some(container) = key.strip_prefix(APP_ARMOR_ANNOTATION) {
+            walk.path = format!("metadata.annotations[{key}]");
+            walk.field(
+                "annotations",
+                APP_ARMOR_ANNOTATION,
+                &json!(value),
+                Some(container),
+            );
+        }
+    }
+    walk.found
+}
+
+struct Walk {
+    /// False for an agent without a root directory, whose pods mount nothing.
+    has_volumes: bool,
+    path: String,
+    found: Vec<Finding>,
+}
+
+impl Walk {
+    fn object<'v>(&mut self, type_name: &str, value: &'v Value, mut container: Option<&'v str>) {
+        match type_name {
+            "Volume" | "VolumeMount" if !self.has_volumes => return,
+            "Container" | "EphemeralContainer" => container = value["name"].as_str(),
+            _ => {}
+        }
+        let length = self.path.len();
+        for (field, value) in value.as_object().into_iter().flatten() {
+            self.path.extend([".", field]);
+            self.field(type_name, field, value, container);
+            self.path.truncate(length);
+        }
+    }
+
+    fn field(&mut self, type_name: &str, field: &str, value: &Value, container: Option<&str>) {
+        let rows = ROWS.get(type_name).and_then(|fields| fields.get(field));
+        for &row in rows.map_or(&[&UNKNOWN][..], Vec::as_slice) {
+            match (row.2, value) {
+                _ if !holds(row.1, value) => {}
+                (Support::Implemented | Support::Elsewhere, _) => {}
+                (Support::Fields(inner), Value::Array(items)) => {
+                    let length = self.path.len();
+                    for (index, item) in items.iter().enumerate() {
+                        let _ = match item["name"].as_str() {
+                            Some(name) => write!(self.path, "[{name}]"),
+                            None => write!(self.path, "[{index}]"),
+                        };
+                        self.object(inner, item, container);
+                        self.path.truncate(length);
+                    }
+                }
+                (Support::Fields(inner), _) => self.object(inner, value, container),
+                _ => self.found.push(Finding {
+                    path: self.path.clone(),
+                    container: container.map(str::to_owned),
+                    row,
+                }),
+            }
+        }
+    }
+}
+
+fn holds(when: When, value: &Value) -> bool {
+    let text = match value {
+        Value::Null => return false,
+        Value::Array(items) if items.is_empty() => return false,
+        Value::String(text) if text.is_empty() => return false,
+        Value::String(text) => text,
+        Value::Bool(true) => "true",
+        Value::Bool(false) => "false",
+        _ => "",
+    };
+    match when {
+        When::Set => true,
+        When::Is(wanted) => text == wanted,
+        When::IsNot(other) => text != other,
+        When::Has(key) => value.get(key).is_some_and(|inner| *inner != json!({})),
+    }
+}

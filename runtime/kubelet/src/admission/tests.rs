@@ -1,0 +1,407 @@
+//! Admission and resize on a simulated node with 4 processors, in virtual time.
+
+use super::{capacity, placement, sysctls::AllowList};
+use crate::{qos, world::World};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use luthier_runtime::{ContainerRuntime, Feature, Program};
+use serde_json::{Value, from_value, json};
+use std::time::Duration;
+
+const RUNNING: &str = "Running ready c#0:runs";
+
+/// `host:` programs have no feature, and other images have all.
+fn world() -> World {
+    World::new(1, |runtime| {
+        let runtime = runtime.with_features("host:", [] as [Feature; 0]);
+        runtime.with_programs(|c| match c.image.as_str() {
+            "job" => Program::new().with_exit(Duration::from_secs(3), 0),
+            "stubborn" => Program::new().with_stop(None),
+            _ => Program::new(),
+        })
+    })
+}
+
+fn pod(name: &str, image: &str, mut spec: Value, mut container: Value) -> Value {
+    (container["name"], container["image"]) = (json!("c"), json!(image));
+    spec["containers"] = json!([container]);
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+fn with_cpus(name: &str, image: &str, cpus: &str) -> Value {
+    let container = json!({"resources": {"requests": {"cpu": cpus}}});
+    pod(name, image, json!({"restartPolicy": "Never"}), container)
+}
+
+fn status(w: &World, name: &str) -> Value {
+    json!(w.get(name).unwrap().status)
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
+    let context = |context: Value| json!({"securityContext": context});
+    let sysctl = |name: &str| context(json!({"sysctls": [{"name": name, "value": "1"}]}));
+    let requests = |requests: Value| json!({"resources": {"requests": requests}});
+    let limits = |limits: Value| json!({"resources": {"limits": limits}});
+    let (none, unsupported) = (|| json!({}), super::UNSUPPORTED);
+    let default = json!({"type": "RuntimeDefault"});
+    let env_file = json!({"fileKeyRef": {"volumeName": "v", "path": "p", "key": "k"}});
+    #[rustfmt::skip]
+    let cases = [
+        (json!({"os": {"name": "windows"}}), none(), "PodOSNotSupported", "spec.os.name"),
+        (json!({"nodeSelector": {"a": "b"}}), none(), "NodeAffinity", "spec.nodeSelector[a]"),
+        (sysctl("kernel.sem"), none(), "SysctlForbidden", "not allowlisted"),
+        (sysctl("net/ipv4/tcp_rmem"), none(), "SysctlForbidden", "host net"),
+        (json!({"overhead": {"cpu": "1"}}), requests(json!({"cpu": "3001m"})), "OutOfcpu", "requested: 4001"),
+        (requests(json!({"memory": "1Ti"})), none(), "OutOfmemory", "memory"),
+        (none(), requests(json!({"memory": "1e999"})), "OutOfmemory", "memory"),
+        (none(), requests(json!({"ephemeral-storage": "1Ti"})), "OutOfephemeral-storage", "storage"),
+        (none(), requests(json!({"hugepages-2Mi": "2Mi"})), "OutOfhugepages-2Mi", "capacity: 0"),
+        (context(json!({"appArmorProfile": default})), none(), "AppArmor", "appArmorProfile"),
+        (context(json!({"supplementalGroupsPolicy": "Strict"})), none(), "SupplementalGroupsPolicyNotSupported", "supplementalGroupsPolicy"),
+        (limits(json!({"memory": "1Gi"})), none(), unsupported, "spec.resources.limits"),
+        (context(json!({"seccompProfile": default})), none(), unsupported, "spec.securityContext.seccompProfile"),
+        (none(), context(json!({"capabilities": {"drop": ["ALL"]}})), unsupported, "spec.containers[c].securityContext.capabilities.drop"),
+        (none(), context(json!({"readOnlyRootFilesystem": true})), unsupported, "readOnlyRootFilesystem"),
+        (none(), context(json!({"procMount": "Unmasked"})), unsupported, "procMount"),
+        (none(), limits(json!({"cpu": "1"})), unsupported, "limits.cpu"),
+        (none(), json!({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}), unsupported, "volumeDevices"),
+        (none(), json!({"env": [{"name": "A", "valueFrom": env_file}]}), unsupported, "env[A].valueFrom.fileKeyRef"),
+        (none(), json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]}), unsupported, "restartPolicyRules[0].action"),
+    ];
+    for (spec, container, reason, names) in cases {
+        let w = world();
+        w.add(pod("a", "host:/bin/sh", spec, container));
+        w.after(60.0).await;
+        let status = status(&w, "a");
+        assert_eq!(
+            [&status["phase"], &status["reason"]],
+            ["Failed", reason],
+            "{status}"
+        );
+        assert!(
+            status["message"].as_str().unwrap().contains(names),
+            "{status}"
+        );
+        assert!(matches!(&w.events()[..], [one] if one.starts_with(reason) && one.contains(names)));
+        assert!(w.runtime.views().await.unwrap().is_empty());
+        assert_eq!(w.writes(), 1);
+        w.delete("a", 30);
+        w.after(1.0).await;
+        assert_eq!(w.told("a"), "gone");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn app_armor_annotation_is_held_against_the_runtime() {
+    let w = world();
+    for (name, profile) in [("a", "localhost/x"), ("b", "unconfined")] {
+        let mut pod = pod(name, "host:/bin/sh", json!({}), json!({}));
+        let key = format!("{}c", crate::security::APP_ARMOR_ANNOTATION);
+        pod["metadata"]["annotations"] = json!({key: profile});
+        w.add(pod);
+    }
+    w.after(1.0).await;
+    assert_eq!(status(&w, "a")["reason"], "AppArmor");
+    assert_eq!(w.told("b"), RUNNING);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overridden_empty_or_ineffective_fields_do_not_refuse_a_pod() {
+    let w = world();
+    let spec = json!({"shareProcessNamespace": true, "securityContext": {
+        "seccompProfile": {"type": "RuntimeDefault"},
+        "seLinuxOptions": {"level": "s0"},
+        "sysctls": [{"name": "kernel.msgmax", "value": "1"}]
+    }});
+    let container = json!({"resources": {"requests": {"example.test/unlisted": "1"}}, "securityContext": {
+        "seccompProfile": {"type": "Unconfined"}, "capabilities": {"add": []}, "privileged": false
+    }});
+    w.add(pod("a", "host:/bin/sh", spec, container));
+    w.after(1.0).await;
+    assert_eq!(w.told("a"), RUNNING);
+    let warning = "FieldHasNoEffect: spec.securityContext.seLinuxOptions.level";
+    assert!(w.events()[0].starts_with(warning), "{:?}", w.events());
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_containers_and_images_are_checked_without_failing_the_pod() {
+    let w = world();
+    let read_only = json!({"securityContext": {"readOnlyRootFilesystem": true}});
+    w.add(pod("a", "web", json!({}), read_only.clone()));
+    w.after(1.0).await;
+    let debug = pod("", "host:/bin/sh", json!({}), read_only)["spec"]["containers"].take();
+    w.update("a", |spec| {
+        spec["ephemeralContainers"] = debug;
+        spec["ephemeralContainers"][0]["name"] = json!("debug");
+    });
+    w.after(1.0).await;
+    assert_eq!(w.told("a"), RUNNING);
+    let waiting = &status(&w, "a")["ephemeralContainerStatuses"][0]["state"]["waiting"];
+    assert!(
+        waiting["message"]
+            .as_str()
+            .unwrap()
+            .contains("readOnlyRootFilesystem")
+    );
+    w.update("a", |spec| {
+        spec["containers"][0]["image"] = json!("host:/bin/sh")
+    });
+    w.after(2.0).await;
+    assert_eq!(w.told("a"), "Running c#0:CreateContainerConfigError");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_are_admitted_in_creation_order() {
+    let w = world();
+    for (name, second) in [("a", 3), ("b", 1), ("c", 4), ("d", 2)] {
+        let mut pod = with_cpus(name, "web", "2");
+        pod["metadata"]["creationTimestamp"] = json!(format!("2026-01-01T00:00:0{second}Z"));
+        w.add(pod);
+    }
+    w.after(2.0).await;
+    assert_eq!(
+        ["a", "b", "c", "d"].map(|name| w.told(name)),
+        ["Failed", RUNNING, "Failed", RUNNING]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_beyond_the_count_or_with_a_host_port_in_use_fails() {
+    let w = world();
+    let on = |name, ip: &str, protocol: &str| {
+        let port = json!({"containerPort": 80, "hostPort": 80, "hostIP": ip, "protocol": protocol});
+        w.add(pod(name, "web", json!({}), json!({"ports": [port]})));
+    };
+    on("a", "192.0.2.1", "TCP");
+    on("b", "192.0.2.2", "TCP");
+    on("c", "192.0.2.1", "UDP");
+    on("d", "0.0.0.0", "TCP");
+    for i in 3..=1000 {
+        w.add(pod(&format!("p{i}"), "web", json!({}), json!({})));
+    }
+    w.after(10.0).await;
+    assert_eq!(
+        ["a", "b", "c", "p999"].map(|name| w.told(name)),
+        [RUNNING; 4]
+    );
+    assert_eq!(status(&w, "d")["reason"], "NodePorts");
+    assert_eq!(status(&w, "p1000")["reason"], "OutOfpods");
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_deleted_or_terminating_predecessor_causes_no_rejection() {
+    let mut w = world();
+    w.add(with_cpus("finishes", "job", "4"));
+    w.after(1.0).await;
+    w.agent.env.kill();
+    w.add(with_cpus("a", "stubborn", "4"));
+    // The job ends while no agent is there to report it.
+    w.after(5.0).await;
+    w.restart_agent();
+    w.after(1.0).await;
+    assert_eq!(w.told("a"), RUNNING);
+
+    w.delete("a", 0);
+    w.add(with_cpus("b", "stubborn", "4"));
+    w.after(1.0).await;
+    assert_eq!(w.told("b"), RUNNING);
+
+    w.delete("b", 10);
+    w.add(with_cpus("c", "web", "4"));
+    w.after(9.0).await;
+    assert_eq!(w.told("c"), "new");
+    w.after(3.0).await;
+    assert_eq!(w.told("c"), RUNNING);
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_pod_that_would_now_be_refused_survives_a_restart() {
+    let mut w = world();
+    w.add(with_cpus("a", "web", "4"));
+    w.after(1.0).await;
+    let mut agent = (*w.agent).clone();
+    agent.allocatable.clear();
+    agent.policy.os = "other".into();
+    w.agent = agent.into();
+    w.restart_agent();
+    w.after(60.0).await;
+    assert_eq!(w.told("a"), RUNNING);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejections_of_one_controllers_pods_slow_down() {
+    let w = world();
+    let mut seconds = Vec::new();
+    for i in 0..14 {
+        let name = format!("p{i}");
+        let mut pod = with_cpus(&name, "web", "5");
+        pod["metadata"]["ownerReferences"] = json!([{
+            "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true
+        }]);
+        w.add(pod);
+        let begun = w.env.now();
+        while w.told(&name) != "Failed" {
+            w.after(0.1).await;
+        }
+        seconds.push((w.env.now() - begun).as_secs());
+    }
+    assert_eq!(seconds[9..], [0, 1, 2, 4, 8]);
+}
+
+/// Returns the request in force, the allocated one, restarts and resize conditions.
+fn resized(w: &World, name: &str) -> String {
+    let status = status(w, name);
+    let c = &status["containerStatuses"][0];
+    let (in_force, allocated) = (
+        &c["resources"]["requests"]["cpu"],
+        &c["allocatedResources"]["cpu"],
+    );
+    let conditions = status["conditions"].as_array().unwrap().iter();
+    let resizes = conditions.filter(|c| c["type"].as_str().unwrap().starts_with("PodResize"));
+    let reasons: Vec<_> = resizes.map(|c| &c["reason"]).collect();
+    format!(
+        "{in_force} {allocated} #{} {}",
+        c["restartCount"],
+        json!(reasons)
+    )
+    .replace('"', "")
+}
+
+async fn resize(w: &World, name: &str, cpus: &str) -> String {
+    w.update(name, |spec| {
+        spec["containers"][0]["resources"]["requests"]["cpu"] = json!(cpus)
+    });
+    w.after(2.0).await;
+    resized(w, name)
+}
+
+#[tokio::test(start_paused = true)]
+async fn resize_is_applied_deferred_or_infeasible_and_the_status_shows_what_is_in_force() {
+    let mut w = world();
+    w.add(with_cpus("a", "web", "1"));
+    w.add(with_cpus("other", "web", "2"));
+    w.after(1.0).await;
+    assert_eq!(resize(&w, "a", "2").await, "2 2 #0 []");
+    assert_eq!(resize(&w, "a", "5").await, "2 2 #0 [Infeasible]");
+    w.restart_agent();
+    w.after(1.0).await;
+    assert_eq!(resized(&w, "a"), "2 2 #0 [Infeasible]");
+    assert_eq!(resize(&w, "a", "3").await, "2 2 #0 [Deferred]");
+    w.delete("other", 30);
+    w.after(7.0).await;
+    assert_eq!(resized(&w, "a"), "3 3 #0 []");
+    w.add(with_cpus("late", "web", "2"));
+    w.after(1.0).await;
+    assert_eq!(status(&w, "late")["reason"], "OutOfcpu");
+}
+
+#[tokio::test(start_paused = true)]
+async fn resize_restarts_a_container_whose_policy_asks_for_it() {
+    let w = world();
+    let policy = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    let container = json!({"resizePolicy": policy, "resources": {"requests": {"cpu": "1"}}});
+    w.add(pod("a", "web", json!({}), container));
+    w.after(1.0).await;
+    assert_eq!(resize(&w, "a", "2").await, "2 2 #1 []");
+}
+
+#[tokio::test(start_paused = true)]
+async fn resize_to_a_limit_that_the_runtime_lacks_is_infeasible() {
+    let w = world();
+    w.add(with_cpus("a", "host:/bin/sh", "1"));
+    w.after(1.0).await;
+    w.update("a", |spec| {
+        spec["containers"][0]["resources"]["limits"] = json!({"memory": "1Gi"})
+    });
+    w.after(1.0).await;
+    assert_eq!(resized(&w, "a"), "1 1 #0 [Infeasible]");
+    assert!(status(&w, "a")["containerStatuses"][0]["resources"]["limits"].is_null());
+}
+
+#[test]
+fn requests_are_the_peak_of_init_containers_sidecars_and_main_containers() {
+    let c = |cpu: &str| json!({"name": cpu, "resources": {"requests": {"cpu": cpu}}});
+    let mut sidecar = c("100m");
+    sidecar["restartPolicy"] = json!("Always");
+    let cpu = |init: Value| {
+        let spec = json!({"initContainers": init, "containers": [c("200m"), c("300m")]});
+        capacity::requests(&from_value(json!({"spec": spec})).unwrap())["cpu"]
+    };
+    assert_eq!(cpu(json!([sidecar, c("400m")])), 600);
+    assert_eq!(cpu(json!([sidecar, c("700m")])), 800);
+    assert_eq!(cpu(json!([c("700m"), sidecar])), 700);
+}
+
+#[test]
+fn pod_level_limits_bound_the_pod_and_containers_without_their_own() {
+    let spec = json!({"overhead": {"memory": "10"}, "resources": {"limits": {"cpu": "2", "memory": "1000"}}});
+    let own = json!({"resources": {"limits": {"cpu": "1"}}});
+    let pod: Pod = from_value(pod("a", "web", spec, own)).unwrap();
+    let container = qos::resources(&pod, &pod.spec.as_ref().unwrap().containers[0], 1 << 30);
+    let limits = [qos::pod_resources(&pod), container].map(|r| (r.cpu_quota, r.memory_limit));
+    assert_eq!(
+        limits,
+        [(Some(200_000), Some(1010)), (Some(100_000), Some(1000))]
+    );
+    assert_eq!(qos::qos_class(&pod), "Guaranteed");
+}
+
+#[test]
+fn node_affinity_and_no_execute_taints_decide_placement() {
+    let taints = json!([
+        {"key": "soft", "effect": "NoSchedule"}, {"key": "hard", "value": "v", "effect": "NoExecute"}
+    ]);
+    let node =
+        json!({"metadata": {"name": "n", "labels": {"size": "5"}}, "spec": {"taints": taints}});
+    let node: Node = from_value(node).unwrap();
+    let reason = |term: Value, toleration: Value| {
+        let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{}, term]}});
+        let spec = json!({"affinity": {"nodeAffinity": required}, "tolerations": [toleration]});
+        let pod = from_value(pod("a", "web", spec, json!({}))).unwrap();
+        placement::check(&pod, &node).err().map(|e| e.reason)
+    };
+    let all = || json!({"operator": "Exists"});
+    for (key, operator, value, matches) in [
+        ("size", "In", "5", true),
+        ("size", "NotIn", "5", false),
+        ("other", "NotIn", "5", true),
+        ("other", "Exists", "", false),
+        ("size", "DoesNotExist", "", false),
+        ("size", "Gt", "4", true),
+        ("size", "Lt", "5", false),
+    ] {
+        let term =
+            json!({"matchExpressions": [{"key": key, "operator": operator, "values": [value]}]});
+        assert_eq!(
+            reason(term, all()).is_none(),
+            matches,
+            "{key} {operator} {value}"
+        );
+    }
+    let by_name =
+        json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n"]}]});
+    assert_eq!(
+        reason(by_name.clone(), json!({"key": "hard", "value": "v"})),
+        None
+    );
+    for toleration in [
+        json!({"key": "hard", "value": "w"}),
+        json!({"operator": "Exists", "effect": "NoSchedule"}),
+    ] {
+        assert_eq!(
+            reason(by_name.clone(), toleration).unwrap(),
+            "TaintToleration"
+        );
+    }
+}
+
+#[test]
+fn sysctl_pattern_outside_a_namespace_is_rejected() {
+    for pattern in ["*", "kernel.*", "vm.swappiness", "net.*.x", ""] {
+        assert!(
+            AllowList::new("6.1", &[pattern.into()]).is_err(),
+            "{pattern}"
+        );
+    }
+    assert!(AllowList::new("6.1", &["net/core/*".into(), "kernel.sem".into()]).is_ok());
+}
