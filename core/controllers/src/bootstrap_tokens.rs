@@ -22,8 +22,11 @@ pub(crate) struct ExpiredTokens {
 }
 
 /// When a token ends, if it says so. One that cannot be read ends now, as it is refused already.
-fn expires(token: &Secret) -> Option<Timestamp> {
+pub(crate) fn expires(token: &Secret) -> Option<Timestamp> {
     let text = &token.data.as_ref()?.get("expiration")?.0;
+    if text.is_empty() {
+        return None;
+    }
     let time = std::str::from_utf8(text).ok().and_then(|t| t.parse().ok());
     Some(time.unwrap_or(Timestamp::MIN))
 }
@@ -51,7 +54,9 @@ impl ControlLoop for ExpiredTokens {
         if let Some(wait) = until(when, now(&cx.env)) {
             return Ok(Next::After(wait));
         }
-        self.writer.delete(&*token, Delete::default()).await?;
+        self.writer
+            .delete_unchanged(&*token, Delete::default())
+            .await?;
         Ok(Next::Done)
     }
 }
@@ -72,6 +77,7 @@ mod tests {
             "2026-01-01T00:00:00Z".parse().ok()
         );
         assert_eq!(expires(&token("soon")), Some(Timestamp::MIN));
+        assert_eq!(expires(&token("")), None);
         assert_eq!(expires(&Secret::default()), None);
     }
 }

@@ -27,15 +27,28 @@
 //!
 //! # Guarantees
 //! - A loop never makes a pod twice because its cache lags: it notes what it wrote and waits until the cache has seen it.
+//!   After a lost response or a change of leader it lists the pods first. It chooses pod names
+//!   itself, so a create that is repeated or arrives late gets a 409.
+//! - A workload controller reads its object from the API server before it creates, deletes or
+//!   adopts. It creates at most 500 pods in one reconcile.
+//! - A StatefulSet's retention policy covers all claims that the set owns, also those whose pods
+//!   were scaled away. A new pod waits while an old claim of its name is due for deletion.
+//! - After missed start times a CronJob runs once, for the latest. Its concurrency policy applies
+//!   to the Jobs in `status.active`, not to those made by hand.
 //! - A loop may be stopped at any moment and started elsewhere. What it must remember is in the objects; what it only
 //!   remembers (how long a node has been silent, how often a daemon failed) begins anew.
-//! - Nothing is asked of the API server on a schedule but what has no other sign: pods that are over, quotas of objects
-//!   other than pods, and namespaces that someone holds back.
+//! - Before it deletes or evicts an object or removes a finalizer, a loop confirms with the API what
+//!   its caches show.
+//! - A cluster that has converged gets no writes. Discovery runs every 30 seconds; besides that,
+//!   only quotas of objects other than pods and deletions that are held up cause periodic requests.
 //!
 //! # Caveats
-//! The horizontal autoscaler and service account tokens in Secrets are not here yet.
-//! Nodes are tainted one by one, without a limit to their rate; only when no node at all is ready, none is.
+//! The horizontal autoscaler, the attach-detach controller and the volume expander are not here.
+//! `docs/controllers.md` gives the rules, periods and limits of garbage collection, eviction and
+//! volume binding, and where they differ from Kubernetes.
 
+mod aliases;
+mod bootstrap_signer;
 mod bootstrap_tokens;
 mod catalog;
 mod certificates;
@@ -44,13 +57,16 @@ mod conditions;
 mod cron_job;
 mod daemon_set;
 mod deployment;
+mod device_taints;
 mod disruption;
 mod endpoints;
 mod error;
+mod finalizers;
 mod finished_jobs;
 mod garbage;
 mod history;
 mod job;
+mod live;
 mod local_path;
 mod namespace;
 mod nodes;
@@ -58,6 +74,7 @@ mod options;
 mod own_writes;
 mod pod_control;
 mod pod_facts;
+mod pod_groups;
 mod quota;
 mod replica_set;
 mod resource_claims;
@@ -65,8 +82,10 @@ mod role_aggregation;
 mod root_certificate;
 mod roster;
 mod service_account;
+mod service_cidrs;
 mod share;
 mod stateful_set;
+mod sync;
 mod template;
 mod time;
 mod volumes;

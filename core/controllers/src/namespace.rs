@@ -4,11 +4,13 @@ use crate::{
     catalog::{self, Served},
     conditions,
     error::{Error, Result},
+    finalizers::unless_obsolete,
+    live::concurrently,
+    sync::lock,
     time::{now, stamp},
     writer::Writer,
 };
 use async_trait::async_trait;
-use futures::future::join_all;
 use k8s_openapi::{
     api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus, Pod},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -18,8 +20,9 @@ use kube::{
     api::{DeleteParams, DynamicObject, ListParams},
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::Mono;
 use luthier_kube::{ApiError, KubeSources, ObjectKey, Objects};
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 /// The finalizer of `spec.finalizers` that stands for a namespace's content.
 const FINALIZER: &str = "kubernetes";
@@ -27,12 +30,18 @@ const FINALIZER: &str = "kubernetes";
 /// How soon to look again at content that someone else must let go.
 const AGAIN: Duration = Duration::from_secs(5);
 
+/// The time that all API servers get to learn of a deletion and refuse new content. Only a pass
+/// that begins after it may let the namespace go.
+const PROPAGATION_TIME: Duration = Duration::from_secs(5);
+
 /// Empties namespaces and lets them go.
 #[derive(Debug)]
 pub(crate) struct Namespaces {
     pub(crate) namespaces: Objects<Namespace>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
+    /// The uid of each terminating namespace, and the time at which it was first seen so.
+    pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, Mono)>>,
 }
 
 #[async_trait]
@@ -67,12 +76,19 @@ impl ControlLoop for Namespaces {
             .get(key)
             .filter(|n| n.metadata.deletion_timestamp.is_some() && held(n))
         else {
+            lock(&self.seen).remove(key);
+            return Ok(Next::Done);
+        };
+        let wait = self.propagation_wait(key, &namespace, cx.env.now());
+        let catalog = catalog::discover(self.writer.client()).await?;
+        // The name may belong to a new namespace by now, whose content must not be touched.
+        let Some(namespace) = self.writer.fresh(&*namespace).await?.filter(held) else {
             return Ok(Next::Done);
         };
         let at = stamp(now(&cx.env));
         let mut found = Findings::default();
-        let kinds = catalog::served(self.writer.client()).await?;
-        let (pods, rest): (Vec<_>, Vec<_>) = kinds
+        let (pods, rest): (Vec<_>, Vec<_>) = catalog
+            .kinds
             .into_iter()
             .filter(|k| k.namespaced && k.can(&["delete"]))
             .partition(|k| k.resource.group.is_empty() && k.resource.plural == "pods");
@@ -80,23 +96,23 @@ impl ControlLoop for Namespaces {
         if found.is_clear() {
             self.empty(&key.name, &rest, &mut found).await;
         }
+        found.undiscovered = Vec::from_iter(catalog.failed);
+        if found.is_clear() && !wait.is_zero() {
+            return Ok(Next::After(wait));
+        }
         let mut status = namespace.status.clone().unwrap_or_default();
         found.tell(&mut status, &at);
         if found.is_clear() {
-            let let_go = self.writer.amend_part(&*namespace, "finalize", |n| {
+            let let_go = self.writer.amend_part(&namespace, "finalize", |n| {
                 if let Some(all) = n.spec.as_mut().and_then(|s| s.finalizers.as_mut()) {
                     all.retain(|f| f != FINALIZER);
                 }
             });
-            return match let_go.await {
-                Ok(_) => Ok(Next::Done),
-                Err(e) if e.has_code(404) => Ok(Next::Done),
-                Err(e) => Err(e),
-            };
+            return unless_obsolete(let_go.await).map(|()| Next::Done);
         }
         if namespace.status.as_ref() != Some(&status) {
             self.writer
-                .amend_status(&*namespace, |n| n.status = Some(status.clone()))
+                .amend_status(&namespace, |n| n.status = Some(status.clone()))
                 .await?;
         }
         Ok(Next::After(AGAIN))
@@ -104,9 +120,20 @@ impl ControlLoop for Namespaces {
 }
 
 impl Namespaces {
+    /// Returns how much of [`PROPAGATION_TIME`] is left.
+    fn propagation_wait(&self, key: &ObjectKey, namespace: &Namespace, now: Mono) -> Duration {
+        let mut all = lock(&self.seen);
+        let seen = all.entry(key.clone()).or_insert((namespace.uid(), now));
+        if seen.0 != namespace.metadata.uid {
+            *seen = (namespace.uid(), now);
+        }
+        (seen.1 + PROPAGATION_TIME) - now
+    }
+
     /// Deletes everything of these kinds and notes what is still there.
     async fn empty(&self, namespace: &str, kinds: &[Served], found: &mut Findings) {
-        let left = join_all(kinds.iter().map(|k| self.delete_all(namespace, k))).await;
+        let deletions = Vec::from_iter(kinds.iter().map(|k| self.delete_all(namespace, k)));
+        let left = concurrently(deletions).await;
         for (kind, left) in kinds.iter().zip(left) {
             match left {
                 Ok(left) if left.count > 0 => {
@@ -171,11 +198,13 @@ struct Findings {
     /// Objects that each finalizer holds.
     finalizers: BTreeMap<String, usize>,
     failures: Vec<String>,
+    /// Group versions whose kinds are unknown, and which may therefore hold content.
+    undiscovered: Vec<String>,
 }
 
 impl Findings {
     fn is_clear(&self) -> bool {
-        self.content.is_empty() && self.failures.is_empty()
+        self.content.is_empty() && self.failures.is_empty() && self.undiscovered.is_empty()
     }
 
     /// Says it in the conditions that `kubectl describe` shows.
@@ -192,7 +221,11 @@ impl Findings {
         let facts = [
             (
                 "NamespaceDeletionDiscoveryFailure",
-                None,
+                (!self.undiscovered.is_empty()).then(|| {
+                    let (n, all) = (self.undiscovered.len(), self.undiscovered.join(", "));
+                    let message = format!("Discovery failed for some groups, {n} failing: {all}");
+                    ("DiscoveryFailed", message)
+                }),
                 (
                     "ResourcesDiscovered",
                     "All resources successfully discovered",

@@ -1,3 +1,7 @@
+use crate::{
+    aliases::{is_absent, refers_to},
+    error::{Error, Result},
+};
 use ipnet::IpNet;
 use std::time::Duration;
 
@@ -30,7 +34,7 @@ impl Default for Options {
         Self {
             controllers: vec!["*".to_owned()],
             root_ca: None,
-            node_monitor_grace_period: Duration::from_secs(40),
+            node_monitor_grace_period: Duration::from_secs(50),
             cluster_cidrs: vec![],
             node_mask_v4: 24,
             node_mask_v6: 64,
@@ -73,11 +77,43 @@ impl Options {
         self
     }
 
+    /// Checks that every entry of [`controllers`](Self::controllers) names a controller. The short
+    /// names of kube-controller-manager, such as `deployment`, are accepted too.
+    ///
+    /// # Errors
+    /// For an unknown name, and for selecting a controller that only Kubernetes has.
+    pub fn validate(&self) -> Result<()> {
+        for entry in self.controllers.iter().filter(|entry| *entry != "*") {
+            let word = entry.strip_prefix('-').unwrap_or(entry);
+            let cause = if crate::names().any(|name| refers_to(word, name)) {
+                continue;
+            } else if !is_absent(word) {
+                let mut known = Vec::from_iter(crate::names());
+                known.sort_unstable();
+                format!("it is not one of {}", known.join(", "))
+            } else if word == entry {
+                "it is not implemented".to_owned()
+            } else {
+                continue;
+            };
+            return Err(Error::invalid(
+                "select the controller",
+                format_args!("{word:?}"),
+                cause,
+            ));
+        }
+        Ok(())
+    }
+
     /// Whether the loop of this name runs.
     pub(crate) fn wants(&self, name: &str) -> bool {
-        let says = |word: &str| self.controllers.iter().any(|c| c == word);
+        let entries = || self.controllers.iter();
+        let off = entries()
+            .filter_map(|e| e.strip_prefix('-'))
+            .any(|word| refers_to(word, name));
+        let on = entries().any(|word| refers_to(word, name));
         let by_default = name != crate::local_path::LOOP_NAME || self.local_storage;
-        !says(&format!("-{name}")) && (says(name) || (says("*") && by_default))
+        !off && (on || (by_default && entries().any(|e| e == "*")))
     }
 }
 
@@ -91,5 +127,33 @@ mod tests {
         assert!(all.wants("a") && !all.wants("b"));
         let one = Options::default().with_controllers(["a"]);
         assert!(one.wants("a") && !one.wants("b"));
+    }
+
+    #[test]
+    fn short_names_select_their_controllers() {
+        let options = Options::default().with_controllers(["*", "-job", "-podgc", "-attachdetach"]);
+        assert!(options.validate().is_ok());
+        let off = Vec::from_iter(crate::names().filter(|name| !options.wants(name)));
+        let expected = [
+            "pod-garbage-collector-controller",
+            "job-controller",
+            "local-path-provisioner",
+        ];
+        assert_eq!(off, expected);
+    }
+
+    #[test]
+    fn unknown_or_unimplemented_controller_is_refused() {
+        for (entry, cause) in [
+            ("deploymnet", "\"deploymnet\": it is not one of "),
+            ("-deploymnet", "\"deploymnet\": it is not one of "),
+            ("attachdetach", "not implemented"),
+        ] {
+            let error = Options::default()
+                .with_controllers([entry])
+                .validate()
+                .unwrap_err();
+            assert!(error.to_string().contains(cause), "{error}");
+        }
     }
 }

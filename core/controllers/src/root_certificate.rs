@@ -68,10 +68,12 @@ impl ControlLoop for RootCertificates {
             };
             return made(self.writer.create(&map).await);
         };
-        if map.data.as_ref() != Some(&data) {
+        if map.data.as_ref() != Some(&data) || !map.annotations().contains_key(DESCRIPTION.0) {
             self.writer
                 .amend(&*map, |m| {
                     m.data = Some(data.clone());
+                    m.annotations_mut()
+                        .insert(DESCRIPTION.0.into(), DESCRIPTION.1.into());
                     true
                 })
                 .await?;

@@ -1,9 +1,11 @@
 use crate::{
+    bootstrap_signer::{BootstrapSigner, CLUSTER_INFO},
     bootstrap_tokens::{self, ExpiredTokens},
     certificates::{Approving, Cleaning, Signing},
     cron_job::CronJobs,
     daemon_set::DaemonSets,
     deployment::Deployments,
+    device_taints::DeviceTaintEviction,
     disruption::Budgets,
     endpoints::{EndpointSlices, LegacyEndpoints, MirroredEndpoints, Slices},
     finished_jobs::FinishedJobs,
@@ -11,26 +13,34 @@ use crate::{
     job::Jobs,
     local_path::{self, DefaultClass, Provisioner},
     namespace::Namespaces,
-    nodes::{Leftovers, NodeHealth, NodeNetworks, TaintEviction},
+    nodes::{Leftovers, NodeHealth, NodeNetworks, NodeTtl, TaintEviction},
     options::Options,
     own_writes::OwnWrites,
+    pod_groups::ProtectedPodGroups,
     quota::Quotas,
     replica_set::Replicas,
     resource_claims::ResourceClaims,
     role_aggregation::AggregatedRoles,
     root_certificate::{self, RootCertificates},
-    service_account::DefaultAccounts,
+    service_account::{AccountTokens, DefaultAccounts, LegacyTokenCleaner, TOKEN_SECRETS},
+    service_cidrs::ServiceCidrs,
     stateful_set::StatefulSets,
-    volumes::{ProtectedClaims, ProtectedClasses, ProtectedVolumes, VolumeBinding},
+    volumes::{
+        EphemeralVolumes, ProtectedClaims, ProtectedClasses, ProtectedVolumes, VolumeBinding,
+    },
     writer::Writer,
 };
 use ipnet::IpNet;
-use kube::Client;
+use k8s_openapi::api::core::v1::ServiceAccount;
+use kube::{Client, discovery::ApiResource};
 use luthier_core::{ControlLoop, Runner};
 use luthier_env::Env;
 use luthier_kube::{Informers, Recorder};
 use luthier_pki::Authority;
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 /// What the loops are made of. A new leadership term takes new ones, with a client that fences their writes.
 #[non_exhaustive]
@@ -109,7 +119,9 @@ const ROSTER: &[(&str, Start)] = &[
     }),
     ("garbage-collector-controller", |p, r, _| {
         let garbage = Garbage::new(p.writer(), p.informers.clone());
-        r.add(garbage, luthier_core::Options::default().with_workers(20));
+        // A round of lists has to outlast the timeouts of several kinds.
+        let options = luthier_core::Options::default().with_limit(Duration::from_secs(120));
+        r.add(garbage, options.with_workers(20));
     }),
     ("namespace-controller", |p, r, _| {
         let i = &p.informers;
@@ -118,6 +130,7 @@ const ROSTER: &[(&str, Start)] = &[
             Namespaces {
                 namespaces: i.all(),
                 pods: i.all(),
+                seen: Mutex::default(),
                 writer: p.writer(),
             },
         );
@@ -184,18 +197,10 @@ const ROSTER: &[(&str, Start)] = &[
         );
     }),
     ("node-lifecycle-controller", |p, r, name| {
-        let i = &p.informers;
+        let grace = p.options.node_monitor_grace_period;
         add(
             r,
-            NodeHealth {
-                nodes: i.all(),
-                pods: i.all(),
-                leases: i.fields("metadata.namespace=kube-node-lease"),
-                grace: p.options.node_monitor_grace_period,
-                writer: p.writer(),
-                recorder: p.recorder(name),
-                heard: Mutex::default(),
-            },
+            NodeHealth::new(&p.informers, grace, p.writer(), p.recorder(name)),
         );
     }),
     ("taint-eviction-controller", |p, r, name| {
@@ -220,7 +225,7 @@ const ROSTER: &[(&str, Start)] = &[
                 nodes: i.all(),
                 keep: p.options.terminated_pods,
                 writer: p.writer(),
-                missing: Mutex::default(),
+                missing: Arc::default(),
             },
         );
     }),
@@ -240,6 +245,7 @@ const ROSTER: &[(&str, Start)] = &[
                 NodeNetworks {
                     nodes: p.informers.all(),
                     ranges,
+                    offered: Mutex::default(),
                     writer: p.writer(),
                     recorder: p.recorder(name),
                 },
@@ -254,6 +260,7 @@ const ROSTER: &[(&str, Start)] = &[
                 r,
                 Approving {
                     requests: i.all(),
+                    claims: Default::default(),
                     nodes: i.all(),
                     writer: p.writer(),
                 },
@@ -418,16 +425,14 @@ const ROSTER: &[(&str, Start)] = &[
     }),
     ("persistentvolume-binder-controller", |p, r, name| {
         let i = &p.informers;
-        add(
-            r,
-            VolumeBinding {
-                claims: i.all(),
-                volumes: i.all(),
-                classes: i.all(),
-                writer: p.writer(),
-                recorder: p.recorder(name),
-            },
-        );
+        let binding = VolumeBinding {
+            claims: i.all(),
+            volumes: i.all(),
+            classes: i.all(),
+            writer: p.writer(),
+            recorder: p.recorder(name),
+        };
+        r.add(binding, luthier_core::Options::default().with_workers(1));
     }),
     (local_path::LOOP_NAME, |p, r, name| {
         let i = &p.informers;
@@ -487,6 +492,77 @@ const ROSTER: &[(&str, Start)] = &[
             ),
         );
     }),
+    ("ephemeral-volume-controller", |p, r, name| {
+        let (pods, claims) = (p.informers.all(), p.informers.all());
+        let (writer, recorder) = (p.writer(), p.recorder(name));
+        add(
+            r,
+            EphemeralVolumes {
+                pods,
+                claims,
+                writer,
+                recorder,
+            },
+        );
+    }),
+    ("serviceaccount-token-controller", |p, r, _| {
+        let tokens = AccountTokens {
+            secrets: p.informers.fields(TOKEN_SECRETS),
+            // Shared with the garbage collector.
+            accounts: p
+                .informers
+                .metadata(&ApiResource::erase::<ServiceAccount>(&())),
+            root_ca: p.options.root_ca.clone(),
+            writer: p.writer(),
+        };
+        add(r, tokens);
+    }),
+    (
+        "legacy-serviceaccount-token-cleaner-controller",
+        |p, r, _| {
+            let (secrets, writer) = (p.informers.fields(TOKEN_SECRETS), p.writer());
+            add(r, LegacyTokenCleaner { secrets, writer });
+        },
+    ),
+    ("bootstrap-signer-controller", |p, r, _| {
+        let signer = BootstrapSigner {
+            maps: p.informers.fields(CLUSTER_INFO),
+            tokens: p.informers.fields(bootstrap_tokens::TOKENS),
+            writer: p.writer(),
+        };
+        add(r, signer);
+    }),
+    ("ttl-controller", |p, r, _| {
+        let ttl = NodeTtl {
+            nodes: p.informers.all(),
+            writer: p.writer(),
+            step: Default::default(),
+        };
+        add(r, ttl);
+    }),
+    ("service-cidr-controller", |p, r, _| {
+        let (cidrs, writer) = (p.informers.optional(), p.writer());
+        add(r, ServiceCidrs { cidrs, writer });
+    }),
+    ("device-taint-eviction-controller", |p, r, name| {
+        let eviction = DeviceTaintEviction {
+            claims: p.informers.optional(),
+            slices: p.informers.optional(),
+            pods: p.informers.all(),
+            writer: p.writer(),
+            recorder: p.recorder(name),
+            started: crate::time::now(&p.env),
+        };
+        add(r, eviction);
+    }),
+    ("podgroup-protection-controller", |p, r, _| {
+        let protection = ProtectedPodGroups {
+            groups: p.informers.optional(),
+            pods: p.informers.all(),
+            writer: p.writer(),
+        };
+        add(r, protection);
+    }),
 ];
 
 fn add(runner: &mut Runner, l: impl ControlLoop) {
@@ -498,8 +574,12 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     ROSTER.iter().map(|(name, _)| *name)
 }
 
-/// Adds the loops that the options choose to `runner`.
+/// Adds the loops that the options choose to `runner`. A name that [`Options::validate`] refuses
+/// is logged and selects nothing.
 pub fn register(runner: &mut Runner, parts: &Parts) {
+    if let Err(error) = parts.options.validate() {
+        tracing::warn!("{error}");
+    }
     for (name, start) in ROSTER {
         if parts.options.wants(name) {
             start(parts, runner, name);

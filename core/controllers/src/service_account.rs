@@ -1,4 +1,10 @@
-//! The ServiceAccount `default` that every namespace has.
+//! The ServiceAccount `default` that every namespace has, and the tokens that Secrets hold.
+
+mod legacy;
+mod tokens;
+
+pub(crate) use legacy::LegacyTokenCleaner;
+pub(crate) use tokens::{AccountTokens, TOKEN_SECRETS};
 
 use crate::{
     error::{Error, Result},

@@ -29,6 +29,8 @@ const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MOST: usize = 1000;
 /// The wait for an object that exists but is not in the cache yet.
 const CACHE_LAG: Duration = Duration::from_millis(100);
+/// The wait for a Service that the API has and the cache has not.
+const STALE_CACHE_WAIT: Duration = Duration::from_secs(5);
 
 /// Keeps an Endpoints for each Service that selects pods.
 #[derive(Debug)]
@@ -66,6 +68,11 @@ impl ControlLoop for LegacyEndpoints {
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
             if let Some(e) = existing {
+                // A new Service of the name may be missing from the cache.
+                let live = self.writer.get::<Service>(Some(&key.namespace), &key.name);
+                if live.await?.is_some() {
+                    return Ok(Next::After(STALE_CACHE_WAIT));
+                }
                 self.writer.delete(&*e, Delete::default()).await?;
             }
             return Ok(Next::Done);

@@ -23,7 +23,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, owned_by};
+use luthier_kube::{KubeSources, ObjectKey, Objects, controller_of, owned_by};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The most endpoints in a slice.
@@ -79,6 +79,11 @@ impl ControlLoop for EndpointSlices {
             .filter_map(|p| Some((p, zone(p).or(open.then_some(None))?)))
             .collect();
         let families = families(&service);
+        // The slices of an earlier Service of this name are not reused: they are garbage.
+        let (existing, other): (Vec<_>, Vec<_>) = existing.into_iter().partition(|s| {
+            families.contains(&s.address_type.as_str())
+                && controller_of(&**s).is_none_or(|o| Some(&o.uid) == service.metadata.uid.as_ref())
+        });
         let mut out = vec![];
         for wanted in &families {
             let old: Vec<_> = existing
@@ -93,9 +98,6 @@ impl ControlLoop for EndpointSlices {
                 MOST,
             ));
         }
-        let (_, other): (Vec<_>, Vec<_>) = existing
-            .into_iter()
-            .partition(|s| families.contains(&s.address_type.as_str()));
         let updated = out.iter().any(|packing| !packing.update.is_empty());
         for packing in out {
             self.slices.write(key, &*service, packing).await?;

@@ -1,155 +1,309 @@
-//! The kinds the collector watches, and who depends on whom among their objects.
+//! The kinds that the collector knows, and the ownership graph in their caches.
 
-use super::{Key, verdict::waits};
-use crate::catalog::Served;
+use super::{
+    Key,
+    owners::{AbsentOwners, Coordinates},
+    verdict::{orphans, waits},
+};
+use crate::catalog::{Catalog, Served, group_of};
+use futures::FutureExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::core::PartialObjectMeta;
 use luthier_core::Delta;
-use luthier_env::Cancel;
-use luthier_kube::{ObjectKey, Objects, key_of};
-use std::sync::{Arc, PoisonError, RwLock};
+use luthier_env::{Cancel, Mono};
+use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+};
 
-/// A kind and the metadata of all its objects.
-#[derive(Clone, Debug)]
-pub(crate) struct Kind {
-    pub(crate) served: Served,
-    pub(crate) objects: Objects<PartialObjectMeta>,
-    /// Ends its part in the loop's sources.
-    pub(crate) stop: Cancel,
+#[derive(Debug)]
+pub(super) struct Kind {
+    /// Never reused, so that a queued key cannot come to mean another kind.
+    number: u32,
+    pub(super) served: Arc<Served>,
+    /// `None` for a kind that can own objects but is not collected itself.
+    pub(super) objects: Option<Objects<PartialObjectMeta>>,
+    pub(super) watched_since: Mono,
+    /// Ends the kind's part in the loop's sources.
+    pub(super) stop: Cancel,
 }
 
-/// All kinds; one keeps its number for good.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Kinds(Arc<RwLock<Vec<Option<Kind>>>>);
-
-/// An object that has another as its owner.
-pub(crate) struct Dependent {
-    pub(crate) kind: u32,
-    pub(crate) object: Arc<PartialObjectMeta>,
-}
-
-impl Dependent {
-    pub(crate) fn key(&self) -> Key {
-        Key::Object(self.kind, key_of(&*self.object))
+impl Kind {
+    /// Returns whether a reference names this kind. As in Kubernetes, its version must be served,
+    /// and the kind may be written in lower case.
+    fn is_named_by(&self, reference: &OwnerReference) -> bool {
+        let kind = &self.served.resource.kind;
+        (reference.kind == *kind || reference.kind == kind.to_lowercase())
+            && self.served.api_versions.contains(&reference.api_version)
     }
 
-    /// Whether `owner` must wait for it.
-    pub(crate) fn blocks(&self, owner: &str) -> bool {
-        let refs = self.object.metadata.owner_references.iter().flatten();
-        refs.into_iter()
-            .any(|r| r.uid == owner && r.block_owner_deletion == Some(true))
-    }
-}
-
-impl Kinds {
-    pub(crate) fn all(&self) -> Vec<(u32, Kind)> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let numbered = all.iter().enumerate();
-        numbered
-            .filter_map(|(i, k)| Some((i as u32, k.clone()?)))
-            .collect()
-    }
-
-    pub(crate) fn get(&self, number: u32) -> Option<Kind> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        all.get(number as usize)?.clone()
-    }
-
-    pub(crate) fn add(&self, kind: Kind) -> u32 {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        all.push(Some(kind));
-        all.len() as u32 - 1
-    }
-
-    pub(crate) fn remove(&self, number: u32) {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(kind) = all.get_mut(number as usize).and_then(Option::take) {
-            kind.stop.cancel();
+    /// Returns where an owner of this kind must be. A cluster-scoped object cannot have a
+    /// namespaced owner.
+    pub(super) fn locate(&self, dependent: &ObjectMeta, name: &str) -> Option<ObjectKey> {
+        match self.served.namespaced {
+            true => Some(ObjectKey::new(dependent.namespace.clone()?, name)),
+            false => Some(ObjectKey::new("", name)),
         }
     }
 
-    /// The kind that an owner reference names, whatever its version.
-    pub(crate) fn of(&self, owner: &OwnerReference) -> Option<(u32, Kind)> {
-        let group = owner.api_version.split_once('/').map_or("", |(g, _)| g);
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        all.iter().enumerate().find_map(|(i, k)| {
-            let kind = k.as_ref()?;
-            let r = &kind.served.resource;
-            (r.kind == owner.kind && r.group == group).then(|| (i as u32, kind.clone()))
+    /// Returns the cached object at `key` if it has this uid.
+    pub(super) fn get(&self, key: &ObjectKey, uid: &str) -> Option<Arc<PartialObjectMeta>> {
+        let object = self.objects.as_ref()?.get(key)?;
+        (object.metadata.uid.as_deref() == Some(uid)).then_some(object)
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        let ready = self.objects.as_ref().map(|objects| objects.ready());
+        ready.is_some_and(|ready| ready.now_or_never().is_some())
+    }
+}
+
+/// Returns whether objects of a kind are collected. Events are not: they are many, and expire.
+pub(super) fn is_collected(served: &Served) -> bool {
+    served.can(&["list", "watch", "delete"])
+        && !matches!(&*served.name(), "events." | "events.events.k8s.io")
+}
+
+/// An object's metadata and its kind.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) served: Arc<Served>,
+    pub(super) object: Arc<PartialObjectMeta>,
+}
+
+impl Object {
+    pub(super) fn meta(&self) -> &ObjectMeta {
+        &self.object.metadata
+    }
+
+    pub(super) fn key(&self) -> ObjectKey {
+        key_of(&*self.object)
+    }
+
+    pub(super) fn uid(&self) -> &str {
+        self.meta().uid.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn owners(&self) -> &[OwnerReference] {
+        self.meta().owner_references.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether the foreground deletion of `owner` waits for this object.
+    pub(super) fn blocks(&self, owner: &Object) -> bool {
+        let namespace = &owner.meta().namespace;
+        let blocking = |r: &OwnerReference| r.block_owner_deletion == Some(true);
+        (namespace.is_none() || *namespace == self.meta().namespace)
+            && (self.owners().iter()).any(|r| r.uid == owner.uid() && blocking(r))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Kinds {
+    table: Arc<RwLock<Table>>,
+    /// Owners whose deletion a watch has delivered. Once their kind is no longer served, as after
+    /// the deletion of its definition, this is the only evidence that they are gone.
+    pub(super) deleted: Arc<AbsentOwners>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_number: BTreeMap<u32, Arc<Kind>>,
+    by_group: BTreeMap<String, Vec<Arc<Kind>>>,
+    next_number: u32,
+}
+
+impl Kinds {
+    fn table(&self) -> RwLockReadGuard<'_, Table> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the table match discovery and returns the new kinds. Kinds of a group whose discovery
+    /// failed are kept.
+    pub(super) fn update(
+        &self,
+        catalog: Catalog,
+        informers: &Informers,
+        now: Mono,
+    ) -> Vec<Arc<Kind>> {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut new: BTreeMap<_, _> = catalog.kinds.iter().map(|s| (s.name(), s)).collect();
+        table.by_number.retain(|_, kind| {
+            let name = kind.served.name();
+            let keep = match new.get(&name) {
+                Some(served) => **served == *kind.served,
+                None => catalog.is_incomplete(&kind.served.resource.group),
+            };
+            if keep {
+                new.remove(&name);
+            } else {
+                kind.stop.cancel();
+                informers.forget(&kind.served.resource);
+            }
+            keep
+        });
+        let mut added = vec![];
+        for served in new.into_values() {
+            let kind = Arc::new(Kind {
+                number: table.next_number,
+                served: Arc::new(served.clone()),
+                objects: is_collected(served).then(|| informers.metadata(&served.resource)),
+                watched_since: now,
+                stop: Cancel::new(),
+            });
+            table.next_number += 1;
+            table.by_number.insert(kind.number, kind.clone());
+            added.push(kind);
+        }
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for kind in table.by_number.values() {
+            let group = kind.served.resource.group.clone();
+            by_group.entry(group).or_default().push(kind.clone());
+        }
+        table.by_group = by_group;
+        added
+    }
+
+    pub(super) fn cached(&self, number: u32, key: &ObjectKey) -> Option<Object> {
+        let kind = self.table().by_number.get(&number)?.clone();
+        Some(Object {
+            object: kind.objects.as_ref()?.get(key)?,
+            served: kind.served.clone(),
         })
     }
 
-    /// Everything that names this uid among its owners.
-    pub(crate) fn dependents(&self, uid: &str) -> Vec<Dependent> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+    /// Returns the kind that a reference names.
+    pub(super) fn resolve(&self, reference: &OwnerReference) -> Option<Arc<Kind>> {
+        let table = self.table();
+        let kinds = table.by_group.get(group_of(&reference.api_version))?;
+        let same_name =
+            |k: &&Arc<Kind>| k.served.resource.kind.eq_ignore_ascii_case(&reference.kind);
+        let mut candidates = kinds.iter().filter(same_name);
+        candidates.find(|k| k.is_named_by(reference)).cloned()
+    }
+
+    /// Returns the cached objects that have this uid among their owners, with their keys.
+    pub(super) fn dependents(&self, uid: &str) -> Vec<(Key, Object)> {
         let mut found = vec![];
-        for (i, kind) in all.iter().enumerate() {
-            let of_kind = kind.iter().flat_map(|k| k.objects.by_index("owner", uid));
-            found.extend(of_kind.map(|object| Dependent {
-                kind: i as u32,
-                object,
-            }));
+        for kind in self.table().by_number.values() {
+            for object in kind.objects.iter().flat_map(|o| o.by_index("owner", uid)) {
+                let served = kind.served.clone();
+                let key = Key::Object(kind.number, key_of(&*object));
+                found.push((key, Object { served, object }));
+            }
         }
         found
     }
 
-    /// What to look at after a change of an object of this kind.
-    pub(crate) fn touched(&self, kind: u32, delta: &Delta<PartialObjectMeta>) -> Vec<Key> {
+    /// Returns whether `dependent` holds up the foreground deletion of `owner`. It does not if it
+    /// waits for `owner` in turn: the members of a cycle would wait for each other forever.
+    pub(super) fn holds_up(&self, dependent: &Object, owner: &Object) -> bool {
+        if !dependent.blocks(owner) {
+            return false;
+        }
+        let (mut open, mut seen) = (vec![dependent.clone()], BTreeSet::new());
+        while let Some(object) = open.pop() {
+            if object.uid() == owner.uid() {
+                return false;
+            }
+            if waits(object.meta()) && seen.insert(object.uid().to_owned()) {
+                let below = self.dependents(object.uid()).into_iter().map(|(_, d)| d);
+                open.extend(below.filter(|d| waits(d.meta()) && d.blocks(&object)));
+            }
+        }
+        true
+    }
+
+    /// Returns the keys that a change of an object of this kind affects.
+    pub(super) fn affected(&self, kind: &Kind, delta: &Delta<PartialObjectMeta>) -> Vec<Key> {
         match delta {
             Delta::Upsert { old, new } => {
-                let old = old.as_ref().map(|o| &o.metadata);
                 let mut keys = vec![];
-                if concerns(old, &new.metadata) {
-                    keys.push(Key::Object(kind, key_of(&**new)));
+                let old = old.as_ref().map(|o| &o.metadata);
+                if needs_attention(old, &new.metadata) {
+                    keys.push(Key::Object(kind.number, key_of(&**new)));
                 }
-                if let Some(old) =
-                    old.filter(|o| o.owner_references != new.metadata.owner_references)
-                {
-                    keys.extend(self.waiting_owners(old));
+                match old {
+                    // A deletion and a creation under one name can arrive as one change.
+                    Some(old) if old.uid != new.metadata.uid => {
+                        keys.extend(self.removed(kind, old));
+                    }
+                    Some(old) if old.owner_references != new.metadata.owner_references => {
+                        keys.extend(self.waiting_owners(old));
+                    }
+                    _ => {}
                 }
                 keys
             }
-            Delta::Delete(old) => {
-                let uid = old.metadata.uid.as_deref().unwrap_or("");
-                let mut keys: Vec<Key> = self.dependents(uid).iter().map(Dependent::key).collect();
-                keys.extend(self.waiting_owners(&old.metadata));
-                keys
-            }
+            Delta::Delete(old) => self.removed(kind, &old.metadata),
             _ => vec![],
         }
     }
 
-    /// The owners that wait for their dependents to go.
+    fn removed(&self, kind: &Kind, old: &ObjectMeta) -> Vec<Key> {
+        let uid = old.uid.as_deref().unwrap_or_default();
+        let mut keys = self.waiting_owners(old);
+        for (key, dependent) in self.dependents(uid) {
+            let namespace = &dependent.meta().namespace;
+            let in_scope = old.namespace.is_none() || old.namespace == *namespace;
+            for r in dependent.owners().iter().filter(|r| r.uid == uid) {
+                if in_scope && old.name.as_ref() == Some(&r.name) && kind.is_named_by(r) {
+                    self.deleted.insert(Coordinates::of(dependent.meta(), r));
+                }
+            }
+            keys.push(key);
+        }
+        keys
+    }
+
     fn waiting_owners(&self, of: &ObjectMeta) -> Vec<Key> {
         let owners = of.owner_references.iter().flatten().filter_map(|r| {
-            let (number, kind) = self.of(r)?;
-            let key = place(&kind, of, &r.name)?;
-            let waits = kind.objects.get(&key).is_some_and(|o| waits(&o.metadata));
-            waits.then_some(Key::Object(number, key))
+            let kind = self.resolve(r)?;
+            let key = kind.locate(of, &r.name)?;
+            let owner = kind.get(&key, &r.uid)?;
+            waits(&owner.metadata).then_some(Key::Object(kind.number, key))
         });
         owners.collect()
     }
-}
 
-/// Where an owner of this kind and name must be; nowhere, if an object of the cluster's scope names a namespaced one.
-pub(crate) fn place(kind: &Kind, dependent: &ObjectMeta, name: &str) -> Option<ObjectKey> {
-    if kind.served.namespaced {
-        Some(ObjectKey::new(dependent.namespace.clone()?, name))
-    } else {
-        Some(ObjectKey::new("", name))
+    /// Returns the keys of owners that are being finalized and of dependents whose owner is not
+    /// cached, and a description of each reference to a kind that is not served.
+    pub(super) fn suspects(&self) -> (Vec<Key>, Vec<String>) {
+        let kinds: Vec<_> = self.table().by_number.values().cloned().collect();
+        let (mut keys, mut unresolved) = (vec![], vec![]);
+        for kind in kinds {
+            for object in kind.objects.iter().flat_map(|o| o.list()) {
+                let meta = &object.metadata;
+                let mut suspect = waits(meta) || orphans(meta);
+                let references = meta.owner_references.iter().flatten();
+                for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
+                    let Some(owner) = self.resolve(r) else {
+                        let (name, key) = (kind.served.name(), key_of(&*object));
+                        unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
+                        continue;
+                    };
+                    let key = owner.locate(meta, &r.name);
+                    suspect |= key.is_some_and(|key| owner.get(&key, &r.uid).is_none());
+                }
+                if suspect {
+                    keys.push(Key::Object(kind.number, key_of(&*object)));
+                }
+            }
+        }
+        (keys, unresolved)
     }
 }
 
-/// Whether there may be something to do for an object after this change. Most changes are none of the collector's.
-fn concerns(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
+/// Returns whether a change can give the collector work. Most changes cannot.
+fn needs_attention(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
     let owned = new.owner_references.as_ref().is_some_and(|r| !r.is_empty());
-    let ends =
-        new.deletion_timestamp.is_some() && new.finalizers.as_ref().is_some_and(|f| !f.is_empty());
-    let same = old.is_some_and(|o| {
-        o.uid == new.uid
-            && o.owner_references == new.owner_references
-            && o.finalizers == new.finalizers
-            && o.deletion_timestamp == new.deletion_timestamp
-    });
-    (owned || ends) && !same
+    (owned || waits(new) || orphans(new)) && !old.is_some_and(|old| is_same_case(old, new))
+}
+
+/// Returns whether two versions of an object agree in all that the collector decides by.
+pub(super) fn is_same_case(a: &ObjectMeta, b: &ObjectMeta) -> bool {
+    a.uid == b.uid
+        && a.owner_references == b.owner_references
+        && a.finalizers == b.finalizers
+        && a.deletion_timestamp == b.deletion_timestamp
 }

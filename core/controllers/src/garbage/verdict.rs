@@ -1,67 +1,64 @@
-//! What becomes of an object whose owners live, go or are gone.
+//! The decision about an object, given the state of its owners.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::PropagationPolicy;
 
 /// The finalizer of an owner that waits until its dependents are deleted.
-pub(crate) const FOREGROUND: &str = "foregroundDeletion";
+pub(super) const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer of an owner whose dependents are to outlive it.
-pub(crate) const ORPHAN: &str = "orphan";
+pub(super) const ORPHAN: &str = "orphan";
 
-/// What is known of an owner.
+/// The state of an owner.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(super) enum Owner {
     Lives,
+    /// It exists, and its cache lags behind its creation.
+    LivesUncached,
     /// It is being deleted and waits for its dependents.
     Waits,
     Gone,
+    /// It cannot be looked up: its kind is not served, or it is namespaced and the dependent is not.
+    Unknown,
 }
 
-/// What to do with an object.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Verdict {
+pub(super) enum Verdict {
     Keep,
-    /// Take these owners (by uid) from its references.
-    Detach(Vec<String>),
+    /// Keep the object with only these references.
+    Retain(Vec<OwnerReference>),
     Delete(PropagationPolicy),
 }
 
-/// Whether an object is being deleted and waits for its dependents.
-pub(crate) fn waits(meta: &ObjectMeta) -> bool {
-    meta.deletion_timestamp.is_some() && has(meta, FOREGROUND)
+/// Returns whether an object is being deleted and waits for its dependents.
+pub(super) fn waits(meta: &ObjectMeta) -> bool {
+    meta.deletion_timestamp.is_some() && has_finalizer(meta, FOREGROUND)
 }
 
-/// Whether an object is being deleted and its dependents are to be let go.
-pub(crate) fn orphans(meta: &ObjectMeta) -> bool {
-    meta.deletion_timestamp.is_some() && has(meta, ORPHAN)
+/// Returns whether an object is being deleted and its dependents are to be orphaned.
+pub(super) fn orphans(meta: &ObjectMeta) -> bool {
+    meta.deletion_timestamp.is_some() && has_finalizer(meta, ORPHAN)
 }
 
-fn has(meta: &ObjectMeta, finalizer: &str) -> bool {
+pub(super) fn has_finalizer(meta: &ObjectMeta, finalizer: &str) -> bool {
     meta.finalizers.iter().flatten().any(|f| f == finalizer)
 }
 
-/// Decides for an object with these owners, in the order of its references. `dependents`: it owns others itself.
-pub(crate) fn judge(meta: &ObjectMeta, owners: &[Owner], dependents: bool) -> Verdict {
-    if owners.is_empty() || meta.deletion_timestamp.is_some() {
+/// Decides for an object whose `owners` are given in the order of its references.
+pub(super) fn judge(meta: &ObjectMeta, owners: &[Owner], has_dependents: bool) -> Verdict {
+    let lives = |owner: &Owner| matches!(owner, Owner::Lives | Owner::LivesUncached);
+    if owners.iter().all(lives) || owners.contains(&Owner::Unknown) {
         return Verdict::Keep;
     }
-    if owners.contains(&Owner::Lives) {
-        let refs = meta.owner_references.iter().flatten().zip(owners);
-        let lost: Vec<String> = refs
-            .filter(|(_, o)| **o != Owner::Lives)
-            .map(|(r, _)| r.uid.clone())
-            .collect();
-        return if lost.is_empty() {
-            Verdict::Keep
-        } else {
-            Verdict::Detach(lost)
-        };
+    if owners.iter().any(lives) {
+        let references = meta.owner_references.iter().flatten().zip(owners);
+        let living = references.filter(|(_, owner)| lives(owner));
+        return Verdict::Retain(living.map(|(r, _)| r.clone()).collect());
     }
-    Verdict::Delete(if owners.contains(&Owner::Waits) && dependents {
+    Verdict::Delete(if owners.contains(&Owner::Waits) && has_dependents {
         PropagationPolicy::Foreground
-    } else if has(meta, ORPHAN) {
+    } else if has_finalizer(meta, ORPHAN) {
         PropagationPolicy::Orphan
-    } else if has(meta, FOREGROUND) {
+    } else if has_finalizer(meta, FOREGROUND) {
         PropagationPolicy::Foreground
     } else {
         PropagationPolicy::Background
@@ -71,40 +68,30 @@ pub(crate) fn judge(meta: &ObjectMeta, owners: &[Owner], dependents: bool) -> Ve
 #[cfg(test)]
 mod tests {
     use super::*;
-    use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-
-    fn owned(uids: &[&str]) -> ObjectMeta {
-        let refs = uids.iter().map(|u| OwnerReference {
-            uid: (*u).into(),
-            ..Default::default()
-        });
-        ObjectMeta {
-            owner_references: Some(refs.collect()),
-            ..Default::default()
-        }
-    }
 
     #[test]
-    fn an_object_lives_as_long_as_one_owner() {
-        use Owner::{Gone, Lives, Waits};
-        let meta = owned(&["a", "b"]);
-        assert_eq!(judge(&meta, &[Lives, Lives], false), Verdict::Keep);
-        assert_eq!(
-            judge(&meta, &[Lives, Gone], false),
-            Verdict::Detach(vec!["b".into()])
-        );
-        assert_eq!(
-            judge(&meta, &[Gone, Gone], true),
-            Verdict::Delete(PropagationPolicy::Background)
-        );
-        assert_eq!(
-            judge(&meta, &[Waits, Gone], true),
-            Verdict::Delete(PropagationPolicy::Foreground)
-        );
-        assert_eq!(
-            judge(&meta, &[Waits, Gone], false),
-            Verdict::Delete(PropagationPolicy::Background)
-        );
-        assert_eq!(judge(&owned(&[]), &[], false), Verdict::Keep);
+    fn object_is_deleted_only_when_every_owner_is_gone_or_waits() {
+        use Owner::{Gone, Lives, LivesUncached, Unknown, Waits};
+        use PropagationPolicy::{Background, Foreground};
+        let reference = |uid: &str| OwnerReference {
+            uid: uid.into(),
+            ..Default::default()
+        };
+        let meta = ObjectMeta {
+            owner_references: Some(vec![reference("a"), reference("b")]),
+            ..Default::default()
+        };
+        for (owners, has_dependents, verdict) in [
+            ([Lives, LivesUncached], false, Verdict::Keep),
+            ([Unknown, Gone], false, Verdict::Keep),
+            ([Lives, Gone], false, Verdict::Retain(vec![reference("a")])),
+            ([Waits, Lives], false, Verdict::Retain(vec![reference("b")])),
+            ([Gone, Gone], true, Verdict::Delete(Background)),
+            ([Waits, Gone], true, Verdict::Delete(Foreground)),
+            ([Waits, Gone], false, Verdict::Delete(Background)),
+        ] {
+            assert_eq!(judge(&meta, &owners, has_dependents), verdict, "{owners:?}");
+        }
+        assert_eq!(judge(&ObjectMeta::default(), &[], false), Verdict::Keep);
     }
 }

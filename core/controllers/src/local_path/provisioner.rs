@@ -7,7 +7,8 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    volumes::{SELECTED_NODE, class_of, release},
+    finalizers::release,
+    volumes::{SELECTED_NODE, class_of, volume_named_by},
     writer::{Delete, Writer},
 };
 use async_trait::async_trait;
@@ -218,21 +219,26 @@ impl Provisioner {
         Ok(Some(node_name.into()))
     }
 
-    /// Asks the API, not the caches, whether the volume is released and its claim is gone.
+    /// Asks the API, not the caches, whether the volume is released and its claim is gone or
+    /// bound to another volume.
     async fn is_confirmed_due(&self, volume: &PersistentVolume) -> Result<bool> {
         let Some(volume) = self.writer.fresh(volume).await?.filter(is_due) else {
             return Ok(false);
         };
+        let volume_name = volume.name_any();
         let of = volume.spec.and_then(|s| s.claim_ref).unwrap_or_default();
         let name = of.name.unwrap_or_default();
         let claim: Option<PersistentVolumeClaim> =
             self.writer.get(of.namespace.as_deref(), &name).await?;
-        Ok(claim.is_none_or(|claim| claim.metadata.uid != of.uid))
+        Ok(claim.is_none_or(|claim| {
+            claim.metadata.uid != of.uid
+                || volume_named_by(&claim).is_some_and(|v| v != volume_name)
+        }))
     }
 
     async fn unblock(&self, volume: &PersistentVolume) -> Result<()> {
         match volume.finalizers().iter().any(|f| f == FINALIZER) {
-            true => release(&self.writer, volume, FINALIZER).await,
+            true => release(&self.writer, volume, FINALIZER, |v| v.spec == volume.spec).await,
             false => Ok(()),
         }
     }

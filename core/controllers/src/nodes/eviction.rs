@@ -1,10 +1,11 @@
-//! Pods that must leave a node, at once or after as long as they tolerate its taints.
+//! The eviction of pods from nodes with `NoExecute` taints that they do not tolerate, or no longer.
 
 use super::taints::{of, tolerates};
 use crate::{
     error::{Error, Result},
-    pod_facts::{condition, is_active, node},
-    time::{now, plus, stamp, until},
+    pod_facts::{is_active, node},
+    sync::lock,
+    time::{now, stamp},
     writer::{Delete, Writer},
 };
 use async_trait::async_trait;
@@ -12,51 +13,43 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::HashMap;
+use luthier_env::{HashMap, Mono};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of};
-use std::sync::{Mutex, PoisonError};
+use std::{sync::Mutex, time::Duration};
 
-/// Deletes pods from tainted nodes.
+/// The wait before another look when the API contradicts the caches.
+const CACHE_LAG: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub(crate) struct TaintEviction {
     pub(crate) pods: Objects<Pod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
-    /// Since when a pod has stood a taint that does not say when it came.
-    pub(crate) since: Mutex<HashMap<ObjectKey, Timestamp>>,
+    /// Each pod's uid, and the time at which this controller first saw it under a taint. A taint's
+    /// `timeAdded` is not used: time without a control plane must not count against a toleration.
+    pub(crate) since: Mutex<HashMap<ObjectKey, (Option<String>, Mono)>>,
 }
 
-/// Taints that drive pods away.
-fn driving(node: &Node) -> Vec<&Taint> {
-    of(node)
-        .iter()
-        .filter(|t| t.effect == "NoExecute")
-        .collect()
+fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
+    of(node).iter().filter(|t| t.effect == "NoExecute")
 }
 
-/// When a pod must go; never, if it tolerates all taints for good. `here` is since when it has been on the node, `seen`
-/// since when taints without a time were noticed.
-fn leaves(
-    taints: &[&Taint],
-    tolerations: &[Toleration],
-    here: Timestamp,
-    seen: Timestamp,
-) -> Option<Timestamp> {
-    let each = taints.iter().filter_map(|taint| {
-        let since = taint.time_added.as_ref().map_or(seen, |t| t.0).max(here);
-        let with: Vec<_> = tolerations.iter().filter(|t| tolerates(t, taint)).collect();
-        if with.is_empty() {
-            return Some(Timestamp::MIN);
+fn tolerations(pod: &Pod) -> &[Toleration] {
+    let all = pod.spec.as_ref().and_then(|s| s.tolerations.as_deref());
+    all.unwrap_or_default()
+}
+
+/// Returns how long a pod may stay on a node, or `None` if there is no limit. For each taint, the
+/// first toleration that matches decides.
+fn tolerated_for(tolerations: &[Toleration], node: &Node) -> Option<Duration> {
+    let each = no_execute(node).filter_map(|taint| {
+        match tolerations.iter().find(|t| tolerates(t, taint)) {
+            Some(toleration) => toleration.toleration_seconds,
+            None => Some(0),
         }
-        let shortest = with.iter().filter_map(|t| t.toleration_seconds).min()?;
-        Some(if shortest <= 0 {
-            Timestamp::MIN
-        } else {
-            plus(since, shortest)
-        })
     });
-    each.min()
+    Some(Duration::from_secs(each.min()?.try_into().unwrap_or(0)))
 }
 
 #[async_trait]
@@ -69,16 +62,15 @@ impl ControlLoop for TaintEviction {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        // Most pods are on nodes without such taints, and are none of this loop's business.
         let nodes = self.nodes.clone();
         s.watch(&*self.pods, move |p: &Pod| {
             let host = node(p).and_then(|n| nodes.get(&ObjectKey::new("", n)));
-            let driven = host.is_some_and(|n| !driving(&n).is_empty());
-            driven.then(|| key_of(p)).into_iter().collect()
+            let tainted = host.is_some_and(|n| no_execute(&n).next().is_some());
+            tainted.then(|| key_of(p)).into_iter().collect()
         });
         let pods = self.pods.clone();
         s.watch(&*self.nodes, move |n: &Node| {
-            if driving(n).is_empty() {
+            if no_execute(n).next().is_none() {
                 return vec![];
             }
             let there = pods.by_index("node", &n.name_any());
@@ -87,60 +79,75 @@ impl ControlLoop for TaintEviction {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        let since = || self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        let pod = self.pods.get(key).filter(|p| is_active(p));
-        let host = pod
-            .as_ref()
-            .and_then(|p| self.nodes.get(&ObjectKey::new("", node(p)?)));
-        let (Some(pod), Some(host)) = (pod, host) else {
-            since().remove(key);
-            return Ok(Next::Done);
-        };
-        let taints = driving(&host);
-        if taints.is_empty() {
-            since().remove(key);
-            return Ok(Next::Done);
-        }
-        let at = now(&cx.env);
-        let seen = *since().entry(key.clone()).or_insert(at);
-        let bound = condition(&pod, "PodScheduled").and_then(|c| c.last_transition_time.as_ref());
-        let here = bound
-            .or(pod.metadata.creation_timestamp.as_ref())
-            .map_or(at, |t| t.0);
-        let tolerations = pod
-            .spec
-            .as_ref()
-            .and_then(|s| s.tolerations.as_deref())
-            .unwrap_or(&[]);
-        let Some(when) = leaves(&taints, tolerations, here, seen) else {
-            return Ok(Next::Done);
-        };
-        if let Some(wait) = until(when, at) {
-            return Ok(Next::After(wait));
-        }
-        self.recorder.normal(
-            &*pod,
-            "TaintManagerEviction",
-            format!("Marking for deletion Pod {key}"),
-        );
-        let marked = self.writer.amend_status(&*pod, |p| {
-            disrupt(
-                p,
-                "DeletionByTaintManager",
-                "Taint manager: deleting due to NoExecute taint",
-                at,
-            );
+        let found = self.pods.get(key).filter(|p| is_active(p)).and_then(|pod| {
+            let host = self.nodes.get(&ObjectKey::new("", node(&pod)?))?;
+            Some((tolerated_for(tolerations(&pod), &host)?, pod, host))
         });
-        match marked.await {
-            Err(e) if !e.has_code(404) => return Err(e),
-            _ => {}
+        let Some((limit, pod, host)) = found else {
+            lock(&self.since).remove(key);
+            return Ok(Next::Done);
+        };
+        let elapsed = self.tainted_for(key, &pod, cx.env.now());
+        if elapsed < limit {
+            return Ok(Next::After(limit - elapsed));
         }
-        self.writer.delete(&*pod, Delete::default()).await?;
+        let host = self.writer.fresh(&*host).await?;
+        let limit = host.and_then(|host| tolerated_for(tolerations(&pod), &host));
+        if limit.is_none() {
+            lock(&self.since).remove(key);
+        }
+        if limit.is_none_or(|limit| elapsed < limit) {
+            return Ok(Next::After(CACHE_LAG));
+        }
+        let message = "Taint manager: deleting due to NoExecute taint";
+        if evict(
+            &self.writer,
+            &pod,
+            "DeletionByTaintManager",
+            message,
+            now(&cx.env),
+        )
+        .await?
+        {
+            let note = format!("Marking for deletion Pod {key}");
+            self.recorder.normal(&*pod, "TaintManagerEviction", note);
+        }
         Ok(Next::Done)
     }
 }
 
-/// Says in a pod's conditions that it goes for a reason that is not its own.
+impl TaintEviction {
+    fn tainted_for(&self, key: &ObjectKey, pod: &Pod, now: Mono) -> Duration {
+        let mut all = lock(&self.since);
+        let since = all.entry(key.clone()).or_insert_with(|| (pod.uid(), now));
+        if since.0 != pod.metadata.uid {
+            *since = (pod.uid(), now);
+        }
+        now - since.1
+    }
+}
+
+/// Marks a pod as disrupted and deletes it. Returns `false` if it has ended meanwhile, or its
+/// tolerations have changed.
+pub(crate) async fn evict(
+    writer: &Writer,
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    at: Timestamp,
+) -> Result<bool> {
+    let marked = writer.amend_status_if(pod, |p| {
+        disrupt(p, reason, message, at);
+        is_active(p) && tolerations(p) == tolerations(pod)
+    });
+    match marked.await {
+        Ok(_) => writer.delete(pod, Delete::default()).await.map(|_| true),
+        Err(e) if e.has_code(404) || e.is_gone() => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
+/// Sets the condition `DisruptionTarget`, unless it is true already.
 pub(super) fn disrupt(pod: &mut Pod, reason: &str, message: &str, at: Timestamp) {
     let known = pod
         .status
@@ -168,35 +175,31 @@ pub(super) fn disrupt(pod: &mut Pod, reason: &str, message: &str, at: Timestamp)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::at;
-    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     #[test]
-    fn a_pod_stays_as_long_as_it_tolerates_every_taint() {
-        let taint = |key: &str, added: i64| Taint {
+    fn pod_stays_for_the_shortest_of_the_first_matching_tolerations() {
+        let taint = |key: &str| Taint {
             key: key.into(),
             effect: "NoExecute".into(),
-            time_added: Some(Time(at(added))),
-            value: None,
-        };
-        let tolerates = |key: &str, seconds: Option<i64>| Toleration {
-            key: Some(key.into()),
-            operator: Some("Exists".into()),
-            toleration_seconds: seconds,
             ..Default::default()
         };
-        let (a, b) = (taint("a", 10), taint("b", 20));
-        let both = [tolerates("a", Some(300)), tolerates("b", None)];
-        assert_eq!(leaves(&[&a, &b], &both, at(0), at(0)), Some(at(310)));
-        assert_eq!(
-            leaves(&[&a, &b], &both, at(100), at(0)),
-            Some(at(400)),
-            "it came later than the taint"
-        );
-        assert_eq!(leaves(&[&b], &both, at(0), at(0)), None);
-        assert_eq!(
-            leaves(&[&a, &b], &both[..1], at(0), at(0)),
-            Some(Timestamp::MIN)
-        );
+        let mut node = Node::default();
+        node.spec.get_or_insert_default().taints = Some(vec![taint("a"), taint("b")]);
+        for (given, seconds) in [
+            (&[("a", Some(300)), ("b", None)][..], Some(300)),
+            (&[("a", Some(300)), ("b", Some(20))], Some(20)),
+            (&[("a", Some(300))], Some(0)),
+            (&[("", Some(-1))], Some(0)),
+            (&[("", None), ("a", Some(5))], None),
+        ] {
+            let tolerations = Vec::from_iter(given.iter().map(|(key, seconds)| Toleration {
+                key: Some((*key).into()),
+                operator: Some("Exists".into()),
+                toleration_seconds: *seconds,
+                ..Default::default()
+            }));
+            let limit = tolerated_for(&tolerations, &node);
+            assert_eq!(limit.map(|l| l.as_secs()), seconds, "{given:?}");
+        }
     }
 }

@@ -1,15 +1,21 @@
-//! Whether nodes are alive, by the leases they renew; and the taints that keep pods away from those that are not.
+//! The node lifecycle controller: marks silent nodes as unknown and taints unready ones.
 
-use super::taints::{readiness, wanted};
+use super::{
+    heartbeats::{Heartbeats, heartbeat},
+    taints::{self, is_evicting, readiness, wanted},
+    zones::{Census, Pace, Zone, zone_of},
+};
 use crate::{
     conditions,
-    error::{Error, Result},
-    pod_facts::is_ready,
-    time::{now, plus, stamp},
+    error::{Error, ErrorKind, Result},
+    finalizers::unless_obsolete,
+    live::concurrently,
+    pod_facts::{self, is_ready},
+    sync::lock,
+    time::{now, stamp},
     writer::Writer,
 };
 use async_trait::async_trait;
-use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -18,230 +24,356 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::HashMap;
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder};
+use luthier_kube::{Informers, ObjectKey, Objects, Recorder};
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// How long a new node may take until it first says how it is.
-const STARTUP: Duration = Duration::from_secs(60);
-/// How soon to look again whether other nodes are back, while none is ready.
-const AGAIN: Duration = Duration::from_secs(10);
-/// How soon to look for the lease of a new node.
-const SOON: Duration = Duration::from_secs(1);
+const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// How long a new node may take to post its first status.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const MAX_MONITOR_PERIOD: Duration = Duration::from_secs(5);
+const MIN_MONITOR_PERIOD: Duration = Duration::from_secs(1);
 
-/// Finds nodes that fell silent.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Key {
+    /// A node's conditions, its pods' readiness, and all taint changes that start no eviction.
+    Node(String),
+    /// The decision which nodes get a `NoExecute` taint.
+    Zones,
+    /// The timer by which the controller notices its own pauses.
+    Tick,
+}
+
 #[derive(Debug)]
 pub(crate) struct NodeHealth {
-    pub(crate) nodes: Objects<Node>,
-    pub(crate) pods: Objects<Pod>,
-    /// Those of the namespace `kube-node-lease`.
-    pub(crate) leases: Objects<Lease>,
-    pub(crate) grace: Duration,
-    pub(crate) writer: Writer,
-    pub(crate) recorder: Recorder,
-    pub(crate) heard: Mutex<HashMap<ObjectKey, Heard>>,
-}
-
-/// The last sign of life of a node.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Heard {
-    /// What changes when the node lives: its lease's time and its last heartbeat.
-    sign: (Option<Timestamp>, Option<Timestamp>),
-    /// When it was given, by our clock.
-    at: Timestamp,
-    /// When this was last looked at.
-    seen: Timestamp,
-}
-
-/// Takes note of a sign of life. The node's clock is believed if it gives a time since the last look (within a second); otherwise the sign
-/// counts as given now.
-fn hear(
-    last: Option<&Heard>,
-    sign: (Option<Timestamp>, Option<Timestamp>),
-    now: Timestamp,
-) -> Heard {
-    let at = match last {
-        Some(l) if l.sign == sign => l.at,
-        Some(l) => sign
-            .0
-            .filter(|t| plus(*t, 1) >= l.seen && *t <= now)
-            .unwrap_or(now),
-        None => now,
-    };
-    Heard {
-        sign,
-        at,
-        seen: now,
-    }
+    nodes: Objects<Node>,
+    pods: Objects<Pod>,
+    leases: Objects<Lease>,
+    grace: Duration,
+    writer: Writer,
+    recorder: Recorder,
+    heartbeats: Mutex<Heartbeats>,
+    /// The unready nodes whose pods have been marked as not ready.
+    marked: Mutex<BTreeSet<String>>,
+    /// `None` until the zones have been looked at once.
+    paces: Mutex<Option<BTreeMap<Zone, Pace>>>,
 }
 
 #[async_trait]
 impl ControlLoop for NodeHealth {
-    type Key = ObjectKey;
+    type Key = Key;
     type Error = Error;
 
     fn name(&self) -> &'static str {
         "node-lifecycle-controller"
     }
 
-    fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.nodes);
+    fn sources(&self, s: &mut Sources<Key>) {
+        s.once(Key::Tick).once(Key::Zones);
+        s.watch(&*self.nodes, |node: &Node| {
+            let zones = (!is_up(node)).then_some(Key::Zones);
+            zones
+                .into_iter()
+                .chain([Key::Node(node.name_any())])
+                .collect()
+        });
+        s.watch(&*self.leases, |lease: &Lease| {
+            vec![Key::Node(lease.name_any())]
+        });
+        let nodes = self.nodes.clone();
+        s.watch(&*self.pods, move |pod: &Pod| {
+            let name = pod_facts::node(pod).filter(|_| is_ready(pod));
+            let node = name.and_then(|name| nodes.get(&ObjectKey::new("", name)));
+            let unknown = node.filter(|node| readiness(node) == Some("Unknown"));
+            Vec::from_iter(unknown.map(|node| Key::Node(node.name_any())))
+        });
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        self.leases.ready().await;
-        let Some(node) = self.nodes.get(key) else {
-            self.heard
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(key);
-            return Ok(Next::Done);
-        };
-        let at = now(&cx.env);
-        let (heard, new) = self.listen(key, &node, at);
-        if new {
-            let note = format!(
-                "Node {0} event: Registered Node {0} in Controller",
-                key.name
-            );
-            self.recorder.normal(&*node, "RegisteredNode", note);
+    async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
+        match key {
+            Key::Node(name) => self.monitor(cx, name).await,
+            Key::Zones => self.taint_for_eviction(cx).await,
+            Key::Tick => {
+                lock(&self.heartbeats).wake(cx.env.now(), 2 * self.period());
+                Ok(Next::After(self.period()))
+            }
         }
-        self.hurry(key).await?;
-        let grace = if readiness(&node).is_some() {
-            self.grace
-        } else {
-            STARTUP.max(self.grace)
-        };
-        let dies = plus(heard.at, i64::try_from(grace.as_secs()).unwrap_or(i64::MAX));
-        let mut node = (*node).clone();
-        if dies <= at && readiness(&node) != Some("Unknown") {
-            node = self
-                .writer
-                .amend_status(&node, |n| {
-                    let known = n
-                        .status
-                        .get_or_insert_default()
-                        .conditions
-                        .get_or_insert_default();
-                    silence(known, n.metadata.creation_timestamp.as_ref(), at);
-                })
-                .await?;
-            let note = format!("Node {} status is now: NodeNotReady", key.name);
-            self.recorder.normal(&node, "NodeNotReady", note);
-        }
-        let ready = readiness(&node) == Some("True");
-        // If no node at all is ready, the fault is likely here or in the network, and pods stay where they are.
-        let some_ready = ready
-            || self
-                .nodes
-                .list()
-                .iter()
-                .any(|n| readiness(n) == Some("True"));
-        let taints = wanted(&node, some_ready, &stamp(at));
-        if super::taints::of(&node) != taints {
-            let put = self.writer.amend(&node, |n| {
-                let taints = wanted(n, some_ready, &stamp(at));
-                n.spec.get_or_insert_default().taints = (!taints.is_empty()).then_some(taints);
-                true
-            });
-            put.await?;
-        }
-        if !ready && readiness(&node).is_some() {
-            self.unready(&key.name, at).await?;
-        }
-        let rest = crate::time::until(dies, at);
-        Ok(match (rest, some_ready) {
-            // a new node's lease comes after it, and may have to be hurried
-            (Some(rest), true) if self.lease(key).is_none() => Next::After(rest.min(SOON)),
-            (Some(rest), true) => Next::After(rest),
-            (Some(rest), false) => Next::After(rest.min(AGAIN)),
-            (None, false) => Next::After(AGAIN),
-            (None, true) => Next::Done, // it speaks up when it is back
-        })
+    }
+
+    fn priority(&self, key: &Key) -> i32 {
+        // A tick that waits behind thousands of nodes would look like a pause.
+        if *key == Key::Tick { 100 } else { 0 }
     }
 }
 
 impl NodeHealth {
-    /// Makes a lease shorter that may be renewed too seldom for our patience. Its node heeds that.
-    async fn hurry(&self, node: &ObjectKey) -> Result<()> {
-        let Some(lease) = self.lease(node) else {
-            return Ok(());
-        };
-        let most = i32::try_from(self.grace.as_secs())
-            .unwrap_or(i32::MAX)
-            .max(1);
-        let holds = |l: &Lease| l.spec.as_ref()?.lease_duration_seconds;
-        if holds(&lease).is_none_or(|holds| holds <= most) {
-            return Ok(());
+    pub(crate) fn new(
+        informers: &Informers,
+        grace: Duration,
+        writer: Writer,
+        recorder: Recorder,
+    ) -> Self {
+        Self {
+            nodes: informers.all(),
+            pods: informers.all(),
+            leases: informers.fields(&format!("metadata.namespace={LEASE_NAMESPACE}")),
+            grace,
+            writer,
+            recorder,
+            heartbeats: Mutex::default(),
+            marked: Mutex::default(),
+            paces: Mutex::default(),
         }
-        let shorten = |l: &mut Lease| {
-            l.spec.get_or_insert_default().lease_duration_seconds = Some(most);
-            true
+    }
+
+    fn period(&self) -> Duration {
+        (self.grace / 4).clamp(MIN_MONITOR_PERIOD, MAX_MONITOR_PERIOD)
+    }
+
+    fn lease(&self, node: &str) -> Option<Arc<Lease>> {
+        self.leases.get(&ObjectKey::new(LEASE_NAMESPACE, node))
+    }
+
+    fn silence(&self, cx: &Ctx, node: &Node, lease: Option<&Lease>) -> Duration {
+        let mut heartbeats = lock(&self.heartbeats);
+        let name = node.name_any();
+        if !heartbeats.knows(&name) {
+            let note = format!("Node {name} event: Registered Node {name} in Controller");
+            self.recorder.normal(node, "RegisteredNode", note);
+        }
+        heartbeats.wake(cx.env.now(), 2 * self.period());
+        heartbeats.observe(node, lease, cx.env.now())
+    }
+
+    async fn monitor(&self, cx: &Ctx, name: &str) -> Result<Next> {
+        let Some(mut node) = self.nodes.get(&ObjectKey::new("", name)) else {
+            lock(&self.heartbeats).forget(name);
+            lock(&self.marked).remove(name);
+            return Ok(Next::Done);
         };
-        self.writer.amend(&*lease, shorten).await.map(drop)
-    }
-
-    fn lease(&self, node: &ObjectKey) -> Option<Arc<Lease>> {
-        self.leases
-            .get(&ObjectKey::new("kube-node-lease", &node.name))
-    }
-
-    fn listen(&self, key: &ObjectKey, node: &Node, at: Timestamp) -> (Heard, bool) {
-        let renewed = self
-            .lease(key)
-            .and_then(|l| l.spec.as_ref()?.renew_time.as_ref().map(|t| t.0));
-        let known = node
-            .status
-            .as_ref()
-            .and_then(|s| s.conditions.as_deref())
-            .unwrap_or(&[]);
-        let beat = conditions::find(known, "Ready")
-            .and_then(|c| c.last_heartbeat_time.as_ref().map(|t| t.0));
-        let mut all = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = all.get(key);
-        let heard = hear(last, (renewed, beat), at);
-        let new = last.is_none();
-        all.insert(key.clone(), heard.clone());
-        (heard, new)
-    }
-
-    /// The pods of a node that is not ready serve nobody, whatever they last said.
-    async fn unready(&self, node: &str, at: Timestamp) -> Result<()> {
-        self.pods.ready().await;
-        let mut pods = self.pods.by_index("node", node);
-        pods.retain(|p| is_ready(p));
-        let told = join_all(pods.iter().map(|p| {
-            self.writer.amend_status(&**p, |p| {
-                let all = p.status.as_mut().and_then(|s| s.conditions.as_mut());
-                for c in all
-                    .into_iter()
-                    .flatten()
-                    .filter(|c| c.type_ == "Ready" && c.status == "True")
-                {
-                    c.status = "False".into();
-                    c.last_transition_time = Some(stamp(at));
-                }
-            })
-        }));
-        for (pod, told) in pods.iter().zip(told.await) {
-            match told {
-                Ok(_) => self
-                    .recorder
-                    .warning(&**pod, "NodeNotReady", "Node is not ready"),
-                Err(e) if e.has_code(404) => {}
-                Err(e) => return Err(e),
+        let grace = match readiness(&node) {
+            Some(_) => self.grace,
+            None => STARTUP_GRACE_PERIOD.max(self.grace),
+        };
+        let mut silence = self.silence(cx, &node, self.lease(name).as_deref());
+        if silence >= grace && readiness(&node) != Some("Unknown") {
+            silence = self.confirmed_silence(cx, &node).await?;
+            if silence >= grace {
+                node = Arc::new(self.mark_unknown(&node, now(&cx.env)).await?);
             }
         }
-        Ok(())
+        let deadline = cx.env.now() + grace.saturating_sub(silence);
+        self.set_taints(cx, &node, is_evicting).await?;
+        if is_up(&node) {
+            lock(&self.marked).remove(name);
+        } else if readiness(&node).is_some() {
+            // A kubelet that runs reports its pods again, and is not contradicted a second time.
+            let marked = lock(&self.marked).contains(name);
+            if !marked || silence >= grace {
+                self.mark_pods_unready(name, now(&cx.env)).await?;
+                lock(&self.marked).insert(name.to_owned());
+            }
+        }
+        self.shorten_lease(name).await?;
+        Ok(match silence >= grace {
+            true => Next::Done,
+            false => Next::After(deadline - cx.env.now()),
+        })
+    }
+
+    /// Measures the silence again with the lease from the API, since its watch may be stale.
+    async fn confirmed_silence(&self, cx: &Ctx, node: &Node) -> Result<Duration> {
+        let name = node.name_any();
+        let read = self.writer.get::<Lease>(Some(LEASE_NAMESPACE), &name);
+        let lease = cx.env.timeout(2 * MAX_MONITOR_PERIOD, read).await;
+        match lease {
+            Ok(Ok(lease)) => Ok(self.silence(cx, node, lease.as_ref())),
+            Ok(Err(error)) if error.kind() != ErrorKind::Unavailable => Err(error),
+            // While the API is unavailable, no node can renew its lease.
+            _ => {
+                tracing::warn!("cannot read the lease of node {name}; its grace period restarts");
+                lock(&self.heartbeats).excuse(&name, cx.env.now());
+                Ok(Duration::ZERO)
+            }
+        }
+    }
+
+    async fn mark_unknown(&self, node: &Node, at: Timestamp) -> Result<Node> {
+        let written = self.writer.amend_status_if(node, |n| {
+            let still_silent = heartbeat(n) == heartbeat(node);
+            let status = n.status.get_or_insert_default();
+            let created = n.metadata.creation_timestamp.as_ref();
+            set_unknown(status.conditions.get_or_insert_default(), created, at);
+            still_silent
+        });
+        let node = written.await?;
+        let note = format!("Node {} status is now: NodeNotReady", node.name_any());
+        self.recorder.normal(&node, "NodeNotReady", note);
+        Ok(node)
+    }
+
+    /// Makes a node's taints follow its conditions. `evict` decides about the `NoExecute` taint.
+    async fn set_taints(&self, cx: &Ctx, node: &Node, evict: fn(&Node) -> bool) -> Result<()> {
+        let at = stamp(now(&cx.env));
+        let change = |node: &Node| {
+            let (old, new) = (taints::of(node), wanted(node, evict(node), &at));
+            let same = old.len() == new.len() && new.iter().all(|taint| old.contains(taint));
+            (!same).then_some(new)
+        };
+        if change(node).is_none() {
+            return Ok(());
+        }
+        let written = self.writer.amend(node, |node| {
+            let Some(new) = change(node) else {
+                return false;
+            };
+            node.spec.get_or_insert_default().taints = (!new.is_empty()).then_some(new);
+            true
+        });
+        unless_obsolete(written.await)
+    }
+
+    async fn taint_for_eviction(&self, cx: &Ctx) -> Result<Next> {
+        let nodes = self.nodes.list();
+        let (taint, untaint) = self.choose(cx, &nodes);
+        let taint = taint.iter().map(|node| self.set_taints(cx, node, |_| true));
+        let mut writes = Vec::from_iter(taint);
+        writes.extend(
+            untaint
+                .iter()
+                .map(|node| self.set_taints(cx, node, |_| false)),
+        );
+        concurrently(writes)
+            .await
+            .into_iter()
+            .collect::<Result<()>>()?;
+        Ok(match nodes.iter().all(|node| is_up(node)) {
+            true => Next::Done,
+            false => Next::After(self.period()),
+        })
+    }
+
+    /// Returns the nodes that get a `NoExecute` taint now, and those that lose theirs.
+    fn choose<'a>(&self, cx: &Ctx, nodes: &'a [Arc<Node>]) -> (Vec<&'a Node>, Vec<&'a Node>) {
+        // Nodes that are cut off together run out of grace one after another. Counting those that
+        // are overdue as unready keeps the first from being tainted before the outage is seen.
+        let (mut actual, mut expected) = (Census::default(), Census::default());
+        let mut unready = BTreeMap::<Zone, Vec<&Node>>::new();
+        for node in nodes {
+            let silence = self.silence(cx, node, self.lease(&node.name_any()).as_deref());
+            actual.count(node, is_up(node));
+            expected.count(node, is_up(node) && silence < self.grace / 2);
+            let zone = unready.entry(zone_of(node)).or_default();
+            zone.extend(Some(&**node).filter(|n| !is_up(n) && readiness(n).is_some()));
+        }
+        let mut paces = lock(&self.paces);
+        let first = paces.is_none();
+        let paces = paces.get_or_insert_default();
+        paces.retain(|zone, _| unready.contains_key(zone));
+        let (now, mut taint, mut untaint) = (cx.env.now(), vec![], vec![]);
+        for (zone, unready) in unready {
+            let (interval, expected) = (actual.interval(&zone), expected.interval(&zone));
+            let pace = paces.entry(zone).or_default();
+            let (tainted, mut waiting): (Vec<_>, Vec<_>) =
+                unready.into_iter().partition(|node| is_evicting(node));
+            let Some(interval) = interval else {
+                let silent = waiting.iter().any(|n| readiness(n) == Some("Unknown"));
+                if silent && !std::mem::replace(&mut pace.warned, true) {
+                    tracing::warn!("too many nodes are not ready; their pods are not evicted");
+                }
+                pace.halted = Some(now);
+                // Taints from before the controller's start were not given in view of this outage.
+                untaint.extend(
+                    tainted
+                        .into_iter()
+                        .filter(|_| first || actual.is_all_down()),
+                );
+                continue;
+            };
+            pace.warned = false;
+            // After an outage, nodes return one after another.
+            if pace.halted.is_some_and(|at| now - at < self.grace) {
+                waiting.retain(|node| readiness(node) == Some("False"));
+            }
+            let is_due = |expected: Duration| {
+                (pace.tainted).is_none_or(|at| now - at >= expected.max(interval))
+            };
+            if expected.is_some_and(is_due)
+                && let Some(node) = waiting.into_iter().min_by_key(|node| unready_since(node))
+            {
+                pace.tainted = Some(now);
+                taint.push(node);
+            }
+        }
+        (taint, untaint)
+    }
+
+    /// Shortens a lease that is longer than the grace period. Its node then renews it more often.
+    async fn shorten_lease(&self, node: &str) -> Result<()> {
+        let longest = i32::try_from(self.grace.as_secs())
+            .unwrap_or(i32::MAX)
+            .max(1);
+        let seconds = |lease: &Lease| lease.spec.as_ref()?.lease_duration_seconds;
+        let Some(lease) = self.lease(node).filter(|l| seconds(l) > Some(longest)) else {
+            return Ok(());
+        };
+        let shorten = |lease: &mut Lease| {
+            lease.spec.get_or_insert_default().lease_duration_seconds = Some(longest);
+            true
+        };
+        unless_obsolete(self.writer.amend(&*lease, shorten).await)
+    }
+
+    async fn mark_pods_unready(&self, node: &str, at: Timestamp) -> Result<()> {
+        let mut pods = self.pods.by_index("node", node);
+        pods.retain(|pod| is_ready(pod));
+        let writes = Vec::from_iter(pods.iter().map(|pod| self.mark_pod_unready(pod, at)));
+        concurrently(writes).await.into_iter().collect()
+    }
+
+    async fn mark_pod_unready(&self, pod: &Pod, at: Timestamp) -> Result<()> {
+        let written = self.writer.amend_status_if(pod, |pod| {
+            let was_ready = is_ready(pod);
+            let all = pod
+                .status
+                .iter_mut()
+                .flat_map(|s| &mut s.conditions)
+                .flatten();
+            for condition in all.filter(|c| c.type_ == "Ready") {
+                condition.status = "False".into();
+                condition.last_transition_time = Some(stamp(at));
+            }
+            was_ready
+        });
+        let written = written.await;
+        if written.is_ok() {
+            self.recorder
+                .warning(pod, "NodeNotReady", "Node is not ready");
+        }
+        unless_obsolete(written)
     }
 }
 
-/// Nothing is known of the node any more.
-fn silence(known: &mut Vec<NodeCondition>, created: Option<&Time>, at: Timestamp) {
+fn is_up(node: &Node) -> bool {
+    readiness(node) == Some("True")
+}
+
+fn unready_since(node: &Node) -> Option<Timestamp> {
+    let all = node.status.as_ref()?.conditions.as_deref()?;
+    Some(
+        conditions::find(all, "Ready")?
+            .last_transition_time
+            .as_ref()?
+            .0,
+    )
+}
+
+fn set_unknown(known: &mut Vec<NodeCondition>, created: Option<&Time>, at: Timestamp) {
     for kind in ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"] {
         match known.iter_mut().find(|c| c.type_ == kind) {
             Some(c) if c.status == "Unknown" => {}
@@ -260,26 +392,5 @@ fn silence(known: &mut Vec<NodeCondition>, created: Option<&Time>, at: Timestamp
                 last_transition_time: Some(stamp(at)),
             }),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::time::at;
-
-    #[test]
-    fn a_sign_of_life_counts_from_when_it_was_given_unless_clocks_differ() {
-        let sign = |s| (Some(at(s)), None);
-        let first = hear(None, sign(3), at(5));
-        assert_eq!(first.at, at(5));
-        let renewed = hear(Some(&first), sign(13), at(20));
-        assert_eq!(renewed.at, at(13));
-        let silent = hear(Some(&renewed), sign(13), at(50));
-        assert_eq!(silent.at, at(13));
-        let behind = hear(Some(&silent), sign(-3600), at(60));
-        assert_eq!(behind.at, at(60));
-        let ahead = hear(Some(&behind), sign(3600), at(70));
-        assert_eq!(ahead.at, at(70));
     }
 }

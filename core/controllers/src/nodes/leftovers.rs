@@ -6,25 +6,31 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    finalizers::unless_obsolete,
+    live::concurrently,
     pod_facts::{is_over, node},
-    time::{now, plus, until},
+    sync::lock,
+    time::now,
     writer::{Delete, Writer},
 };
 use async_trait::async_trait;
-use futures::{StreamExt, future::join_all};
+use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::Mono;
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// How many seconds a node may be missing before its pods are given up.
-const QUARANTINE: i64 = 40;
+/// How long a node may be missing before its pods are given up.
+const QUARANTINE: Duration = Duration::from_secs(40);
+/// The wait before another look when the API contradicts the cache.
+const CACHE_LAG: Duration = Duration::from_secs(5);
 /// How often pods that are over are counted.
 const COUNT: Duration = Duration::from_secs(60);
 
@@ -46,7 +52,7 @@ pub(crate) struct Leftovers {
     pub(crate) keep: usize,
     pub(crate) writer: Writer,
     /// Since when nodes that pods name have been missing.
-    pub(crate) missing: Mutex<BTreeMap<String, Timestamp>>,
+    pub(crate) missing: Arc<Mutex<BTreeMap<String, Mono>>>,
 }
 
 #[async_trait]
@@ -59,9 +65,7 @@ impl ControlLoop for Leftovers {
     }
 
     fn sources(&self, s: &mut Sources<Key>) {
-        if self.keep > 0 {
-            s.once(Key::Over);
-        }
+        s.once(Key::Over);
         let nodes = self.nodes.clone();
         s.watch(&*self.pods, move |p: &Pod| {
             let host = node(p).map(|n| nodes.get(&ObjectKey::new("", n)));
@@ -72,8 +76,11 @@ impl ControlLoop for Leftovers {
             };
             suspect.then(|| Key::Pod(key_of(p))).into_iter().collect()
         });
-        let pods = self.pods.clone();
+        let (pods, missing) = (self.pods.clone(), self.missing.clone());
         s.stream(self.nodes.subscribe().map(move |change| {
+            if let Delta::Upsert { new, .. } = &change {
+                lock(&missing).remove(&new.name_any());
+            }
             let node = match change {
                 Delta::Delete(node) => node,
                 Delta::Upsert { new, .. } if is_lost(&new) => new,
@@ -88,9 +95,13 @@ impl ControlLoop for Leftovers {
         self.nodes.ready().await;
         let at = now(&cx.env);
         let Key::Pod(key) = key else {
-            let out = oldest_over(self.pods.list(), self.keep);
-            for done in join_all(out.iter().map(|p| self.end(p, None, at))).await {
-                done?;
+            lock(&self.missing).retain(|name, _| !self.pods.by_index("node", name).is_empty());
+            if self.keep > 0 {
+                let out = oldest_over(self.pods.list(), self.keep);
+                let deletions = Vec::from_iter(out.iter().map(|p| self.end(p, None, at)));
+                for done in concurrently(deletions).await {
+                    done?;
+                }
             }
             return Ok(Next::After(COUNT));
         };
@@ -106,21 +117,20 @@ impl ControlLoop for Leftovers {
             };
         };
         match self.nodes.get(&ObjectKey::new("", name)) {
-            Some(n) => {
-                self.missing().remove(name);
-                if ending && is_lost(&n) {
-                    return self.end(&pod, None, at).await;
-                }
-                Ok(Next::Done)
-            }
+            Some(n) if ending && is_lost(&n) => match self.writer.fresh(&*n).await? {
+                Some(n) if is_lost(&n) => self.end(&pod, None, at).await,
+                _ => Ok(Next::After(CACHE_LAG)),
+            },
+            Some(_) => Ok(Next::Done),
             None => {
                 // The cache may lag behind a node that has just come, and one that was deleted may register again.
-                let since = *self.missing().entry(name.to_owned()).or_insert(at);
-                if let Some(wait) = until(plus(since, QUARANTINE), at) {
-                    return Ok(Next::After(wait));
+                let now = cx.env.now();
+                let due = *lock(&self.missing).entry(name.to_owned()).or_insert(now) + QUARANTINE;
+                if now < due {
+                    return Ok(Next::After(due - now));
                 }
                 if self.writer.get::<Node>(None, name).await?.is_some() {
-                    return Ok(Next::After(Duration::from_secs(1)));
+                    return Ok(Next::After(CACHE_LAG));
                 }
                 let why = Some(("DeletionByPodGC", "PodGC: node no longer exists"));
                 self.end(&pod, why, at).await
@@ -130,23 +140,18 @@ impl ControlLoop for Leftovers {
 }
 
 impl Leftovers {
-    fn missing(&self) -> MutexGuard<'_, BTreeMap<String, Timestamp>> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Marks a pod as failed, if it is not over, and deletes it at once.
     async fn end(&self, pod: &Pod, why: Option<(&str, &str)>, at: Timestamp) -> Result<Next> {
         if !is_over(pod) {
-            let marked = self.writer.amend_status(pod, |p| {
+            let marked = self.writer.amend_status_if(pod, |p| {
+                let ran = !is_over(p);
                 p.status.get_or_insert_default().phase = Some("Failed".into());
                 if let Some((reason, message)) = why {
                     disrupt(p, reason, message, at);
                 }
+                ran
             });
-            match marked.await {
-                Err(e) if !e.has_code(404) => return Err(e),
-                _ => {}
-            }
+            unless_obsolete(marked.await)?;
         }
         let now = Delete {
             grace: Some(0),

@@ -2,6 +2,8 @@
 
 use crate::{
     error::{Error, Result},
+    live,
+    sync::lock,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -9,7 +11,11 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Objects, Recorder, version_of};
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+    time::Duration,
+};
 
 /// Gives networks to nodes that have none. One key for all nodes, since no two may get the same.
 #[derive(Debug)]
@@ -19,6 +25,8 @@ pub(crate) struct NodeNetworks {
     pub(crate) ranges: Vec<(IpNet, u8)>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
+    /// The networks of writes that failed and may still take effect, by node uid.
+    pub(crate) offered: Mutex<BTreeMap<String, Vec<IpNet>>>,
 }
 
 /// The networks of a node.
@@ -63,27 +71,39 @@ impl ControlLoop for NodeNetworks {
     }
 
     async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next> {
-        let nodes = self.nodes.list();
-        let mut taken: BTreeSet<IpNet> = nodes.iter().flat_map(|n| networks(n)).collect();
+        if self.nodes.list().iter().all(|n| !networks(n).is_empty()) {
+            return Ok(Next::Done);
+        }
+        // The cache may lack what an earlier leader assigned.
+        let nodes: Vec<Node> = live::list(self.writer.client(), None, |_| true).await?;
+        let mut taken: BTreeSet<IpNet> = nodes.iter().flat_map(networks).collect();
+        let waiting = Vec::from_iter(nodes.iter().filter(|n| networks(n).is_empty()));
+        lock(&self.offered).retain(|uid, parts| {
+            taken.extend(parts.iter());
+            waiting.iter().any(|n| n.metadata.uid.as_ref() == Some(uid))
+        });
         let (mut written, mut short) = (0, false);
-        for node in nodes.iter().filter(|n| networks(n).is_empty()) {
+        for node in waiting {
+            let uid = node.metadata.uid.clone().unwrap_or_default();
             let search = || {
                 let ranges = self.ranges.iter();
                 ranges.map(|(r, p)| free(*r, *p, &taken)).collect()
             };
             // What was not there for one node is not there for the next
-            let parts: Option<Vec<IpNet>> = if short { None } else { search() };
+            let offered = lock(&self.offered).get(&uid).cloned();
+            let parts = offered.or_else(|| if short { None } else { search() });
             let Some(parts) = parts else {
                 let note = format!(
                     "Node {} status is now: CIDRNotAvailable",
                     node.metadata.name.as_deref().unwrap_or("")
                 );
-                self.recorder.normal(&**node, "CIDRNotAvailable", note);
+                self.recorder.normal(node, "CIDRNotAvailable", note);
                 short = true;
                 continue;
             };
+            lock(&self.offered).insert(uid.clone(), parts.clone());
             let text: Vec<String> = parts.iter().map(ToString::to_string).collect();
-            let given = self.writer.amend(&**node, |n| {
+            let given = self.writer.amend(node, |n| {
                 let none = networks(n).is_empty();
                 let spec = n.spec.get_or_insert_default();
                 spec.pod_cidr = text.first().cloned();
@@ -92,9 +112,10 @@ impl ControlLoop for NodeNetworks {
             });
             match given.await {
                 Ok(n) => written = written.max(version_of(&n)),
-                Err(e) if e.has_code(404) => continue,
+                Err(e) if e.has_code(404) || e.is_gone() => {}
                 Err(e) => return Err(e),
             }
+            lock(&self.offered).remove(&uid);
             taken.extend(parts);
         }
         self.nodes.observed(written).await;

@@ -48,6 +48,14 @@ pub(crate) fn readiness(node: &Node) -> Option<&str> {
     conditions::find(conditions_of(node), "Ready").map(|c| c.status.as_str())
 }
 
+/// Returns whether a node has a `NoExecute` taint for being unready.
+pub(crate) fn is_evicting(node: &Node) -> bool {
+    let for_readiness = |t: &Taint| t.key == NOT_READY || t.key == UNREACHABLE;
+    of(node)
+        .iter()
+        .any(|t| t.effect == "NoExecute" && for_readiness(t))
+}
+
 /// The taints a node should have: those that others gave it, and those that follow from its state. `evict` says whether
 /// pods are to leave a node that is not ready.
 pub(crate) fn wanted(node: &Node, evict: bool, at: &Time) -> Vec<Taint> {

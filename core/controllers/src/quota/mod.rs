@@ -1,10 +1,11 @@
 //! ResourceQuotas: how much of what is allowed is used.
 
+mod claims;
 mod reservations;
 mod usage;
 
 use crate::{
-    catalog::{self, Served},
+    catalog::{self, Catalog},
     error::{Error, Result},
     time::now,
     writer::Writer,
@@ -12,7 +13,10 @@ use crate::{
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::{
-    api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service},
+    api::core::v1::{
+        PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
+    },
+    api::resource::v1::ResourceClaim,
     apimachinery::pkg::api::resource::Quantity,
 };
 use kube::ResourceExt;
@@ -23,6 +27,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The interval between counts of the kinds that this loop does not watch.
 const AGAIN: Duration = Duration::from_secs(15);
+
+/// How long a count waits for the cache of a kind that was not watched before.
+const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
 
 /// Counts what is used.
 #[derive(Debug)]
@@ -65,14 +72,17 @@ impl ControlLoop for Quotas {
         let at = now(&cx.env);
         let mut kinds = None;
         let mut used = BTreeMap::new();
+        let old = quota.status.clone().unwrap_or_default();
         for name in hard.keys() {
             let amount = match of_pods(name, &pods, at) {
-                Some(a) => a,
-                None => self.of_others(key, name, &mut kinds).await?,
+                Some(a) => Some(a),
+                None => self.of_others(cx, key, &spec, name, &mut kinds).await?,
             };
-            used.insert(name.clone(), usage::quantity(amount, name));
+            // What cannot be counted at present keeps its value. Without one, admission refuses.
+            let known = || old.used.as_ref()?.get(name).cloned();
+            let quantity = amount.map(|a| usage::quantity(a, name)).or_else(known);
+            used.extend(quantity.map(|quantity| (name.clone(), quantity)));
         }
-        let old = quota.status.clone().unwrap_or_default();
         let lowers = old.used.iter().flatten().any(|(name, was)| {
             used.get(name)
                 .is_some_and(|is| Amount::of(is) < Amount::of(was))
@@ -93,7 +103,11 @@ impl ControlLoop for Quotas {
             written.await?;
         }
         let only_pods = hard.keys().all(|n| of_pods(n, &[], at).is_some());
-        Ok(if only_pods {
+        // A terminating pod stops counting when its grace period ends, which causes no event.
+        let terminating = pods
+            .iter()
+            .any(|p| p.metadata.deletion_timestamp.is_some() && usage::counts(p, at));
+        Ok(if only_pods && !terminating {
             Next::Done
         } else {
             Next::After(AGAIN)
@@ -139,38 +153,35 @@ impl Quotas {
         }
     }
 
+    /// Returns the usage of a resource that is not one of pods, or `None` if its kind cannot be read.
     async fn of_others(
         &self,
+        cx: &Ctx,
         key: &ObjectKey,
+        spec: &ResourceQuotaSpec,
         name: &str,
-        kinds: &mut Option<Vec<Served>>,
-    ) -> Result<Amount> {
+        catalog: &mut Option<Catalog>,
+    ) -> Result<Option<Amount>> {
         let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
+        let volume_claims = self.claims.by_index("namespace", &key.namespace);
+        if let Some(amount) = claims::of_volume_claims(spec, name, &volume_claims) {
+            return Ok(Some(amount));
+        }
+        // Scopes select only pods and volume claims.
+        if usage::scopes(spec).next().is_some() {
+            return Ok(Some(Amount::default()));
+        }
+        if let Some(class) = name.strip_suffix(".deviceclass.resource.k8s.io/devices") {
+            let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await;
+            return Ok(all.map(|all| all.iter().map(|c| claims::devices(c, class)).sum()));
+        }
         if let Some(of) = name.strip_prefix("services.") {
             let all = self.services.by_index("namespace", &key.namespace);
-            return Ok(all.iter().map(|s| number(ports(s, of))).sum());
+            return Ok(Some(all.iter().map(|s| number(ports(s, of))).sum()));
         }
-        let (class, what) = name
-            .split_once(".storageclass.storage.k8s.io/")
-            .map_or((None, name), |(c, w)| (Some(c), w));
-        if what == "requests.storage" || class.is_some() {
-            let mut all = self.claims.by_index("namespace", &key.namespace);
-            let class_of = |c: &PersistentVolumeClaim| {
-                c.spec.as_ref().and_then(|s| s.storage_class_name.clone())
-            };
-            all.retain(|c| class.is_none_or(|class| class_of(c).as_deref() == Some(class)));
-            if what == "persistentvolumeclaims" {
-                return Ok(number(all.len()));
-            }
-            let size = |c: &Arc<PersistentVolumeClaim>| {
-                let asked = c.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-                Amount::of(asked.get("storage")?)
-            };
-            return Ok(all.iter().filter_map(size).sum());
-        }
-        let kinds = match kinds {
-            Some(k) => k,
-            None => kinds.insert(catalog::served(self.writer.client()).await?),
+        let catalog = match catalog {
+            Some(catalog) => catalog,
+            None => catalog.insert(catalog::discover(self.writer.client()).await?),
         };
         let wanted = name.strip_prefix("count/").unwrap_or(name);
         let wanted = if wanted.contains('.') {
@@ -178,16 +189,25 @@ impl Quotas {
         } else {
             format!("{wanted}.")
         };
-        let Some(kind) = kinds
+        let Some(kind) = catalog
+            .kinds
             .iter()
             .find(|k| k.namespaced && k.can(&["list", "watch"]) && k.name() == wanted)
         else {
-            return Ok(Amount::default());
+            let group = wanted.split_once('.').map_or("", |(_, group)| group);
+            return Ok((!catalog.is_incomplete(group)).then(Amount::default));
         };
-        let all = self.informers.metadata(&kind.resource);
-        all.ready().await;
-        Ok(number(all.by_index("namespace", &key.namespace).len()))
+        let all = in_namespace(cx, &self.informers.metadata(&kind.resource), key).await;
+        Ok(all.map(|all| number(all.len())))
     }
+}
+
+/// Returns the objects in a quota's namespace, unless their cache does not fill.
+async fn in_namespace<K>(cx: &Ctx, objects: &Objects<K>, quota: &ObjectKey) -> Option<Vec<Arc<K>>> {
+    let filled = cx.env.timeout(MAX_CACHE_WAIT, objects.ready()).await;
+    filled
+        .is_ok()
+        .then(|| objects.by_index("namespace", &quota.namespace))
 }
 
 /// Services that have a load balancer, or their ports on nodes.

@@ -49,9 +49,19 @@ pub(crate) fn of_pod(pod: &Pod, name: &str) -> Option<Amount> {
         .as_ref()
         .and_then(|r| pick(if limits { &r.limits } else { &r.requests }));
     let of = |c: &Container| {
-        let r = c.resources.as_ref();
-        r.and_then(|r| pick(if limits { &r.limits } else { &r.requests }))
-            .unwrap_or_default()
+        // During a resize a container holds the larger of what it has and what it asks for.
+        let statuses = pod.status.iter().flat_map(|s| {
+            s.container_statuses
+                .iter()
+                .chain(&s.init_container_statuses)
+        });
+        let has = statuses
+            .flatten()
+            .filter(|s| s.name == c.name)
+            .flat_map(|s| &s.resources);
+        let amounts = c.resources.iter().chain(has);
+        let amounts = amounts.filter_map(|r| pick(if limits { &r.limits } else { &r.requests }));
+        amounts.max().unwrap_or_default()
     };
     Some(whole.unwrap_or_else(|| together(spec, of)) + pick(&spec.overhead).unwrap_or_default())
 }
@@ -72,25 +82,44 @@ fn together(spec: &PodSpec, of: impl Fn(&Container) -> Amount) -> Amount {
 
 /// Whether a quota's scopes take in a pod.
 pub(crate) fn covers(quota: &ResourceQuotaSpec, pod: &Pod) -> bool {
-    let named = quota
-        .scopes
-        .iter()
-        .flatten()
-        .all(|s| in_scope(pod, s, None));
-    let selected = quota
+    scopes(quota).all(|(scope, term)| in_scope(pod, scope, term))
+}
+
+/// Returns a quota's scopes, each with its term if it comes from the selector.
+pub(super) fn scopes(
+    quota: &ResourceQuotaSpec,
+) -> impl Iterator<Item = (&str, Option<&ScopedResourceSelectorRequirement>)> {
+    let named = quota.scopes.iter().flatten().map(|scope| (&**scope, None));
+    let terms = quota
         .scope_selector
         .iter()
-        .flat_map(|s| s.match_expressions.iter().flatten());
-    named
-        && selected
-            .into_iter()
-            .all(|r| in_scope(pod, &r.scope_name, Some(r)))
+        .flat_map(|s| &s.match_expressions)
+        .flatten();
+    named.chain(terms.map(|term| (&*term.scope_name, Some(term))))
+}
+
+/// Returns whether a scope's term selects an object of this class.
+pub(super) fn selects(
+    term: Option<&ScopedResourceSelectorRequirement>,
+    class: Option<&String>,
+) -> bool {
+    let class = class.filter(|c| !c.is_empty());
+    let listed = || term.is_some_and(|t| t.values.iter().flatten().any(|v| Some(v) == class));
+    match term.map(|t| t.operator.as_str()) {
+        Some("In") => listed(),
+        Some("NotIn") => !listed(),
+        Some("DoesNotExist") => class.is_none(),
+        _ => class.is_some(),
+    }
 }
 
 fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequirement>) -> bool {
     let spec = pod.spec.as_ref();
     let ends = spec.is_some_and(|s| s.active_deadline_seconds.is_some());
     let best_effort = || {
+        if let Some(class) = pod.status.as_ref().and_then(|s| s.qos_class.as_ref()) {
+            return class == "BestEffort";
+        }
         let asks = |c: &Container| {
             let r = c.resources.as_ref();
             r.is_some_and(|r| {
@@ -112,18 +141,7 @@ fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequiremen
         "NotTerminating" => !ends,
         "BestEffort" => best_effort(),
         "NotBestEffort" => !best_effort(),
-        "PriorityClass" => {
-            let class = spec
-                .and_then(|s| s.priority_class_name.as_ref())
-                .filter(|c| !c.is_empty());
-            let listed = || by.is_some_and(|b| b.values.iter().flatten().any(|v| Some(v) == class));
-            match by.map(|b| b.operator.as_str()) {
-                Some("In") => listed(),
-                Some("NotIn") => !listed(),
-                Some("DoesNotExist") => class.is_none(),
-                _ => class.is_some(),
-            }
-        }
+        "PriorityClass" => selects(by, spec.and_then(|s| s.priority_class_name.as_ref())),
         "CrossNamespacePodAffinity" => crosses(spec),
         _ => false,
     }

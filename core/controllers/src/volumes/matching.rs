@@ -45,24 +45,55 @@ pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -
     })
 }
 
-/// Whether a volume can serve a claim: size, mode and access.
-pub(crate) fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+/// Returns why a volume that no claim has cannot serve this one.
+pub(crate) fn mismatch(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<&'static str> {
+    let other_class = class_of_volume(volume) != class_of(claim);
+    unfitness(volume, claim).or(other_class.then_some("storageClassName does not match"))
+}
+
+/// Returns why a volume cannot serve a claim even if it is reserved for it.
+fn unfitness(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else {
-        return false;
+        return Some("the volume or the claim has no spec");
     };
     let block = |m: &Option<String>| m.as_deref() == Some("Block");
-    let modes = |m: &Option<Vec<String>>| m.clone().unwrap_or_default();
-    let offered = modes(&has.access_modes);
+    let name = |n: &Option<String>| n.clone().unwrap_or_default();
     let requested = wants
         .resources
         .as_ref()
         .and_then(|r| r.requests.as_ref()?.get("storage").and_then(Amount::of));
-    size(volume) >= requested.unwrap_or_default()
-        && block(&has.volume_mode) == block(&wants.volume_mode)
-        && modes(&wants.access_modes)
-            .iter()
-            .all(|m| offered.contains(m))
-        && has.volume_attributes_class_name == wants.volume_attributes_class_name
+    let rules = [
+        (
+            volume.metadata.deletion_timestamp.is_some(),
+            "the volume is marked for deletion",
+        ),
+        (
+            size(volume) < requested.unwrap_or_default(),
+            "requested PV is too small",
+        ),
+        (
+            name(&has.volume_attributes_class_name) != name(&wants.volume_attributes_class_name),
+            "volumeAttributesClassName does not match",
+        ),
+        (
+            block(&has.volume_mode) != block(&wants.volume_mode),
+            "incompatible volumeMode",
+        ),
+        (
+            (wants.access_modes.iter().flatten()).any(|m| !access_modes(volume).contains(m)),
+            "incompatible accessMode",
+        ),
+    ];
+    let broken = rules.into_iter().find(|(broken, _)| *broken);
+    broken.map(|(_, reason)| reason)
+}
+
+fn access_modes(volume: &PersistentVolume) -> &[String] {
+    let modes = volume.spec.as_ref().and_then(|s| s.access_modes.as_deref());
+    modes.unwrap_or_default()
 }
 
 fn size(volume: &PersistentVolume) -> Amount {
@@ -73,31 +104,29 @@ fn size(volume: &PersistentVolume) -> Amount {
     capacity.and_then(Amount::of).unwrap_or_default()
 }
 
-/// The volume made for this claim, or else the smallest free one that suits. `wait`: only the first, since the
-/// scheduler has a say in the others.
+/// Returns the volume reserved for this claim, or else the free one with the fewest access modes
+/// and then the smallest size. With `wait`, the choice among free ones is left to the scheduler.
 pub(crate) fn best<'a>(
     claim: &PersistentVolumeClaim,
     volumes: &'a [Arc<PersistentVolume>],
     wait: bool,
 ) -> Option<&'a Arc<PersistentVolume>> {
     let selector = claim.spec.as_ref().and_then(|s| s.selector.clone());
-    let selector = selector.and_then(|s| Selector::try_from(s).ok());
-    let suiting = || {
-        let here = volumes
-            .iter()
-            .filter(|v| v.metadata.deletion_timestamp.is_none());
-        here.filter(|v| suits(v, claim))
-    };
+    // An invalid selector matches no volume.
+    let selector = selector.map(Selector::try_from);
+    let suiting = || volumes.iter().filter(|v| unfitness(v, claim).is_none());
     let free = |v: &&Arc<PersistentVolume>| {
         v.spec.as_ref().is_some_and(|s| s.claim_ref.is_none())
             && v.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Available")
             && class_of_volume(v) == class_of(claim)
-            && selector.as_ref().is_none_or(|s| s.matches(v.labels()))
+            && selector
+                .as_ref()
+                .is_none_or(|s| s.as_ref().is_ok_and(|s| s.matches(v.labels())))
     };
     suiting().find(|v| is_for(v, claim)).or_else(|| {
         suiting()
             .filter(|v| !wait && free(v))
-            .min_by_key(|v| size(v))
+            .min_by_key(|v| (access_modes(v).len(), size(v)))
     })
 }
 

@@ -3,14 +3,18 @@
 //! Volumes that exist are bound here. Volumes that a class provisions are made by its provisioner, which finds its name
 //! in the claim's annotations.
 
+mod ephemeral;
 mod matching;
 mod protection;
+mod reclaim;
 
+pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use matching::class_of;
-pub(crate) use protection::{ProtectedClaims, ProtectedClasses, ProtectedVolumes, release};
+pub(crate) use protection::{ProtectedClaims, ProtectedClasses, ProtectedVolumes};
 
 use crate::{
     error::{Error, Result},
+    finalizers::unless_obsolete,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -23,7 +27,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, version_of};
-use matching::{best, has_no_class, is_for, suits};
+use matching::{best, has_no_class, is_for, mismatch};
 use std::cmp::Reverse;
 
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -45,7 +49,7 @@ pub(crate) enum Key {
     Waiting,
 }
 
-/// Binds volumes to claims.
+/// Binds volumes to claims. It needs to run with one worker, or a claim could take two volumes.
 #[derive(Debug)]
 pub(crate) struct VolumeBinding {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
@@ -72,6 +76,12 @@ fn claim_of(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref()?.claim_ref.as_ref()
 }
 
+/// Returns the name of the volume that a claim is bound to, or asks for.
+pub(crate) fn volume_named_by(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let name = claim.spec.as_ref()?.volume_name.as_deref();
+    name.filter(|name| !name.is_empty())
+}
+
 #[async_trait]
 impl ControlLoop for VolumeBinding {
     type Key = Key;
@@ -83,14 +93,10 @@ impl ControlLoop for VolumeBinding {
 
     fn sources(&self, s: &mut Sources<Key>) {
         s.watch(&*self.claims, |c: &PersistentVolumeClaim| {
-            let volume = c
-                .spec
-                .as_ref()
-                .and_then(|s| s.volume_name.as_ref())
-                .filter(|v| !v.is_empty());
             // A provisioned volume must be released even if its claim is deleted before binding.
             let provisioned = || format!("pvc-{}", c.uid().unwrap_or_default());
-            let volume = ObjectKey::new("", volume.cloned().unwrap_or_else(provisioned));
+            let volume =
+                ObjectKey::new("", volume_named_by(c).map_or_else(provisioned, Into::into));
             vec![Key::Claim(key_of(c)), Key::Volume(volume)]
         });
         s.watch(&*self.volumes, |v: &PersistentVolume| {
@@ -115,18 +121,18 @@ impl ControlLoop for VolumeBinding {
             }
             Key::Volume(key) => {
                 if let Some(volume) = self.volumes.get(key) {
-                    self.volume(&volume).await?;
+                    return self.sync_volume(&volume).await;
                 }
             }
             Key::Waiting => {
-                for claim in self
-                    .claims
-                    .list()
-                    .iter()
-                    .filter(|c| !c.annotations().contains_key(BOUND))
-                {
-                    self.claim(claim).await?;
+                // One claim that fails must not hold up those after it.
+                let mut result = Ok(());
+                for claim in self.claims.list() {
+                    if !claim.annotations().contains_key(BOUND) {
+                        result = result.and(self.claim(&claim).await);
+                    }
                 }
+                result?;
             }
         }
         Ok(Next::Done)
@@ -135,28 +141,34 @@ impl ControlLoop for VolumeBinding {
 
 impl VolumeBinding {
     async fn claim(&self, claim: &PersistentVolumeClaim) -> Result<()> {
-        let named = claim
-            .spec
-            .as_ref()
-            .and_then(|s| s.volume_name.clone())
-            .filter(|n| !n.is_empty());
         let was_bound = claim.annotations().contains_key(BOUND);
-        let Some(name) = named else {
+        let Some(name) = volume_named_by(claim) else {
             if was_bound {
                 let note = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
                 return self.lost(claim, "ClaimLost", note).await;
             }
             return self.find(claim).await;
         };
-        let Some(volume) = self.volumes.get(&ObjectKey::new("", &name)) else {
+        let Some(volume) = self.volumes.get(&ObjectKey::new("", name)) else {
             if was_bound {
+                // A volume that only the cache lacks queues the claim when it arrives.
+                if phase(claim) == "Lost"
+                    || self
+                        .writer
+                        .get::<PersistentVolume>(None, name)
+                        .await?
+                        .is_some()
+                {
+                    return Ok(());
+                }
                 let note = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
                 return self.lost(claim, "ClaimLost", note).await;
             }
             return self.pending(claim).await;
         };
+        let mismatch = mismatch(&volume, claim);
         if is_for(&volume, claim)
-            || (claim_of(&volume).is_none() && (was_bound || suits(&volume, claim)))
+            || (claim_of(&volume).is_none() && (was_bound || mismatch.is_none()))
         {
             return self.bind(&volume, claim).await;
         }
@@ -171,7 +183,10 @@ impl VolumeBinding {
             ),
             None => (
                 "VolumeMismatch",
-                format!("Cannot bind to requested volume {name:?}: it does not suit the claim"),
+                format!(
+                    "Cannot bind to requested volume {name:?}: {}",
+                    mismatch.unwrap_or_default()
+                ),
             ),
         };
         self.recorder.warning(claim, reason, note);
@@ -226,6 +241,16 @@ impl VolumeBinding {
                 );
                 self.recorder.normal(claim, "ExternalProvisioning", note);
             }
+            None if !class_of(claim).is_empty() => {
+                let name = class_of(claim);
+                let note = match self.classes.get(&ObjectKey::new("", &name)) {
+                    Some(_) => {
+                        format!("no volume is available, and class {name:?} provisions none")
+                    }
+                    None => format!("storageclass.storage.k8s.io {name:?} not found"),
+                };
+                self.recorder.warning(claim, "ProvisioningFailed", note);
+            }
             None => {
                 let note =
                     "no persistent volumes available for this claim and no storage class is set";
@@ -248,9 +273,16 @@ impl VolumeBinding {
         let uid = &claim.metadata.uid;
         let mut volume = volume.clone();
         if claim_of(&volume).is_none_or(|r| r.uid != *uid) {
+            // A volume taken for a claim that is gone would be released, and perhaps deleted.
+            let live = self.writer.fresh(claim).await?;
+            if live.is_none_or(|live| volume_named_by(&live) != volume_named_by(claim)) {
+                return Ok(());
+            }
+            let matched = volume.spec.clone();
             let ours = claim_of(&volume).is_none();
             let taken = self.writer.amend(&volume, |v| {
-                let free = claim_of(v).is_none() || is_for(v, claim);
+                let free = v.spec == matched
+                    && v.metadata.deletion_timestamp == volume.metadata.deletion_timestamp;
                 if ours {
                     v.annotations_mut().insert(BY_US.into(), "yes".into());
                 }
@@ -268,86 +300,32 @@ impl VolumeBinding {
             volume = taken.await?;
             self.volumes.observed(version_of(&volume)).await;
         }
-        self.say(&volume, "Bound").await?;
+        // A released volume is bound again only by `sync_volume`, which asks the API for the claim.
+        if reclaim::is_released(&volume) && claim.annotations().contains_key(BOUND) {
+            return Ok(());
+        }
+        self.set_phase(&volume, "Bound", None).await?;
         let name = volume.metadata.name.clone();
         let mut claim = claim.clone();
-        let has = claim
-            .spec
-            .as_ref()
-            .and_then(|s| s.volume_name.clone())
-            .filter(|n| !n.is_empty());
+        let has = volume_named_by(&claim).map(ToOwned::to_owned);
         if has != name || !claim.annotations().contains_key(BOUND) {
             let tied = self.writer.amend(&claim, |c| {
+                let open = volume_named_by(c).is_none() || volume_named_by(c) == name.as_deref();
                 c.spec.get_or_insert_default().volume_name.clone_from(&name);
                 let notes = c.annotations_mut();
                 notes.insert(BOUND.into(), "yes".into());
                 if has.is_none() {
                     notes.insert(BY_US.into(), "yes".into());
                 }
-                true
+                open
             });
             claim = tied.await?;
         }
-        let spec = volume.spec.as_ref();
-        let old = claim.status.clone().unwrap_or_default();
-        let status = PersistentVolumeClaimStatus {
-            phase: Some("Bound".into()),
-            access_modes: spec.and_then(|s| s.access_modes.clone()),
-            capacity: old
-                .capacity
-                .clone()
-                .or_else(|| spec.and_then(|s| s.capacity.clone())),
-            ..old
-        };
-        if claim.status.as_ref() != Some(&status) {
-            self.writer
-                .amend_status(&claim, |c| c.status = Some(status.clone()))
-                .await?;
+        if claim.status != Some(bound_status(&claim, &volume)) {
+            let update = |c: &mut PersistentVolumeClaim| c.status = Some(bound_status(c, &volume));
+            self.writer.amend_status(&claim, update).await?;
         }
         Ok(())
-    }
-
-    /// A volume whose claim is gone is released; what becomes of it then is its provisioner's or its owner's to say.
-    async fn volume(&self, volume: &PersistentVolume) -> Result<()> {
-        let of = claim_of(volume).filter(|r| r.uid.as_ref().is_some_and(|u| !u.is_empty()));
-        let Some(of) = of else {
-            return self.say(volume, "Available").await;
-        };
-        let (namespace, name) = (
-            of.namespace.clone().unwrap_or_default(),
-            of.name.clone().unwrap_or_default(),
-        );
-        self.claims.ready().await;
-        let same = |c: &PersistentVolumeClaim| c.metadata.uid == of.uid;
-        let mut claim = self
-            .claims
-            .get(&ObjectKey::new(&namespace, &name))
-            .filter(|c| same(c));
-        if claim.is_none() {
-            let now: Option<PersistentVolumeClaim> =
-                self.writer.get(Some(&namespace), &name).await?;
-            claim = now.filter(same).map(Into::into);
-        }
-        match claim {
-            None => self.say(volume, "Released").await,
-            Some(c)
-                if c.spec.as_ref().and_then(|s| s.volume_name.as_ref())
-                    == volume.metadata.name.as_ref() =>
-            {
-                self.say(volume, "Bound").await
-            }
-            Some(_) => Ok(()), // the claim's turn finishes the binding
-        }
-    }
-
-    async fn say(&self, volume: &PersistentVolume, phase: &str) -> Result<()> {
-        if volume.status.as_ref().and_then(|s| s.phase.as_deref()) == Some(phase) {
-            return Ok(());
-        }
-        let said = self.writer.amend_status(volume, |v| {
-            v.status.get_or_insert_default().phase = Some(phase.into());
-        });
-        said.await.map(drop)
     }
 
     async fn pending(&self, claim: &PersistentVolumeClaim) -> Result<()> {
@@ -365,12 +343,31 @@ impl VolumeBinding {
         if phase(claim) == to {
             return Ok(());
         }
-        let said = self.writer.amend_status(claim, |c| {
-            c.status = Some(PersistentVolumeClaimStatus {
-                phase: Some(to.into()),
-                ..Default::default()
-            });
+        let written = self.writer.amend_status_if(claim, |c| {
+            let status = c.status.get_or_insert_default();
+            status.phase = Some(to.into());
+            status.access_modes = None;
+            status.capacity = None;
+            status.current_volume_attributes_class_name = None;
+            c.metadata.resource_version == claim.metadata.resource_version
         });
-        said.await.map(drop)
+        unless_obsolete(written.await)
     }
+}
+
+/// Returns the status of a claim that is bound to `volume`. Capacity and attributes class are taken
+/// from the volume only at binding; afterwards they belong to the volume's resizer.
+fn bound_status(
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> PersistentVolumeClaimStatus {
+    let spec = volume.spec.clone().unwrap_or_default();
+    let mut status = claim.status.clone().unwrap_or_default();
+    if phase(claim) != "Bound" {
+        status.capacity = spec.capacity;
+        status.current_volume_attributes_class_name = spec.volume_attributes_class_name;
+    }
+    status.phase = Some("Bound".into());
+    status.access_modes = spec.access_modes;
+    status
 }

@@ -1,9 +1,12 @@
 //! Claims and volumes that are in use stay until they are not, however they are deleted.
 
+use super::ephemeral::{claim_key, is_owner};
 use crate::{
     error::{Error, Result},
+    finalizers::{protect, release, waits},
+    live,
     pod_facts::node,
-    writer::{Kind, Writer},
+    writer::Writer,
 };
 use async_trait::async_trait;
 use k8s_openapi::api::{
@@ -12,24 +15,12 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
+use std::time::Duration;
 
-/// Takes a finalizer from an object that is being deleted.
-pub(crate) async fn release<K: Kind>(writer: &Writer, object: &K, finalizer: &str) -> Result<()> {
-    let released = writer.amend(object, |o| {
-        o.finalizers_mut().retain(|f| f != finalizer);
-        true
-    });
-    match released.await {
-        Err(e) if !e.has_code(404) && !e.is_gone() => Err(e),
-        _ => Ok(()),
-    }
-}
-
-/// Whether an object goes as soon as this finalizer does.
-fn waits<K: Kind>(object: &K, finalizer: &str) -> bool {
-    object.meta().deletion_timestamp.is_some() && object.finalizers().iter().any(|f| f == finalizer)
-}
+/// The interval between looks at a deleted object that is in use. A user that comes and goes
+/// quickly causes no event.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The claims that a pod uses. One that was never bound to a node uses none yet.
 fn used(pod: &Pod) -> Vec<ObjectKey> {
@@ -44,6 +35,24 @@ fn used(pod: &Pod) -> Vec<ObjectKey> {
     });
     let namespace = pod.namespace().unwrap_or_default();
     names.map(|n| ObjectKey::new(&namespace, n)).collect()
+}
+
+/// Returns whether a pod keeps a claim from being deleted. An ephemeral claim is free once its pod
+/// has shut down, because that pod may be waiting for it in a foreground deletion.
+fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let key = key_of(claim);
+    let shut_down = pod.metadata.deletion_grace_period_seconds == Some(0);
+    let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
+    node(pod).is_some()
+        && volumes.any(|volume| match &volume.persistent_volume_claim {
+            Some(source) => source.claim_name == key.name,
+            None => {
+                volume.ephemeral.is_some()
+                    && !shut_down
+                    && is_owner(pod, claim)
+                    && claim_key(pod, &volume.name) == key
+            }
+        })
 }
 
 /// Lets claims go that no pod uses.
@@ -69,11 +78,21 @@ impl ControlLoop for ProtectedClaims {
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         const FINALIZER: &str = "kubernetes.io/pvc-protection";
-        if let Some(claim) = self.claims.get(key).filter(|c| waits(&**c, FINALIZER)) {
-            let pods = self.pods.by_index("namespace", &key.namespace);
-            if !pods.iter().any(|p| used(p).contains(key)) {
-                release(&self.writer, &*claim, FINALIZER).await?;
+        let Some(claim) = self.claims.get(key) else {
+            return Ok(Next::Done);
+        };
+        protect(&self.writer, &*claim, FINALIZER).await?;
+        if waits(&*claim, FINALIZER) {
+            let holds = |pod: &Pod| holds(pod, &claim);
+            let cached = self.pods.by_index("namespace", &key.namespace);
+            if cached.iter().any(|pod| holds(pod))
+                || !live::list(self.writer.client(), Some(&key.namespace), holds)
+                    .await?
+                    .is_empty()
+            {
+                return Ok(Next::After(RECHECK_INTERVAL));
             }
+            release(&self.writer, &*claim, FINALIZER, |_| true).await?;
         }
         Ok(Next::Done)
     }
@@ -101,15 +120,14 @@ impl ControlLoop for ProtectedVolumes {
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         const FINALIZER: &str = "kubernetes.io/pv-protection";
-        let bound = |v: &PersistentVolume| {
-            v.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound")
+        let unbound = |v: &PersistentVolume| {
+            v.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Bound")
         };
-        let volume = self
-            .volumes
-            .get(key)
-            .filter(|v| waits(&**v, FINALIZER) && !bound(v));
-        if let Some(volume) = volume {
-            release(&self.writer, &*volume, FINALIZER).await?;
+        if let Some(volume) = self.volumes.get(key) {
+            protect(&self.writer, &*volume, FINALIZER).await?;
+            if waits(&*volume, FINALIZER) && unbound(&volume) {
+                release(&self.writer, &*volume, FINALIZER, unbound).await?;
+            }
         }
         Ok(Next::Done)
     }
@@ -133,7 +151,13 @@ fn named_by_claim(claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
         .status
         .iter()
         .filter_map(|s| s.current_volume_attributes_class_name.as_ref());
-    wanted.chain(has).map(|n| ObjectKey::new("", n)).collect()
+    let changes = claim.status.iter().flat_map(|s| &s.modify_volume_status);
+    let target = changes.filter_map(|m| m.target_volume_attributes_class_name.as_ref());
+    wanted
+        .chain(has)
+        .chain(target)
+        .map(|n| ObjectKey::new("", n))
+        .collect()
 }
 
 fn named_by_volume(volume: &PersistentVolume) -> Vec<ObjectKey> {
@@ -161,13 +185,22 @@ impl ControlLoop for ProtectedClasses {
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         const FINALIZER: &str = "kubernetes.io/vac-protection";
-        if let Some(class) = self.classes.get(key).filter(|c| waits(&**c, FINALIZER)) {
-            let (claims, volumes) = (self.claims.list(), self.volumes.list());
-            let named = claims.iter().any(|c| named_by_claim(c).contains(key))
-                || volumes.iter().any(|v| named_by_volume(v).contains(key));
-            if !named {
-                release(&self.writer, &*class, FINALIZER).await?;
+        let Some(class) = self.classes.get(key) else {
+            return Ok(Next::Done);
+        };
+        protect(&self.writer, &*class, FINALIZER).await?;
+        if waits(&*class, FINALIZER) {
+            let by_claim = |c: &PersistentVolumeClaim| named_by_claim(c).contains(key);
+            let by_volume = |v: &PersistentVolume| named_by_volume(v).contains(key);
+            let client = self.writer.client();
+            if self.claims.list().iter().any(|c| by_claim(c))
+                || self.volumes.list().iter().any(|v| by_volume(v))
+                || !live::list(client, None, by_claim).await?.is_empty()
+                || !live::list(client, None, by_volume).await?.is_empty()
+            {
+                return Ok(Next::After(RECHECK_INTERVAL));
             }
+            release(&self.writer, &*class, FINALIZER, |_| true).await?;
         }
         Ok(Next::Done)
     }

@@ -1,0 +1,188 @@
+//! The eviction of pods whose allocated devices have a `NoExecute` taint in their ResourceSlice.
+
+use crate::{
+    error::{Error, Result},
+    nodes::evict,
+    pod_facts::{is_active, node},
+    time::{now, plus, until},
+    writer::Writer,
+};
+use async_trait::async_trait;
+use jiff::Timestamp;
+use k8s_openapi::api::{
+    core::v1::Pod,
+    resource::v1::{
+        DeviceRequestAllocationResult as Allocated, DeviceTaint, DeviceToleration, ResourceClaim,
+        ResourceSlice,
+    },
+};
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of};
+use std::{sync::Arc, time::Duration};
+
+/// The wait for a consumer that is not bound or cached yet, or for a cache that is stale.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct DeviceTaintEviction {
+    pub(crate) claims: Objects<ResourceClaim>,
+    pub(crate) slices: Objects<ResourceSlice>,
+    pub(crate) pods: Objects<Pod>,
+    pub(crate) writer: Writer,
+    pub(crate) recorder: Recorder,
+    /// The controller's start. Time before it does not count against a toleration.
+    pub(crate) started: Timestamp,
+}
+
+fn devices(claim: &ResourceClaim) -> impl Iterator<Item = &Allocated> {
+    let allocation = claim.status.iter().flat_map(|s| &s.allocation);
+    allocation
+        .flat_map(|a| &a.devices)
+        .flat_map(|d| &d.results)
+        .flatten()
+}
+
+fn is_in_pool(device: &Allocated, slice: &ResourceSlice) -> bool {
+    device.driver == slice.spec.driver && device.pool == slice.spec.pool.name
+}
+
+/// Returns the `NoExecute` taints of a slice, each with its device's name.
+fn taints(slice: &ResourceSlice) -> impl Iterator<Item = (&str, &DeviceTaint)> {
+    let devices = slice.spec.devices.iter().flatten();
+    let all = devices.flat_map(|d| d.taints.iter().flatten().map(|taint| (&*d.name, taint)));
+    all.filter(|(_, taint)| taint.effect == "NoExecute")
+}
+
+/// As in Kubernetes, only a toleration that names the effect prevents an eviction.
+fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
+    text(&toleration.effect) == taint.effect
+        && (text(&toleration.key).is_empty() || text(&toleration.key) == taint.key)
+        && (text(&toleration.operator) == "Exists" || text(&toleration.value) == text(&taint.value))
+}
+
+/// Returns when the taints in `slice` evict the consumers of `claim`.
+fn deadline(claim: &ResourceClaim, slice: &ResourceSlice, started: Timestamp) -> Option<Timestamp> {
+    let mut deadlines = vec![];
+    for device in devices(claim).filter(|device| is_in_pool(device, slice)) {
+        for (_, taint) in taints(slice).filter(|(name, _)| *name == device.device) {
+            let matching = device
+                .tolerations
+                .iter()
+                .flatten()
+                .filter(|t| tolerates(t, taint));
+            // `None`, which tolerates forever, is the minimum and so takes precedence.
+            let seconds = matching
+                .map(|t| t.toleration_seconds)
+                .min()
+                .unwrap_or(Some(0));
+            let added = taint
+                .time_added
+                .as_ref()
+                .map_or(started, |t| t.0.max(started));
+            deadlines.extend(seconds.map(|seconds| plus(added, seconds.max(0))));
+        }
+    }
+    deadlines.into_iter().min()
+}
+
+#[async_trait]
+impl ControlLoop for DeviceTaintEviction {
+    /// A claim.
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "device-taint-eviction-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        let claims = self.claims.clone();
+        s.objects(&self.claims)
+            .watch(&*self.slices, move |slice: &ResourceSlice| {
+                if taints(slice).next().is_none() {
+                    return vec![];
+                }
+                let mut claims = claims.list();
+                claims.retain(|claim| devices(claim).any(|device| is_in_pool(device, slice)));
+                claims.iter().map(|claim| key_of(&**claim)).collect()
+            });
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let found = self
+            .claims
+            .get(key)
+            .and_then(|claim| Some((self.earliest(&claim)?, claim)));
+        let Some(((at, slice), claim)) = found else {
+            return Ok(Next::Done);
+        };
+        let now = now(&cx.env);
+        if let Some(wait) = until(at, now) {
+            return Ok(Next::After(wait));
+        }
+        let (slice, claim) = (
+            self.writer.fresh(&*slice).await?,
+            self.writer.fresh(&*claim).await?,
+        );
+        let confirmed = slice.and_then(|slice| deadline(claim.as_ref()?, &slice, self.started));
+        let Some(claim) = claim.filter(|_| confirmed.is_some_and(|at| at <= now)) else {
+            return Ok(Next::After(RETRY_INTERVAL));
+        };
+        let consumers = claim
+            .status
+            .and_then(|s| s.reserved_for)
+            .unwrap_or_default();
+        let mut next = Next::Done;
+        for consumer in consumers {
+            if consumer.resource != "pods" || consumer.api_group.is_some_and(|g| !g.is_empty()) {
+                continue;
+            }
+            let key = ObjectKey::new(&key.namespace, consumer.name);
+            let pod = self
+                .pods
+                .get(&key)
+                .filter(|p| p.metadata.uid.as_ref() == Some(&consumer.uid));
+            let Some(pod) = pod.filter(|pod| node(pod).is_some()) else {
+                next = Next::After(RETRY_INTERVAL);
+                continue;
+            };
+            let message = "Device Taint manager: deleting due to NoExecute taint";
+            if evict(
+                &self.writer,
+                &pod,
+                "DeletionByDeviceTaintManager",
+                message,
+                now,
+            )
+            .await?
+            {
+                self.recorder
+                    .normal(&*pod, "DeviceTaintManagerEviction", "Marking for deletion");
+            } else if is_active(&pod) {
+                next = Next::After(RETRY_INTERVAL);
+            }
+        }
+        Ok(next)
+    }
+}
+
+impl DeviceTaintEviction {
+    /// Returns a claim's earliest deadline and the slice that sets it. Only the newest generation
+    /// of a pool counts.
+    fn earliest(&self, claim: &ResourceClaim) -> Option<(Timestamp, Arc<ResourceSlice>)> {
+        devices(claim).next()?;
+        let slices = self.slices.list();
+        let is_outdated = |old: &ResourceSlice| {
+            slices.iter().any(|new| {
+                (&new.spec.driver, &new.spec.pool.name) == (&old.spec.driver, &old.spec.pool.name)
+                    && new.spec.pool.generation > old.spec.pool.generation
+            })
+        };
+        let all = slices
+            .iter()
+            .filter_map(|s| Some((deadline(claim, s, self.started)?, s.clone())));
+        all.filter(|(_, slice)| !is_outdated(slice))
+            .min_by_key(|(at, _)| *at)
+    }
+}

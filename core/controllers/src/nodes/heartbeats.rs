@@ -1,0 +1,134 @@
+//! How long each node has been silent, by the controller's monotonic clock alone.
+//!
+//! Timestamps that nodes write are only compared for equality, so a node's clock does not matter.
+
+use crate::conditions;
+use jiff::Timestamp;
+use k8s_openapi::api::{coordination::v1::Lease, core::v1::Node};
+use kube::ResourceExt;
+use luthier_env::Mono;
+use luthier_kube::version_of;
+use std::{collections::BTreeMap, time::Duration};
+
+#[derive(Debug, Default)]
+pub(super) struct Heartbeats {
+    nodes: BTreeMap<String, Record>,
+    /// The last time at which the controller was known to run.
+    awake: Mono,
+    /// The end of the controller's last pause. Silence before it does not count.
+    resumed: Mono,
+}
+
+#[derive(Debug)]
+struct Record {
+    uid: Option<String>,
+    heartbeat: Option<Timestamp>,
+    renewed: Option<Timestamp>,
+    lease_version: u64,
+    heard: Mono,
+}
+
+/// Returns the time at which a node last posted its status.
+pub(super) fn heartbeat(node: &Node) -> Option<Timestamp> {
+    let all = node.status.as_ref()?.conditions.as_deref()?;
+    Some(
+        conditions::find(all, "Ready")?
+            .last_heartbeat_time
+            .as_ref()?
+            .0,
+    )
+}
+
+impl Heartbeats {
+    /// Records that the controller runs. After a gap of more than `max_gap` it was paused, perhaps
+    /// with the API server, and every node gets a new grace period.
+    pub(super) fn wake(&mut self, now: Mono, max_gap: Duration) {
+        if now - self.awake > max_gap {
+            self.resumed = now;
+        }
+        self.awake = now;
+    }
+
+    pub(super) fn knows(&self, name: &str) -> bool {
+        self.nodes.contains_key(name)
+    }
+
+    /// Records a node's state and returns how long it has been silent.
+    pub(super) fn observe(&mut self, node: &Node, lease: Option<&Lease>, now: Mono) -> Duration {
+        let record = self.nodes.entry(node.name_any()).or_insert(Record {
+            uid: None,
+            heartbeat: None,
+            renewed: None,
+            lease_version: 0,
+            heard: now,
+        });
+        if record.uid != node.metadata.uid || record.heartbeat != heartbeat(node) {
+            (record.uid, record.heartbeat) = (node.uid(), heartbeat(node));
+            record.heard = now;
+        }
+        // A cached lease may be older than one that was read from the API.
+        if let Some(lease) = lease.filter(|l| version_of(*l) > record.lease_version) {
+            let renewed = lease.spec.as_ref().and_then(|s| s.renew_time.as_ref());
+            let renewed = renewed.map(|time| time.0);
+            if renewed != record.renewed {
+                record.heard = now;
+            }
+            (record.renewed, record.lease_version) = (renewed, version_of(lease));
+        }
+        now - record.heard.max(self.resumed)
+    }
+
+    /// Starts a node's grace period again.
+    pub(super) fn excuse(&mut self, name: &str, now: Mono) {
+        if let Some(record) = self.nodes.get_mut(name) {
+            record.heard = now;
+        }
+    }
+
+    pub(super) fn forget(&mut self, name: &str) {
+        self.nodes.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::at;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+
+    fn second(n: u64) -> Mono {
+        Mono(Duration::from_secs(n))
+    }
+
+    fn lease(version: u64, renewed: i64) -> Lease {
+        let mut lease = Lease::default();
+        lease.metadata.resource_version = Some(version.to_string());
+        lease.spec.get_or_insert_default().renew_time = Some(MicroTime(at(renewed)));
+        lease
+    }
+
+    #[test]
+    fn silence_counts_from_the_last_renewal_whatever_time_it_carries() {
+        let (mut all, node) = (Heartbeats::default(), Node::default());
+        for (now, version, renewed, silence) in [
+            (5, 1, 3, 0),
+            (20, 1, 3, 15),
+            (30, 2, -3600, 0),
+            (40, 3, -3600, 10),
+            (50, 1, 3, 20),
+            (60, 4, 3600, 0),
+        ] {
+            let silent = all.observe(&node, Some(&lease(version, renewed)), second(now));
+            assert_eq!(silent.as_secs(), silence, "at second {now}");
+        }
+    }
+
+    #[test]
+    fn pause_of_the_controller_does_not_count_as_silence() {
+        let (mut all, node) = (Heartbeats::default(), Node::default());
+        for (now, silence) in [(0, 0), (5, 5), (10, 10), (100, 0), (105, 5)] {
+            all.wake(second(now), Duration::from_secs(10));
+            assert_eq!(all.observe(&node, None, second(now)).as_secs(), silence);
+        }
+    }
+}

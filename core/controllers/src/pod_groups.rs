@@ -1,0 +1,74 @@
+//! The protection of PodGroups: one that is deleted stays until its pods have ended.
+
+use crate::{
+    error::{Error, Result},
+    finalizers::{protect, release, waits},
+    live,
+    pod_facts::is_over,
+    writer::Writer,
+};
+use async_trait::async_trait;
+use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
+use std::time::Duration;
+
+const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
+/// The interval between looks at a group in use. A pod that comes and goes quickly causes no event.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct ProtectedPodGroups {
+    pub(crate) groups: Objects<PodGroup>,
+    pub(crate) pods: Objects<Pod>,
+    pub(crate) writer: Writer,
+}
+
+/// Returns the group of a pod that has not ended.
+fn group_of(pod: &Pod) -> Option<ObjectKey> {
+    let name = pod
+        .spec
+        .as_ref()?
+        .scheduling_group
+        .as_ref()?
+        .pod_group_name
+        .as_ref()?;
+    (!is_over(pod)).then(|| ObjectKey::new(pod.namespace().unwrap_or_default(), name))
+}
+
+#[async_trait]
+impl ControlLoop for ProtectedPodGroups {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "podgroup-protection-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.groups)
+            .watch(&*self.pods, |pod| Vec::from_iter(group_of(pod)));
+    }
+
+    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let Some(group) = self.groups.get(key) else {
+            return Ok(Next::Done);
+        };
+        protect(&self.writer, &*group, FINALIZER).await?;
+        if !waits(&*group, FINALIZER) {
+            return Ok(Next::Done);
+        }
+        let is_member = |pod: &Pod| group_of(pod).as_ref() == Some(key);
+        let cached = self.pods.by_index("namespace", &key.namespace);
+        if cached.iter().any(|pod| is_member(pod))
+            || !live::list(self.writer.client(), Some(&key.namespace), is_member)
+                .await?
+                .is_empty()
+        {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        }
+        release(&self.writer, &*group, FINALIZER, |_| true).await?;
+        Ok(Next::Done)
+    }
+}

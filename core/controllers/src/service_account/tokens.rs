@@ -1,0 +1,201 @@
+//! The tokens in Secrets of type `kubernetes.io/service-account-token`.
+//!
+//! A token comes from a TokenRequest that is bound to its Secret, so this controller needs no
+//! signing key, and deleting the Secret or the account revokes the token.
+
+use crate::{
+    error::{Error, Result},
+    finalizers::unless_obsolete,
+    writer::{Delete, Writer, subject},
+};
+use async_trait::async_trait;
+use k8s_openapi::{
+    ByteString,
+    api::{
+        authentication::v1::TokenRequest,
+        core::v1::{Secret, ServiceAccount},
+    },
+};
+use kube::{Api, ResourceExt, api::PostParams, core::PartialObjectMeta};
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{ObjectKey, Objects, key_of};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// The field selector for the Secrets.
+pub(crate) const TOKEN_SECRETS: &str = "type=kubernetes.io/service-account-token";
+/// Marks a Secret whose token this controller requested.
+pub(super) const REQUESTED: &str = "luthier.dev/token-request";
+const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+/// The longest lifetime that a TokenRequest accepts: 136 years.
+const LIFETIME_SECONDS: i64 = 1 << 32;
+/// The wait for an account that the API has and the cache has not.
+const CACHE_LAG: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Key {
+    secret: ObjectKey,
+    /// Part of the key because it is needed after the Secret is gone.
+    account: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct AccountTokens {
+    pub(crate) secrets: Objects<Secret>,
+    pub(crate) accounts: Objects<PartialObjectMeta>,
+    /// PEM.
+    pub(crate) root_ca: Option<String>,
+    pub(crate) writer: Writer,
+}
+
+pub(super) fn account_name(secret: &Secret) -> &str {
+    secret
+        .annotations()
+        .get(ACCOUNT_NAME)
+        .map_or("", String::as_str)
+}
+
+/// Returns whether a Secret is for the account with this uid, and not for an earlier one.
+pub(super) fn is_for(secret: &Secret, uid: Option<&String>) -> bool {
+    let named = secret.annotations().get(ACCOUNT_UID);
+    named.is_none_or(String::is_empty) || named == uid
+}
+
+pub(super) fn lists(account: &ServiceAccount, secret: &str) -> bool {
+    let mut references = account.secrets.iter().flatten();
+    references.any(|r| r.name.as_deref() == Some(secret))
+}
+
+fn key(secret: &Secret) -> Key {
+    Key {
+        secret: key_of(secret),
+        account: account_name(secret).to_owned(),
+    }
+}
+
+fn field<'a>(secret: &'a Secret, name: &str) -> &'a [u8] {
+    let value = secret.data.as_ref().and_then(|data| data.get(name));
+    value.map_or(&[], |value| &value.0)
+}
+
+#[async_trait]
+impl ControlLoop for AccountTokens {
+    type Key = Key;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "serviceaccount-token-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<Key>) {
+        let secrets = self.secrets.clone();
+        s.watch(&*self.secrets, |secret| vec![key(secret)]);
+        s.watch(&*self.accounts, move |account: &PartialObjectMeta| {
+            let near = secrets.by_index("namespace", &account.namespace().unwrap_or_default());
+            let keys = near.iter().map(|secret| key(secret));
+            keys.filter(|key| key.account == account.name_any())
+                .collect()
+        });
+    }
+
+    async fn reconcile(&self, _: &Ctx, key: &Key) -> Result<Next> {
+        if key.account.is_empty() {
+            return Ok(Next::Done);
+        }
+        let ObjectKey { namespace, name } = &key.secret;
+        let cached_account = self.accounts.get(&ObjectKey::new(namespace, &key.account));
+        if let (Some(secret), Some(account)) = (self.secrets.get(&key.secret), &cached_account)
+            && is_for(&secret, account.metadata.uid.as_ref())
+            && self.is_complete(&secret)
+        {
+            return Ok(Next::Done);
+        }
+        let secret = self.writer.get::<Secret>(Some(namespace), name).await?;
+        let account = self
+            .writer
+            .get::<ServiceAccount>(Some(namespace), &key.account)
+            .await?;
+        let Some(secret) = secret else {
+            if let Some(account) = account.filter(|account| lists(account, name)) {
+                self.unlist(&account, name).await?;
+            }
+            return Ok(Next::Done);
+        };
+        let is_token = secret.type_.as_deref() == TOKEN_SECRETS.strip_prefix("type=");
+        if !is_token || account_name(&secret) != key.account {
+            return Ok(Next::Done);
+        }
+        let Some(account) = account.filter(|a| is_for(&secret, a.metadata.uid.as_ref())) else {
+            self.writer.delete(&secret, Delete::default()).await?;
+            return Ok(Next::Done);
+        };
+        if !self.is_complete(&secret) {
+            self.fill(&secret, &account).await?;
+        }
+        Ok(match cached_account {
+            Some(_) => Next::Done,
+            None => Next::After(CACHE_LAG),
+        })
+    }
+}
+
+impl AccountTokens {
+    fn is_complete(&self, secret: &Secret) -> bool {
+        !field(secret, "token").is_empty()
+            && !field(secret, "namespace").is_empty()
+            && (self.root_ca.iter()).all(|pem| field(secret, "ca.crt") == pem.as_bytes())
+    }
+
+    async fn fill(&self, secret: &Secret, account: &ServiceAccount) -> Result<()> {
+        let mut new = secret.clone();
+        let mut fields = vec![("namespace", secret.namespace().unwrap_or_default())];
+        fields.extend(self.root_ca.clone().map(|pem| ("ca.crt", pem)));
+        if field(secret, "token").is_empty() {
+            fields.push(("token", self.request_token(secret, account).await?));
+            new.annotations_mut()
+                .insert(REQUESTED.into(), "true".into());
+        }
+        for (name, value) in fields {
+            let data = new.data.get_or_insert_default();
+            data.insert(name.into(), ByteString(value.into_bytes()));
+        }
+        new.annotations_mut()
+            .insert(ACCOUNT_UID.into(), account.uid().unwrap_or_default());
+        let unchanged = |s: &mut Secret| s.resource_version() == secret.resource_version();
+        unless_obsolete(self.writer.amend(&new, unchanged).await)
+    }
+
+    async fn request_token(&self, secret: &Secret, account: &ServiceAccount) -> Result<String> {
+        let bound = json!({
+            "apiVersion": "v1", "kind": "Secret", "name": secret.name_any(), "uid": secret.uid(),
+        });
+        let request = json!({
+            "apiVersion": "authentication.k8s.io/v1",
+            "kind": "TokenRequest",
+            "metadata": { "uid": account.uid() },
+            "spec": { "expirationSeconds": LIFETIME_SECONDS, "boundObjectRef": bound },
+        });
+        let namespace = secret.namespace().unwrap_or_default();
+        let api = Api::<ServiceAccount>::namespaced(self.writer.client().clone(), &namespace);
+        let (name, params) = (account.name_any(), PostParams::default());
+        let response =
+            api.create_subresource::<Value, TokenRequest>("token", &name, &params, &request);
+        let op = "request a token for";
+        let response = response
+            .await
+            .map_err(|e| Error::api(op, subject(secret), e))?;
+        let token = response.status.and_then(|status| status.token);
+        token.ok_or_else(|| Error::invalid(op, subject(secret), "the response has no token"))
+    }
+
+    async fn unlist(&self, account: &ServiceAccount, secret: &str) -> Result<()> {
+        let written = self.writer.amend(account, |account| {
+            let listed = lists(account, secret);
+            let references = account.secrets.get_or_insert_default();
+            references.retain(|r| r.name.as_deref() != Some(secret));
+            listed
+        });
+        unless_obsolete(written.await)
+    }
+}

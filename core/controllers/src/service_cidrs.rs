@@ -1,0 +1,131 @@
+//! The protection of ServiceCIDRs: one that is deleted stays while Services have addresses in it.
+//!
+//! The condition `Ready` is only ever set to false. kube-apiserver allocates from any range that is
+//! not marked so, and Luthier's API server only from the default one, which it marks itself.
+
+use crate::{
+    error::{Error, Result},
+    finalizers::{protect, release, unless_obsolete, waits},
+    live,
+    time::{now, plus, stamp, until},
+    writer::Writer,
+};
+use async_trait::async_trait;
+use ipnet::IpNet;
+use k8s_openapi::{
+    api::networking::v1::{IPAddress, ServiceCIDR},
+    apimachinery::pkg::apis::meta::v1::Condition,
+};
+use kube::{Resource, ResourceExt, core::PartialObjectMeta};
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
+use std::{net::IpAddr, time::Duration};
+
+const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
+/// The API server creates this one again when it is deleted, so it needs no finalizer.
+const DEFAULT_NAME: &str = "kubernetes";
+const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
+/// The time that API servers get to stop allocating from a deleted range.
+const DELETION_GRACE_SECONDS: i64 = 10;
+/// Addresses are listed while a range is terminating, rather than watched all the time.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct ServiceCidrs {
+    pub(crate) cidrs: Objects<ServiceCIDR>,
+    pub(crate) writer: Writer,
+}
+
+fn contains(cidr: &ServiceCIDR, address: IpAddr) -> bool {
+    let mut ranges = cidr.spec.iter().flat_map(|s| &s.cidrs).flatten();
+    ranges.any(|range| {
+        range
+            .parse::<IpNet>()
+            .is_ok_and(|range| range.contains(&address))
+    })
+}
+
+#[async_trait]
+impl ControlLoop for ServiceCidrs {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "service-cidr-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.cidrs);
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let Some(cidr) = self.cidrs.get(key) else {
+            return Ok(Next::Done);
+        };
+        if key.name != DEFAULT_NAME {
+            protect(&self.writer, &*cidr, FINALIZER).await?;
+        }
+        let deleted = cidr.metadata.deletion_timestamp.as_ref();
+        let Some(deleted) = deleted.filter(|_| waits(&*cidr, FINALIZER)) else {
+            return Ok(Next::Done);
+        };
+        if self.is_in_use(&cidr).await? {
+            self.mark_terminating(cx, &cidr).await?;
+            return Ok(Next::After(RECHECK_INTERVAL));
+        }
+        if let Some(wait) = until(plus(deleted.0, DELETION_GRACE_SECONDS), now(&cx.env)) {
+            return Ok(Next::After(wait));
+        }
+        release(&self.writer, &*cidr, FINALIZER, |_| true).await?;
+        Ok(Next::Done)
+    }
+}
+
+impl ServiceCidrs {
+    /// Returns whether a Service has an address that only this range covers.
+    async fn is_in_use(&self, cidr: &ServiceCIDR) -> Result<bool> {
+        let client = self.writer.client();
+        let stays = |other: &ServiceCIDR| other.metadata.deletion_timestamp.is_none();
+        let others = live::list(client, None, stays).await?;
+        let depends = |object: &PartialObjectMeta| {
+            object
+                .labels()
+                .get(MANAGED_BY.0)
+                .is_some_and(|by| by == MANAGED_BY.1)
+                && object.name_any().parse().is_ok_and(|address| {
+                    contains(cidr, address) && !others.iter().any(|o| contains(o, address))
+                })
+        };
+        let addresses = live::list_metadata(client, IPAddress::url_path(&(), None), depends).await;
+        Ok(!addresses
+            .map_err(|e| Error::api("list", "ipaddresses", e))?
+            .is_empty())
+    }
+
+    async fn mark_terminating(&self, cx: &Ctx, cidr: &ServiceCIDR) -> Result<()> {
+        let known = cidr.status.as_ref().and_then(|s| s.conditions.as_deref());
+        let is_mark = |c: &Condition| c.type_ == "Ready" && c.reason == "Terminating";
+        if known.unwrap_or_default().iter().any(is_mark) {
+            return Ok(());
+        }
+        let written = self.writer.amend_status(cidr, |cidr| {
+            let all = cidr
+                .status
+                .get_or_insert_default()
+                .conditions
+                .get_or_insert_default();
+            all.retain(|c| c.type_ != "Ready");
+            all.push(Condition {
+                type_: "Ready".into(),
+                status: "False".into(),
+                reason: "Terminating".into(),
+                message: "There are still IPAddresses referencing the ServiceCIDR, please remove \
+                          them or create a new ServiceCIDR"
+                    .into(),
+                last_transition_time: stamp(now(&cx.env)),
+                observed_generation: None,
+            });
+        });
+        unless_obsolete(written.await)
+    }
+}
