@@ -74,14 +74,6 @@ impl Garbage {
         reference: &OwnerReference,
     ) -> Result<Owner> {
         let coordinates = Coordinates::of(dependent.meta(), reference);
-        let by_uid = OwnerReference {
-            uid: reference.uid.clone(),
-            ..Default::default()
-        };
-        let by_uid = Coordinates::of(&ObjectMeta::default(), &by_uid);
-        if self.absent.contains(&by_uid) {
-            return Ok(Owner::Gone);
-        }
         let seen_deleted = self.kinds.deleted.contains(&coordinates);
         let if_unserved = match seen_deleted {
             true => Owner::Gone,
@@ -118,7 +110,7 @@ impl Garbage {
                 }
                 Err(e) => return Err(Error::api("read the owner", &key, e)),
             }
-            self.absent.insert(by_uid);
+            self.absent.insert(coordinates);
         }
         if !seen_deleted && is_in_other_namespace(&kind, &key, &reference.uid) {
             self.report_namespace(cx, dependent, reference).await;
