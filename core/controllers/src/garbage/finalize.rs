@@ -80,11 +80,9 @@ impl Garbage {
         let Some(owners) = lock(&self.finalizing.ready).get(namespace).cloned() else {
             return Ok(Next::Done);
         };
-        let mut dependents = Dependents::new();
-        for uid in owners.keys() {
-            let cached = self.kinds.dependents(uid).into_iter().map(|(_, d)| d);
-            dependents.insert(uid.clone(), cached.collect());
-        }
+        let Some(dependents) = self.list_dependents(cx, namespace, &owners).await? else {
+            return Ok(Next::After(LAG_INTERVAL));
+        };
         let finishing = owners.iter().map(|(uid, owner)| {
             let dependents = dependents.get(uid).map_or(&[][..], Vec::as_slice);
             self.finish(cx, owner, dependents)
