@@ -1,4 +1,8 @@
-use crate::{ApiError, key_of, reflector::describe, time};
+use crate::{
+    ApiError, key_of,
+    reflector::{describe, within},
+    time,
+};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use kube::{
     Api, Client, Resource,
@@ -12,6 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::sync::mpsc;
 
@@ -19,6 +24,8 @@ use tokio::sync::mpsc;
 const WAITING: usize = 1000;
 /// Events whose repetitions are counted instead of written anew.
 const REMEMBERED: usize = 4096;
+/// Bounds each write, so that a silent connection does not stop all later events.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Writes events about objects, as `kubectl describe` shows them. Repetitions of one event are counted in it. Clones share the queue.
 #[derive(Clone, Debug)]
@@ -150,10 +157,8 @@ async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::R
         if let Some((name, count)) = written.get_mut(&said) {
             *count += 1;
             let more = serde_json::json!({ "count": *count, "lastTimestamp": time(env.wall()) });
-            match api
-                .patch(name, &PatchParams::default(), &Patch::Merge(more))
-                .await
-            {
+            let (params, patch) = (PatchParams::default(), Patch::Merge(more));
+            match within(&env, WRITE_TIMEOUT, api.patch(name, &params, &patch)).await {
                 Ok(_) => {
                     check.passed();
                     continue;
@@ -169,7 +174,8 @@ async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::R
         let suffix = env.wall().0.wrapping_add(chance.below(1 << 20));
         let event = event(&env, &source, &said, version, suffix);
         let name = event.metadata.name.clone().unwrap_or_default();
-        match api.create(&PostParams::default(), &event).await {
+        let params = PostParams::default();
+        match within(&env, WRITE_TIMEOUT, api.create(&params, &event)).await {
             Ok(_) => {
                 check.passed();
                 if written.len() >= REMEMBERED {

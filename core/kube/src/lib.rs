@@ -55,6 +55,7 @@
 //! | one page of a list | 75 s | a failure |
 //! | one event | 64 MiB | a failure |
 //! | back-off after failures | 16 s | |
+//! | one write of an event | 15 s | the event is dropped |
 //! | one attempt to take a Lease | two thirds of its term | a failure |
 //!
 //! # Health checks

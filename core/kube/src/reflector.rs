@@ -120,7 +120,7 @@ impl Reflector {
             // The server that comes back may have been restored, and a watch from a version that
             // it has lost would skip changes without an error.
             if error.status() != Some(429) {
-                progress.version = None;
+                (progress.version, progress.was_silent) = (None, false);
             }
             progress.failures = progress.failures.saturating_add(1);
             if error.status() == Some(410) && progress.failures == 1 {
@@ -145,7 +145,7 @@ impl Reflector {
             return false;
         };
         let served = self.client.request::<APIResourceList>(request);
-        match self.within(RESPONSE_TIMEOUT, served).await {
+        match within(&self.env, RESPONSE_TIMEOUT, served).await {
             Ok(served) => served.resources.iter().all(|r| r.name != plural),
             Err(e) => e.is_not_found(),
         }
@@ -159,7 +159,7 @@ impl Reflector {
             .collection
             .watch(progress.version.as_deref(), timeout)?;
         let response = self.client.request_stream(request);
-        let mut body = pin!(self.within(RESPONSE_TIMEOUT, response).await?);
+        let mut body = pin!(within(&self.env, RESPONSE_TIMEOUT, response).await?);
         let (begun, mut line) = (self.env.now(), Vec::new());
         loop {
             let is_recovering = progress.failures > 0 && !progress.was_silent;
@@ -271,7 +271,7 @@ impl Reflector {
                     .await
                     .map_err(Error::ReadEvents)
             };
-            self.within(IDLE_TIMEOUT, read).await?;
+            within(&self.env, IDLE_TIMEOUT, read).await?;
             let text = String::from_utf8_lossy(&bytes);
             let page: Page = serde_json::from_str(&text).map_err(Error::SerdeError)?;
             for item in page.items.into_iter().flatten() {
@@ -285,15 +285,16 @@ impl Reflector {
             }
         }
     }
+}
 
-    async fn within<T>(
-        &self,
-        limit: Duration,
-        request: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
-        let response = self.env.timeout(limit, request).await;
-        response.unwrap_or_else(|_| Err(silent(limit)))
-    }
+/// Fails `request` if it takes longer than `limit`.
+pub(crate) async fn within<T>(
+    env: &Env,
+    limit: Duration,
+    request: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let response = env.timeout(limit, request).await;
+    response.unwrap_or_else(|_| Err(silent(limit)))
 }
 
 /// Appends to `line` up to the next newline. `limit` bounds each wait for more bytes.
