@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::custom;
 use crate::kinds::Kind;
+use crate::limits::{self, MAX_PROBLEMS};
 use crate::schema;
 use crate::status::{Result, Status};
 use crate::tree::{Kind as Form, Tree};
@@ -34,9 +35,10 @@ impl Validation {
     /// Warns of the problems or gives the text that refuses them.
     pub(crate) fn judge(
         self,
-        problems: Vec<String>,
+        mut problems: Vec<String>,
         warn: &mut dyn FnMut(String),
     ) -> std::result::Result<(), String> {
+        problems.truncate(MAX_PROBLEMS);
         match self {
             _ if problems.is_empty() => Ok(()),
             Self::Ignore => Ok(()),
@@ -53,7 +55,7 @@ impl Validation {
 /// protobuf, as its Content-Type says. Nothing is filled in yet.
 ///
 /// # Errors
-/// 415 for other media. 400: no such text, another kind or version, a value of a wrong type, and under strict validation an
+/// 415 for other media, 413 for too many values. 400: no such text, another kind or version, a value of a wrong type, and under strict validation an
 /// unknown field.
 pub fn read(
     kind: &Kind,
@@ -85,7 +87,7 @@ pub fn read(
     let mut tree = match media {
         "" | "application/json" => parse(body.clone())?,
         "application/yaml" => {
-            let read = wire::from_yaml(&String::from_utf8_lossy(&body));
+            let read = wire::from_yaml_bytes(&body);
             let (json, problems) = read.map_err(|error| unrecognized(&error))?;
             match validation {
                 _ if problems.is_empty() => {}
@@ -111,6 +113,7 @@ pub fn read(
             ));
         }
     };
+    limits::check_counts(kind, &tree, None)?;
     if tree.is_null(tree.root()) && !kind.custom {
         tree = Tree::object();
     }
@@ -202,7 +205,11 @@ fn complete_with(
     mut problems: Vec<String>,
 ) -> std::result::Result<(), String> {
     let found = match kind.custom {
-        true => custom::decode(kind, tree)?,
+        true => {
+            let numbers = tree.normalise_numbers();
+            numbers.map_err(|number| limits::out_of_range(&number))?;
+            custom::decode(kind, tree)?
+        }
         false => schema::decode(&kind.schema, kind.root, tree)?,
     };
     // what YAML has twice is said in its own words

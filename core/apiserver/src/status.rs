@@ -10,9 +10,15 @@
 //! assert_eq!((refused.code, refused.reason), (422, "Invalid"));
 //! ```
 
+use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
 use crate::tree::{At, Tree};
 use serde_json::{Map, Value, json};
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
+
+/// The longest value that an error shows; the middle of a longer one is left out.
+const MAX_SHOWN_BYTES: usize = 16 << 10;
+/// The longest message in a response, and the most text in all of its causes.
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The result of what may be refused.
 pub type Result<T> = std::result::Result<T, Status>;
@@ -103,7 +109,10 @@ impl Status {
     /// With one more cause.
     #[must_use]
     pub fn with_cause(mut self, cause: Cause) -> Self {
-        self.details.get_or_insert_default().causes.push(cause);
+        let causes = &mut self.details.get_or_insert_default().causes;
+        if causes.len() < MAX_CAUSES {
+            causes.push(cause);
+        }
         self
     }
 
@@ -208,7 +217,8 @@ impl Status {
     }
 
     /// 422: everything that is wrong with an object of `kind`.
-    pub fn invalid(group: &str, kind: &str, name: &str, errors: Vec<FieldError>) -> Self {
+    pub fn invalid(group: &str, kind: &str, name: &str, mut errors: Vec<FieldError>) -> Self {
+        errors.truncate(MAX_CAUSES);
         let all = aggregate(errors.iter().map(ToString::to_string));
         let mut message = format!("{} {} is invalid", qualified(group, kind), go_quote(name));
         if !errors.is_empty() {
@@ -228,7 +238,7 @@ impl Status {
             json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
         if self.code >= 400 {
             out["status"] = "Failure".into();
-            out["message"] = self.message.as_str().into();
+            out["message"] = abridged(&self.message, MAX_MESSAGE_BYTES).into();
             out["code"] = self.code.into();
         }
         if self.code == 201 {
@@ -264,7 +274,13 @@ impl Details {
                     ("field", &c.field),
                 ])
             };
-            out["causes"] = self.causes.iter().map(cause).collect();
+            let mut bytes = 0;
+            let fits = |c: &&Cause| {
+                let before = bytes;
+                bytes += c.message.len() + c.field.len();
+                before < MAX_MESSAGE_BYTES
+            };
+            out["causes"] = self.causes.iter().take_while(fits).map(cause).collect();
         }
         if self.retry_after_seconds > 0 {
             out["retryAfterSeconds"] = self.retry_after_seconds.into();
@@ -277,7 +293,7 @@ fn object(texts: &[(&str, &String)]) -> Value {
     let present = texts.iter().filter(|(_, text)| !text.is_empty());
     Value::Object(
         present
-            .map(|(name, text)| ((*name).to_owned(), Value::from(text.as_str())))
+            .map(|(name, text)| ((*name).to_owned(), abridged(text, MAX_MESSAGE_BYTES).into()))
             .collect::<Map<_, _>>(),
     )
 }
@@ -401,9 +417,9 @@ impl FieldError {
     ) -> Self {
         Self {
             kind,
-            field: field.into(),
-            value: value.map(|v| v.0),
-            detail: detail.into(),
+            field: at_most(field.into(), MAX_PATH_BYTES),
+            value: value.map(|v| at_most(v.0, MAX_SHOWN_BYTES)),
+            detail: at_most(detail.into(), MAX_MESSAGE_BYTES),
         }
     }
 
@@ -495,14 +511,18 @@ impl fmt::Display for FieldError {
     }
 }
 
+fn at_most(text: String, max_bytes: usize) -> String {
+    match text.len() > max_bytes {
+        true => abridged(&text, max_bytes).into_owned(),
+        false => text,
+    }
+}
+
 /// Several messages in one: `[a, b]`, each but once, and a single one plain.
 pub fn aggregate(messages: impl IntoIterator<Item = String>) -> String {
-    let mut different: Vec<String> = Vec::new();
-    for message in messages {
-        if !different.contains(&message) {
-            different.push(message);
-        }
-    }
+    let mut seen = BTreeSet::new();
+    let is_new = |message: &String| seen.insert(message.clone());
+    let different: Vec<String> = messages.into_iter().filter(is_new).collect();
     match &different[..] {
         [one] => one.clone(),
         all => format!("[{}]", all.join(", ")),

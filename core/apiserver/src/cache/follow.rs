@@ -12,6 +12,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 const ROOT: &str = "/registry/";
 /// So many commits are published at once at most.
 const BATCH: usize = 256;
+/// A batch ends at this size, far below that of a log, so that one batch cannot overrun watchers.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+/// How often the logs are checked for old changes.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
 /// What happened to a key, read but not yet published.
@@ -33,17 +37,37 @@ enum Origin {
 
 /// Fills the cache, tells `ready`, and keeps it up to date for as long as the store can be read.
 pub(crate) async fn follow(server: Arc<Server>, ready: tokio::sync::oneshot::Sender<()>) {
-    let mut ready = Some(ready);
+    // one task does both, so the view cannot change between a copy and its publication
+    futures::future::join(follow_store(&server, ready), expire_logs(&server)).await;
+}
+
+async fn expire_logs(server: &Server) {
     loop {
-        match load(&server).await {
+        server.env.sleep(EXPIRY_INTERVAL).await;
+        let kinds = server.kinds();
+        let is_served = |resource: &str| {
+            let (group, plural) = resource.split_once('/').unwrap_or_default();
+            kinds.versions(group, plural).next().is_some()
+        };
+        server.cache.lock().expire(server.env.now(), is_served);
+    }
+}
+
+async fn follow_store(server: &Server, ready: tokio::sync::oneshot::Sender<()>) {
+    let mut ready = Some(ready);
+    let impact = luthier_env::Impact::Unready;
+    let check = server.env.check("store-cache", "reading the store", impact);
+    loop {
+        match load(server).await {
             Ok(revision) => {
+                check.passed();
                 if let Some(ready) = ready.take() {
                     let _ = ready.send(());
                 }
-                let end = changes(&server, revision).await;
+                let end = changes(server, revision).await;
                 tracing::info!(%end, "reading everything anew");
             }
-            Err(error) => tracing::warn!(%error, "the store cannot be read"),
+            Err(error) => check.failed(error),
         }
         server.env.sleep(Duration::from_millis(100)).await;
     }
@@ -60,11 +84,16 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
     };
     loop {
         let mut next = stream.next().await;
-        let (mut news, mut revision) = (Vec::new(), 0);
+        let (mut news, mut revision, mut bytes) = (Vec::new(), 0, 0);
         for left in (0..BATCH).rev() {
             match next {
                 Some(Ok(changes)) => {
                     revision = changes.revision.0;
+                    bytes += changes
+                        .events
+                        .iter()
+                        .map(|e| e.kv.value.len())
+                        .sum::<usize>();
                     read(server, changes, &mut news);
                 }
                 end => {
@@ -72,7 +101,7 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                     return end.and_then(Result::err).unwrap_or_else(gone);
                 }
             }
-            if left == 0 {
+            if left == 0 || bytes >= MAX_BATCH_BYTES {
                 break; // what was taken from the stream now would be lost
             }
             match stream.next().now_or_never() {
@@ -80,7 +109,7 @@ async fn changes(server: &Server, after: Revision) -> luthier_store::Error {
                 None => break,
             }
         }
-        let behind = news.len() >= BATCH;
+        let behind = news.len() >= BATCH || bytes >= MAX_BATCH_BYTES;
         publish(server, news, revision, Origin::Watch);
         if behind {
             tokio::task::yield_now().await; // or a backlog would overrun the watchers
@@ -105,7 +134,13 @@ fn parse(server: &Server, kv: &KeyValue, deleted: bool) -> Option<News> {
     let new = match deleted {
         true => None,
         false => match object(server, &resource, key, kv) {
-            Ok(object) => Some(Arc::new(object)),
+            Ok(object) => {
+                if object.is_lossy() {
+                    let why = "a stored object has values that clients cannot decode";
+                    tracing::warn!(key = path, "{why}; it is served without them");
+                }
+                Some(Arc::new(object))
+            }
             Err(error) => {
                 tracing::error!(key = path, %error, "unreadable object in the store");
                 return None;
@@ -153,6 +188,8 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
     }
     let revision = at.unwrap_or_default();
     let before = server.cache.view();
+    super::rewind::check(&before, &kvs, revision)?;
+    server.encodings.clear();
     let mut gone: BTreeMap<(Arc<str>, Arc<str>), u64> = before
         .resources()
         .flat_map(|(r, all)| {
@@ -165,7 +202,11 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
         let Some(n) = parse(server, kv, false) else {
             continue;
         };
-        if gone.remove(&(n.resource.clone(), n.key.as_str().into())) != Some(n.revision) {
+        let cached = gone.remove(&(n.resource.clone(), n.key.as_str().into()));
+        // A store that went back gives a revision to a second write.
+        let old = before.collection(&n.resource).get_key(&n.key);
+        let is_same = old.map(|o| o.stored()) == n.new.as_ref().map(|o| o.stored());
+        if cached != Some(n.revision) || !is_same {
             news.push(n);
         }
     }
@@ -182,6 +223,7 @@ async fn load(server: &Server) -> luthier_store::Result<Revision> {
 
 fn publish(server: &Server, news: Vec<News>, revision: u64, origin: Origin) {
     let mut view = server.cache.view();
+    let has_changed = !news.is_empty();
     let redefined = news.iter().any(|n| &*n.resource == CRDS);
     let mut logged: BTreeMap<Arc<str>, Vec<Change>> = BTreeMap::new();
     for n in news {
@@ -196,13 +238,16 @@ fn publish(server: &Server, news: Vec<News>, revision: u64, origin: Origin) {
             new: n.new,
         });
     }
-    view.set_revision(revision.max(view.revision()));
+    view.set_revision(match origin {
+        Origin::Watch => revision.max(view.revision()),
+        Origin::List => revision,
+    });
     if redefined {
         server.set_kinds(hooks::kinds(server, &view));
     }
     match origin {
         Origin::Watch => server.cache.publish(view, logged, server.env.now()),
-        Origin::List => server.cache.replace(view),
+        Origin::List => server.cache.replace(view, has_changed),
     }
     if redefined {
         server.redefined.notify_one();
@@ -210,14 +255,10 @@ fn publish(server: &Server, news: Vec<News>, revision: u64, origin: Origin) {
 }
 
 impl Cache {
-    fn replace(&self, view: View) {
+    fn replace(&self, view: View, has_changed: bool) {
         let (mut state, revision) = (self.lock(), view.revision());
-        if revision > state.view.revision() {
-            state.floor = revision;
-            state
-                .logs
-                .values_mut()
-                .for_each(|log| log.skip_to(revision));
+        if has_changed || revision != state.view.revision() {
+            state.skip_to(revision);
         }
         state.view = view;
         drop(state);
@@ -228,10 +269,7 @@ impl Cache {
         let mut state = self.lock();
         state.view = view;
         for (resource, changes) in logged {
-            let log = state.logs.entry(resource).or_default();
-            let count = changes.len();
-            changes.into_iter().for_each(|c| log.push(c, now));
-            log.wake(count);
+            state.append(resource, changes, now);
         }
         drop(state);
         self.moved.notify_waiters();

@@ -8,6 +8,7 @@ mod follow;
 mod legacy;
 mod log;
 mod object;
+mod rewind;
 mod view;
 
 pub use log::{Change, Lagged, Scope, Watcher};
@@ -15,6 +16,7 @@ pub use object::{Object, check_selectable, encode};
 pub use view::{Collection, View};
 
 pub(crate) use follow::{follow, object};
+pub(crate) use legacy::fill_required_times;
 
 use log::Log;
 use std::{
@@ -36,6 +38,10 @@ struct State {
     logs: BTreeMap<Arc<str>, Log>,
     /// Watches can begin at this revision or later.
     floor: u64,
+    /// The newest change that was in a log which has since been removed.
+    removed: u64,
+    /// The size of all logs.
+    logged_bytes: usize,
 }
 
 impl Cache {

@@ -12,6 +12,8 @@ pub struct Object {
     text: Bytes,
     /// Where `"metadata"` begins.
     body: u32,
+    /// Whether something had to be changed or left out, so that it can be decoded.
+    lossy: bool,
     revision: u64,
     /// Key and value of each label: spans of `text`.
     labels: Box<[(Span, Span)]>,
@@ -30,14 +32,20 @@ impl Object {
     /// # Errors
     /// If the text is no JSON object with metadata.
     pub fn new(resource: &str, key: &str, text: Bytes, revision: u64) -> Result<Self, String> {
-        let mut tree = Tree::parse(text.clone()).map_err(|e| e.to_string())?;
-        let changed = super::legacy::normalise(resource, &mut tree);
-        let start = text.windows(METADATA.len()).position(|w| w == METADATA);
-        let Some(body) = start.filter(|_| !changed && text.starts_with(br#"{"kind":""#)) else {
-            // written by an earlier release or another program: put it in the current form
-            let text = encode(&tree).ok_or("no object with metadata")?;
-            return Self::new(resource, key, text, revision);
+        let parse = |text: &Bytes| Tree::parse_stored(text.clone()).map_err(|e| e.to_string());
+        let body_of = |text: &Bytes| {
+            let start = text.windows(METADATA.len()).position(|w| w == METADATA);
+            start.filter(|_| text.starts_with(br#"{"kind":""#))
         };
+        let (mut tree, mut text) = (parse(&text)?, text);
+        let lossy = super::legacy::make_decodable(resource, &mut tree);
+        let changed = super::legacy::normalise(resource, &mut tree);
+        if lossy || changed || tree.source().irregular || body_of(&text).is_none() {
+            // written by an earlier release or another program: put it in the current form
+            text = encode(&tree).ok_or("no object with metadata")?;
+            tree = parse(&text)?;
+        }
+        let body = body_of(&text).ok_or("its kind is not a string")?;
         let metadata = tree.get(tree.root(), "metadata").ok_or("no metadata")?;
         let labels = tree.get(metadata, "labels");
         let labels = labels.map(|l| {
@@ -58,12 +66,18 @@ impl Object {
         Ok(Self {
             key: key.into(),
             body: body as u32,
+            lossy,
             revision,
             labels: labels.unwrap_or_default(),
             fields: names.iter().map(place).collect(),
             names,
             text,
         })
+    }
+
+    /// Whether the store has a value in it that clients could not decode, and that is not served.
+    pub(super) fn is_lossy(&self) -> bool {
+        self.lossy
     }
 
     /// `NAMESPACE/NAME`, or the name alone where there is no namespace.
@@ -141,7 +155,7 @@ impl Object {
 
     /// Its JSON as a tree, `resourceVersion` included.
     pub fn tree(&self) -> Tree {
-        Tree::parse(self.json().into()).expect("the text was parsed before")
+        Tree::parse_stored(self.json().into()).expect("the text was parsed before")
     }
 
     /// Reads it into a type of serde's.
@@ -172,12 +186,13 @@ impl Object {
             _ => {}
         }
         if let Some(i) = self.names.iter().position(|f| f.0 == path) {
-            let value = self.span(self.fields[i]);
-            return Cow::Borrowed(if value.is_empty() {
-                self.names[i].2
-            } else {
-                value
-            });
+            return match self.span(self.fields[i]) {
+                "" => self.names[i].2.into(),
+                escaped if escaped.contains('\\') => {
+                    crate::tree::unescape(escaped.as_bytes()).into()
+                }
+                plain => plain.into(),
+            };
         }
         let tree = self.tree();
         let names: Vec<&str> = path.split('.').filter(|n| !n.is_empty()).collect();

@@ -53,6 +53,13 @@ impl View {
         self.revision = revision;
     }
 
+    /// Forgets a resource that has no objects.
+    pub(super) fn forget(&mut self, resource: &str) {
+        if self.collection(resource).is_empty() {
+            self.resources.remove(resource);
+        }
+    }
+
     /// Writes or deletes an object; gives what was there.
     pub(super) fn change(
         &mut self,

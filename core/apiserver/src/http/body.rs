@@ -11,7 +11,7 @@ use std::{
 };
 
 /// The body of an answer.
-pub struct Body(Inner);
+pub struct Body(Inner, Option<super::Charge>);
 
 enum Inner {
     Full(Bytes),
@@ -22,7 +22,7 @@ enum Inner {
 impl Body {
     /// All of it.
     pub fn full(bytes: impl Into<Bytes>) -> Self {
-        Self(Inner::Full(bytes.into()))
+        Self(Inner::Full(bytes.into()), None)
     }
 
     /// All of it, if it is there already.
@@ -35,12 +35,17 @@ impl Body {
 
     /// Pieces that are made when the one before is sent.
     pub fn pieces(next: impl FnMut() -> Option<Bytes> + Send + 'static) -> Self {
-        Self(Inner::Pieces(Box::new(next)))
+        Self(Inner::Pieces(Box::new(next)), None)
     }
 
     /// What comes, when it comes.
     pub fn stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self(Inner::Stream(Box::pin(pieces)))
+        Self(Inner::Stream(Box::pin(pieces)), None)
+    }
+
+    /// Keeps a charge until the body is dropped.
+    pub(super) fn hold(&mut self, charge: super::Charge) {
+        self.1 = Some(charge);
     }
 }
 

@@ -1,25 +1,31 @@
 //! From a request to its answer: path, credentials, rights, resource.
 
-use super::{Answer, Body, Format, Media, Offer, websocket};
+use super::{
+    Answer, Body, Format, Media, Offer,
+    execute::{self, Caller},
+    websocket,
+};
 use crate::{
     Identity, discovery, hooks,
     kinds::Kind,
+    limits::{MAX_WARNINGS, abridged},
     registry::Call,
     request::{Info, Query, Request},
     server::Server,
-    status::{Result, Status},
+    status::Status,
 };
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, header};
-use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use luthier_env::Cancel;
 use std::sync::Arc;
 
-/// What a body may have at most, in bytes.
-const MOST: usize = 3 << 20;
-/// So much of a body that is too large is read, and thrown away, before the connection is closed.
-const PATIENCE: usize = 64 << 20;
+/// The most bytes in the names and values of a request's headers.
+pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
+/// The text of all warnings in a response, as in Kubernetes.
+const MAX_WARNINGS_BYTES: usize = 4 << 10;
+/// Each warning is cut to this if they do not all fit.
+const ABRIDGED_WARNING_BYTES: usize = 256;
 
 /// Answers a request. `identity` is known in process; on a wire it is found out here. Long answers end with `closing`.
 pub(crate) async fn handle<B>(
@@ -33,7 +39,31 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    let work = respond(server, request, identity, certificate, closing);
+    let done = execute::catch_panic(work).await;
+    done.unwrap_or_else(|status| Answer::status(status).into())
+}
+
+async fn respond<B>(
+    server: Arc<Server>,
+    request: http::Request<B>,
+    identity: Option<Identity>,
+    certificate: Option<Bytes>,
+    closing: Cancel,
+) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
     let (mut parts, body) = request.into_parts();
+    let headers = parts.headers.iter();
+    let header_bytes: usize = headers
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    if header_bytes > MAX_HEADER_BYTES {
+        let message = format!("the headers have {header_bytes} bytes, limit is {MAX_HEADER_BYTES}");
+        return Answer::status(Status::new(431, "RequestEntityTooLarge", message)).into();
+    }
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     // HTTP/2 has the host in the URI
     if let Some(authority) = parts.uri.authority()
@@ -45,7 +75,7 @@ where
     let query = Query::parse(parts.uri.query().unwrap_or(""));
     let info = Info::new(&parts.method, &parts.uri, &query);
     let head = parts.method == Method::HEAD;
-    let changes = !matches!(parts.method, Method::GET | Method::HEAD);
+    let in_process = identity.is_some();
     let found = match identity {
         Some(identity) => hooks::impersonate(&server, identity, &parts.headers, &info),
         None => {
@@ -63,26 +93,27 @@ where
     };
     websocket::remove_token(&mut parts.headers);
     let accept = parts.headers.get(header::ACCEPT).cloned();
-    let request = Request::new(identity, info, query, parts.headers);
-    let env = server.env.clone();
-    let work = async move {
-        let answer = route(&server, request, &parts.method, body, (closing, upgrade)).await;
-        let accept = accept.as_ref().and_then(|accept| accept.to_str().ok());
-        let answer = readable(&server, accept, answer);
-        let mut response: Response<Body> = answer.into();
-        if head {
-            *response.body_mut() = Body::full(Bytes::new());
-        }
-        response
+    let caller = Caller {
+        account: server.flow.account(&identity),
+        in_process,
     };
-    if !changes {
-        return work.await;
+    let request = Request::new(identity, info, query, parts.headers);
+    let answer = route(
+        &server,
+        request,
+        &parts.method,
+        body,
+        &caller,
+        (closing, upgrade),
+    )
+    .await;
+    let accept = accept.as_ref().and_then(|accept| accept.to_str().ok());
+    let mut response: Response<Body> = readable(&server, accept, answer).into();
+    if head {
+        *response.body_mut() = Body::full(Bytes::new());
     }
-    // a write runs to its end, whoever still waits for it
-    let gone = |_| Answer::status(Status::internal("the server is ending")).into();
-    env.spawn("apiserver/write", work)
-        .await
-        .unwrap_or_else(gone)
+    response.extensions_mut().insert(caller.account);
+    response
 }
 
 async fn route<B>(
@@ -90,6 +121,7 @@ async fn route<B>(
     request: Request,
     method: &Method,
     body: B,
+    caller: &Caller,
     (closing, upgrade): (Cancel, Option<OnUpgrade>),
 ) -> Answer
 where
@@ -100,7 +132,9 @@ where
         return Answer::status(status);
     }
     if !request.info.is_resource {
-        return discovery::answer(server, &request, method).await;
+        let answer = discovery::answer(server, &request, method);
+        let done = execute::non_resource(&server.env, &request, caller, answer).await;
+        return done.unwrap_or_else(Answer::status);
     }
     let call = match find(server, request, method) {
         Ok(mut call) => {
@@ -117,15 +151,7 @@ where
     {
         call.request.warn(warning);
     }
-    let has_body = !matches!(*method, Method::GET | Method::HEAD) || call.subresource() == "proxy";
-    let body = match has_body {
-        true => read(body).await,
-        false => Ok(Bytes::new()),
-    };
-    let done = match body {
-        Ok(body) => call.run(method, body).await,
-        Err(status) => Err(status),
-    };
+    let done = execute::resource(&call, method, body, caller).await;
     let answer = done.unwrap_or_else(Answer::status);
     with_warnings(answer, call.request.warnings())
 }
@@ -134,8 +160,19 @@ fn with_warnings(
     mut answer: Answer,
     warnings: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Answer {
-    for warning in warnings {
-        let text = format!("299 - {}", quoted(warning.as_ref()));
+    let warnings: Vec<_> = warnings.into_iter().take(MAX_WARNINGS).collect();
+    let max_bytes = match warnings.iter().map(|w| w.as_ref().len()).sum() {
+        0..=MAX_WARNINGS_BYTES => MAX_WARNINGS_BYTES,
+        _ => ABRIDGED_WARNING_BYTES,
+    };
+    let mut written = 0;
+    for warning in &warnings {
+        if written >= MAX_WARNINGS_BYTES {
+            break;
+        }
+        let warning = abridged(warning.as_ref(), max_bytes);
+        written += warning.len();
+        let text = format!("299 - {}", quoted(&warning));
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
             answer.headers.push((header::WARNING, value));
         }
@@ -291,40 +328,4 @@ fn allows(kind: &Kind, info: &Info) -> bool {
 
 fn not_found() -> Answer {
     Answer::text(404, "404 page not found\n")
-}
-
-async fn read<B>(body: B) -> Result<Bytes>
-where
-    B: http_body::Body<Data = Bytes> + Send,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let mut body = std::pin::pin!(body);
-    let (mut all, mut size) = (Vec::new(), 0);
-    while let Some(frame) = body.as_mut().frame().await {
-        let frame = frame.map_err(|e| Status::bad_request(e.into().to_string()))?;
-        let Ok(data) = frame.into_data() else {
-            continue;
-        };
-        size += data.len();
-        if size <= MOST {
-            all.push(data);
-            continue;
-        }
-        // the rest is thrown away: a client that is cut off while it sends does not see the answer
-        all.clear();
-        if size > PATIENCE {
-            break;
-        }
-    }
-    if size > MOST {
-        return Err(Status::new(
-            413,
-            "RequestEntityTooLarge",
-            format!("Request entity too large: limit is {MOST}"),
-        ));
-    }
-    Ok(match &mut all[..] {
-        [one] => std::mem::take(one),
-        _ => all.concat().into(),
-    })
 }

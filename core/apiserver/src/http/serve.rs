@@ -1,6 +1,10 @@
 //! The server on a socket: TLS, HTTP/1.1 and HTTP/2, limits, and an orderly end.
 
-use super::handle;
+use super::{
+    connection::{Activity, Verdict},
+    handle,
+    handle::MAX_HEADER_BYTES,
+};
 use crate::server::Server;
 use bytes::Bytes;
 use hyper::service::service_fn;
@@ -20,12 +24,17 @@ use tokio_rustls::TlsAcceptor;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// So many bytes tell that a client has begun: the preface of HTTP/2, which hyper recognises only in one piece.
 const FIRST: usize = 24;
-/// How long a client may take to send the head of a request.
+/// How long a client may take from one HTTP/1 response to the end of the next request's head.
 const HEAD: Duration = Duration::from_secs(90);
 /// At the end, answers under way have so long.
 const DRAIN: Duration = Duration::from_secs(10);
 /// Requests on one HTTP/2 connection at a time.
 const STREAMS: u32 = 1000;
+/// Open connections on one listener.
+const MAX_CONNECTIONS: usize = 16_384;
+/// The head of a request: its headers, a URL of up to 64 KiB, and their framing. It is also what
+/// hyper buffers of each response.
+const BUFFER_BYTES: usize = MAX_HEADER_BYTES + (96 << 10);
 
 /// Runs hyper's own tasks as the server's.
 #[derive(Clone)]
@@ -51,6 +60,7 @@ pub(crate) async fn serve(
     let acceptor = tls.map(TlsAcceptor::from);
     let closing = server.closing.child();
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
+    let mut was_full = false;
     loop {
         let accepted = luthier_env::select! {
             () = cancel.cancelled() => break,
@@ -66,6 +76,17 @@ pub(crate) async fn serve(
                 continue;
             }
         };
+        let is_full = alive.strong_count() > MAX_CONNECTIONS;
+        if is_full && !was_full {
+            tracing::warn!(
+                limit = MAX_CONNECTIONS,
+                "too many connections; closing new ones"
+            );
+        }
+        was_full = is_full;
+        if is_full {
+            continue;
+        }
         let _ = stream.set_nodelay(true);
         let (server, closing, alive) = (server.clone(), closing.clone(), alive.clone());
         let acceptor = acceptor.clone();
@@ -89,7 +110,7 @@ pub(crate) async fn serve(
     let _ = env.timeout(DRAIN, ended.recv()).await;
 }
 
-async fn converse(
+pub(super) async fn converse(
     server: Arc<Server>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     certificate: Option<Bytes>,
@@ -99,35 +120,51 @@ async fn converse(
     // nothing is kept ready for a client that says nothing, and it is not waited for without end
     let mut stream = BufReader::with_capacity(FIRST, stream);
     let begun = luthier_env::select! {
-        begun = env.timeout(HEAD, stream.fill_buf()) => matches!(begun, Ok(Ok([_, ..]))),
+        begun = env.timeout(super::connection::FIRST_REQUEST_TIMEOUT, stream.fill_buf()) => matches!(begun, Ok(Ok([_, ..]))),
         () = closing.cancelled() => false,
     };
     if !begun {
         return;
     }
     let mut builder = auto::Builder::new(Tasks(env.clone()));
+    // `pipeline_flush` must stay off: with it hyper buffers a response that is not read without bound
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD)
-        .pipeline_flush(true);
+        .max_buf_size(BUFFER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS)
+        .max_header_list_size(BUFFER_BYTES as u32)
+        .max_send_buf_size(BUFFER_BYTES)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(30));
-    let end = closing.clone();
+    let (end, activity) = (closing.clone(), Arc::new(Activity::default()));
+    let watchdog = activity.clone().watch(server.clone());
     let service = service_fn(move |request| {
         let (server, closing) = (server.clone(), closing.clone());
         let certificate = certificate.clone();
-        async move { Ok::<_, Infallible>(handle(server, request, None, certificate, closing).await) }
+        let exchange = activity.begin();
+        async move {
+            let response = handle(server, request, None, certificate, closing).await;
+            Ok::<_, Infallible>(exchange.respond(response))
+        }
     });
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
-    let done = luthier_env::select! {
-        done = connection.as_mut() => done,
-        () = end.cancelled() => {
+    let ended = luthier_env::select! {
+        done = connection.as_mut() => Some(done),
+        () = end.cancelled() => None,
+        verdict = watchdog => match verdict {
+            Verdict::Idle => None,
+            Verdict::Stalled => return,
+        },
+    };
+    let done = match ended {
+        Some(done) => done,
+        None => {
             connection.as_mut().graceful_shutdown();
             env.timeout(DRAIN, connection).await.unwrap_or(Ok(()))
         }

@@ -23,6 +23,8 @@ pub(crate) use tokio_tungstenite::tungstenite::Message;
 const TOKEN_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 /// Messages from the client are discarded; a larger one ends the connection.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
+/// The time that a client has to take one message.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a client has to answer the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -125,14 +127,20 @@ impl Handshake {
             let io = TokioIo::new(connection);
             let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
             let (mut sink, mut received) = socket.split();
-            let mut messages = std::pin::pin!(messages.map(Ok));
+            let send_all = async {
+                let mut messages = std::pin::pin!(messages);
+                while let Some(message) = messages.next().await
+                    && let Ok(Ok(())) = timer.timeout(SEND_TIMEOUT, sink.send(message)).await
+                {
+                }
+            };
             // reading answers pings, and ends when the client has closed
             let mut left =
                 std::pin::pin!(async { while let Some(Ok(_)) = received.next().await {} });
             luthier_env::select! {
                 () = &mut left => return,
                 () = closing.cancelled() => {}
-                _ = sink.send_all(&mut messages) => {}
+                () = send_all => {}
             }
             let close = async {
                 let (code, reason) = (CloseCode::Normal, "".into());

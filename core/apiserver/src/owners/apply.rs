@@ -1,17 +1,19 @@
 //! Server-side apply.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::compare::Changes;
 use super::entries::{Entry, Manager, parse, read, write};
 use super::merge::{merge, owned, prune};
 use super::update::{own, put, strip, zero};
-use super::{Value, ignored};
+use super::{Value, ignored, nulls};
 use crate::body::{Validation, complete};
 use crate::kinds::Kind;
 use crate::status::{Cause, Result, Status};
 use crate::tree::{Kind as Form, Tree};
-use crate::{schema, wire};
+use crate::{limits, schema, wire};
 
 /// The annotation in which `kubectl apply` without server-side apply keeps what it applied.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -73,9 +75,23 @@ pub(crate) fn apply_config(
             "the name of the object ({called} based on URL) {why}"
         )));
     }
-    let mut new = apply(kind, old, config, manager, force, now)?;
-    complete(kind, &mut new, Validation::Ignore, &mut |_| {})
-        .map_err(|why| Status::new(500, "", why))?;
+    limits::check_counts(kind, config, None)?;
+    // before the merge, so that `3.0` is the same list key as the stored `3`
+    let mut config = config.clone();
+    let numbers = config.normalise_numbers();
+    numbers.map_err(|number| Status::bad_request(limits::out_of_range(&number)))?;
+    let mut new = apply(kind, old, &config, manager, force, now)?;
+    limits::check_counts(kind, &new, old)?;
+    if kind.custom {
+        nulls::check(kind, &manager.subresource, called, &new)?;
+    }
+    complete(kind, &mut new, Validation::Ignore, &mut |_| {}).map_err(|why| {
+        // upstream answers 500 for a value of a wrong type, and has no limits here
+        match why.contains(", limit") {
+            true => Status::bad_request(why),
+            false => Status::new(500, "", why),
+        }
+    })?;
     Ok(new)
 }
 
@@ -86,7 +102,7 @@ pub(crate) fn read_config(body: &Bytes) -> Result<(Tree, Vec<String>)> {
     let (mut config, duplicates) = match Tree::parse(body.clone()) {
         Ok(config) if config.duplicates().is_empty() => (config, Vec::new()),
         _ => {
-            let (json, duplicates) = wire::from_yaml(&String::from_utf8_lossy(body))
+            let (json, duplicates) = wire::from_yaml_bytes(body)
                 .map_err(|error| fail(&format!("error converting YAML to JSON: {error}")))?;
             let config = Tree::parse(json.into()).map_err(|error| fail(&error.to_string()))?;
             (config, duplicates)
@@ -278,15 +294,15 @@ fn merged(
 }
 
 /// The paths that an object still has as the annotation of `kubectl apply` says.
-fn allowed(kind: &Kind, old: &Tree) -> Vec<String> {
+fn allowed(kind: &Kind, old: &Tree) -> BTreeSet<String> {
     let annotation = old
         .path(&["metadata", "annotations"])
         .and_then(|all| old.field_str(all, LAST_APPLIED));
     let Some(Ok(config)) = annotation.map(|text| Tree::parse(text.into_owned().into())) else {
-        return Vec::new();
+        return BTreeSet::new();
     };
     let Ok(mut set) = owned(&kind.schema, kind.root, Value::root(&config)) else {
-        return Vec::new();
+        return BTreeSet::new();
     };
     let mut changes = Changes::between(
         &kind.schema,
@@ -298,7 +314,7 @@ fn allowed(kind: &Kind, old: &Tree) -> Vec<String> {
         .each()
         .into_iter()
         .for_each(|changed| set.subtract(changed));
-    set.paths()
+    set.paths().into_iter().collect()
 }
 
 /// Keeps the annotation of `kubectl apply` in step, so that the client can go back to applying on its own.
@@ -355,7 +371,7 @@ impl Refusal {
         let message = format!("Apply failed with {count} conflict{plural}: {lines}");
         let mut status = Status::new(409, "Conflict", message);
         for (manager, paths) in &conflicts {
-            for path in paths {
+            for path in paths.iter().take(limits::MAX_CAUSES) {
                 let message = format!("conflict with {}", manager.shown());
                 status = status.with_cause(Cause::new("FieldManagerConflict", message, path));
             }

@@ -3,7 +3,7 @@
 use super::set::{Element, Set};
 use super::{Relation, Value, element, field_type, relation};
 use crate::schema::{Schema, TypeId};
-use crate::tree::Kind as Form;
+use crate::tree::{FieldIndex, Kind as Form};
 
 /// The paths that one object has and another has not, and those whose values differ.
 #[derive(Debug, Default)]
@@ -66,9 +66,10 @@ fn compare<'a>(
     let empty = |value: Option<Value<'_>>| value.is_none_or(Value::is_empty);
     match relation {
         Relation::Fields(others) if !(empty(old) && empty(new)) => {
+            let (in_old, in_new) = (lookup(old), lookup(new));
             for (name, was) in old.into_iter().flat_map(Value::fields) {
                 if let Some((of, granular)) = field_type(schema, of, others, name) {
-                    let is = new.and_then(|new| new.get(name));
+                    let is = in_new(name);
                     changes.push(
                         Element::field(name),
                         compare(schema, of, granular, Some(was), is),
@@ -76,10 +77,9 @@ fn compare<'a>(
                 }
             }
             for (name, is) in new.into_iter().flat_map(Value::fields) {
-                if let (Some((of, granular)), None) = (
-                    field_type(schema, of, others, name),
-                    old.and_then(|old| old.get(name)),
-                ) {
+                if let (Some((of, granular)), None) =
+                    (field_type(schema, of, others, name), in_old(name))
+                {
                     changes.push(
                         Element::field(name),
                         compare(schema, of, granular, None, Some(is)),
@@ -128,6 +128,15 @@ fn compare<'a>(
     changes.added.member |= old.is_none();
     changes.removed.member |= new.is_none();
     changes
+}
+
+/// Returns a function that finds the fields of a value.
+fn lookup<'a>(value: Option<Value<'a>>) -> impl Fn(&str) -> Option<Value<'a>> {
+    let indexed = value.map(|value| (value.tree, FieldIndex::new(value.tree, value.at)));
+    move |name| {
+        let (tree, index) = indexed.as_ref()?;
+        index.get(tree, name).map(|at| Value { tree, at })
+    }
 }
 
 /// Items that are there more than once are owned together.

@@ -1,10 +1,13 @@
 //! Merging an applied configuration into an object, and what it says it owns.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::set::{Element, Set};
 use super::{Relation, Value, element, field_type, relation};
+use crate::limits::MAX_PROBLEMS;
 use crate::patch::go_text;
 use crate::schema::{Field, ListKind, Schema, Shape, TypeId};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::tree::{At, FieldIndex, Kind as Form, Tree};
 
 /// What a configuration owns: its values, and the items of its lists and maps.
 ///
@@ -60,6 +63,7 @@ impl<'a> Owned<'_, 'a> {
                 }
             }
             Relation::Items(item, list) => {
+                let mut seen = BTreeSet::new();
                 for (index, child) in value.items().enumerate() {
                     let Some(element) = element(self.schema, item, list, child) else {
                         let ListKind::Map(keys) = list else { continue };
@@ -74,7 +78,7 @@ impl<'a> Owned<'_, 'a> {
                         ));
                         continue;
                     };
-                    if set.children.iter().any(|(known, _)| *known == element) {
+                    if !seen.insert(element.clone()) {
                         self.fail(&format!(
                             "duplicate entries for key [{}]",
                             element.shown_key()
@@ -94,6 +98,9 @@ impl<'a> Owned<'_, 'a> {
     }
 
     fn fail(&mut self, why: &str) {
+        if self.errors.len() >= MAX_PROBLEMS {
+            return;
+        }
         let mut inner = Set::leaf();
         for element in self.path.iter().rev() {
             let mut outer = Set::default();
@@ -154,13 +161,20 @@ fn merge_at(
     at: At,
     config: Value<'_>,
 ) {
+    // `null` lists no fields or items, so it leaves those that are there, as `{}` and `[]` do
+    let has_parts = !matches!(
+        relation(schema, of, granular, object.kind(at)),
+        Relation::Leaf
+    );
+    if config.form() == Form::Null && has_parts && !object.is_empty(at) {
+        return;
+    }
     let same_form = object.kind(at) == config.form();
     match relation(schema, of, granular, config.form()) {
         Relation::Fields(others) if same_form => {
+            let index = FieldIndex::new(object, at);
             for (name, value) in config.fields() {
-                let child = object
-                    .get(at, name)
-                    .unwrap_or_else(|| object.set(at, name, ()));
+                let child = index.get_or_append(object, at, name);
                 match field_type(schema, of, others, name) {
                     Some((of, granular)) => merge_at(schema, of, granular, object, child, value),
                     None => object.replace_with(child, value.tree, value.at),
@@ -197,8 +211,18 @@ fn merge_items(
         .items()
         .map(|value| (element(schema, item, list, value), value))
         .collect();
-    let in_ours = |key: &Option<Element<'_>>| ours.iter().find(|(ours, _)| same(ours, key));
-    let in_theirs = |key: &Option<Element<'_>>| theirs.iter().any(|(theirs, _)| same(theirs, key));
+    // reversed, so that the first item of a key wins
+    let first_of_key = ours
+        .iter()
+        .rev()
+        .filter_map(|(key, at)| Some((item_key(key)?, *at)));
+    let mut our_keys = BTreeMap::new();
+    our_keys.extend(first_of_key);
+    let their_keys: BTreeSet<&str> = theirs.iter().filter_map(|(key, _)| item_key(key)).collect();
+    let in_ours = |key: &Option<Element<'_>>| our_keys.get(item_key(key)?).copied();
+    let in_theirs =
+        |key: &Option<Element<'_>>| item_key(key).is_some_and(|key| their_keys.contains(key));
+    let mut merged = BTreeSet::new();
     let mut order = Vec::with_capacity(ours.len() + theirs.len());
     // items that both have come in the configuration's order; `next` is the one that is due
     let mut shared = theirs.iter().filter(|(key, _)| in_ours(key).is_some());
@@ -214,7 +238,7 @@ fn merge_items(
                 left.next();
                 continue;
             }
-            if order.contains(there) || right.peek().is_some() && !due(&next) {
+            if merged.contains(there) || right.peek().is_some() && !due(&next) {
                 left.next();
                 continue;
             }
@@ -223,9 +247,9 @@ fn merge_items(
             break;
         };
         match in_ours(key) {
-            Some((_, there)) if !order.contains(there) => {
-                merge_at(schema, item, false, object, *there, *value);
-                order.push(*there);
+            Some(there) if merged.insert(there) => {
+                merge_at(schema, item, false, object, there, *value);
+                order.push(there);
             }
             _ => order.push(object.push_copy(at, value.tree, value.at)),
         }
@@ -236,11 +260,15 @@ fn merge_items(
     object.reorder(at, &order);
 }
 
-fn same(a: &Option<Element<'_>>, b: &Option<Element<'_>>) -> bool {
-    match (a, b) {
-        (Some(Element::Item(a)), Some(Element::Item(b))) => a == b,
-        _ => false,
+fn item_key<'a>(element: &'a Option<Element<'_>>) -> Option<&'a str> {
+    match element {
+        Some(Element::Item(key)) => Some(key),
+        _ => None,
     }
+}
+
+fn same(a: &Option<Element<'_>>, b: &Option<Element<'_>>) -> bool {
+    item_key(a).is_some() && item_key(a) == item_key(b)
 }
 
 /// Removes from an object what a manager applied before, unless it is in `owned`, which all managers own now.
@@ -299,13 +327,19 @@ fn prune_at(
         let owned = owned.and_then(|owned| owned.get(&element));
         // a known field counts as applied, and as owned, when something in it is
         let within = |set: &Set<'_>| set.member || field.is_some() && !set.children.is_empty();
-        if within(last) && !owned.is_some_and(within) {
+        // no configuration can own an empty list of items, so none gives it up either
+        let is_ownable = field.is_none()
+            || object.kind(child) != Form::Array
+            || !object.is_empty(child)
+            || !matches!(
+                super::relation(schema, inner.0, inner.1, Form::Array),
+                Relation::Items(..)
+            );
+        if is_ownable && within(last) && !owned.is_some_and(within) {
             gone.push(child);
         } else {
             prune_at(schema, inner.0, inner.1, object, child, last, owned);
         }
     }
-    for child in gone {
-        object.unlink(at, child);
-    }
+    object.unlink_all(at, gone);
 }

@@ -11,6 +11,7 @@ mod apply;
 mod compare;
 mod entries;
 mod merge;
+mod nulls;
 mod set;
 mod update;
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
+use crate::limits::{MAX_PATH_BYTES, abridged};
 use crate::tree::{At, Tree, quote};
 
 /// One step of a path.
@@ -166,16 +167,15 @@ impl<'a> Set<'a> {
     /// Adds another set.
     pub(super) fn unite(&mut self, other: &Self) {
         self.member |= other.member;
+        let known = self.children.len();
         for (element, inner) in &other.children {
-            match self
-                .children
-                .binary_search_by(|(known, _)| known.cmp(element))
-            {
+            match self.children[..known].binary_search_by(|(known, _)| known.cmp(element)) {
                 Ok(found) => self.children[found].1.unite(inner),
-                Err(place) => self
-                    .children
-                    .insert(place, (element.clone(), inner.clone())),
+                Err(_) => self.children.push((element.clone(), inner.clone())),
             }
+        }
+        if self.children.len() > known {
+            self.sort();
         }
     }
 
@@ -233,7 +233,7 @@ impl<'a> Set<'a> {
         let len = path.len();
         for (element, _) in self.children.iter().filter(|(_, inner)| inner.member) {
             element.show(path);
-            paths.push(path.clone());
+            paths.push(abridged(path, MAX_PATH_BYTES).into_owned());
             path.truncate(len);
         }
         for (element, inner) in self

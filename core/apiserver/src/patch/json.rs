@@ -1,10 +1,16 @@
 //! JSON patch, RFC 6902.
 
+use super::budget::Budget;
+use crate::limits::MAX_BODY_BYTES;
 use crate::status::{Result, Status};
-use crate::tree::{At, Kind, Tree};
+use crate::tree::{At, Kind, MAX_DEPTH, Tree};
 
 /// How many operations a patch may have.
 const MAX_OPERATIONS: usize = 10_000;
+/// The most bytes that all `copy` operations of a patch may add, as in Kubernetes.
+const MAX_COPIED_BYTES: usize = MAX_BODY_BYTES;
+/// Measuring the depth of a value costs about this many steps for each value in it.
+const DEPTH_STEPS: usize = 8;
 
 /// Applies a JSON patch.
 ///
@@ -13,7 +19,8 @@ const MAX_OPERATIONS: usize = 10_000;
 /// path is ignored.
 ///
 /// # Errors
-/// 413 for too many operations, 422 if one cannot be done.
+/// 413 for too many operations or too much work. 422 if an operation cannot be done, or if the
+/// copies are too large or the result too deep.
 pub fn json(object: &mut Tree, patch: &Tree) -> Result<()> {
     let operations = patch.len(patch.root());
     if operations > MAX_OPERATIONS {
@@ -25,129 +32,187 @@ pub fn json(object: &mut Tree, patch: &Tree) -> Result<()> {
             ),
         ));
     }
-    for operation in patch.items(patch.root()) {
-        apply(object, patch, operation).ok_or_else(|| {
-            let message = "the server rejected our request due to an error in our request";
-            let mut status = Status::new(422, "Invalid", message);
-            status.details = Some(Box::default());
-            status
-        })?;
-    }
-    Ok(())
+    let mut run = Run {
+        object,
+        patch,
+        budget: Budget::default(),
+        copied_bytes: 0,
+    };
+    let mut operations = patch.items(patch.root());
+    operations.try_for_each(|operation| run.apply(operation))
 }
 
-fn apply(object: &mut Tree, patch: &Tree, operation: At) -> Option<()> {
-    let text = |name| patch.field_str(operation, name);
-    let (parent, key) = locate(object, &text("path")?)?;
-    let value = patch.get(operation, "value");
-    match &*text("op")? {
-        "add" => add(object, parent, &key, patch, value),
-        "remove" => remove(object, parent, &key).map(drop),
-        "replace" => {
-            if let Kind::Array = object.kind(parent) {
-                let at = item(object, parent, &key)?;
-                return put(object, at, patch, value);
-            }
-            add(object, parent, &key, patch, value)
-        }
-        "test" => {
-            let found = match object.kind(parent) {
-                Kind::Array => Some(item(object, parent, &key)?),
-                _ => object.get(parent, &key),
-            };
-            let found = found.filter(|at| !object.is_null(*at));
-            let wanted = value.filter(|at| !patch.is_null(*at));
-            let same = match (found, wanted) {
-                (None, None) => true,
-                (Some(found), Some(wanted)) => object.equal(found, patch, wanted),
-                _ => false,
-            };
-            same.then_some(())
-        }
-        "move" => {
-            let (from, name) = locate(object, &text("from")?)?;
-            let gone = remove(object, from, &name)?;
-            let mut moved = Tree::object();
-            let root = moved.root();
-            moved.replace_with(root, object, gone);
-            let (parent, key) = locate(object, &text("path")?)?;
-            add(object, parent, &key, &moved, Some(root))
-        }
-        "copy" => {
-            let (from, name) = locate(object, &text("from")?)?;
-            let found = match object.kind(from) {
-                Kind::Array => Some(item(object, from, &name)?),
-                _ => object.get(from, &name),
-            };
-            let mut copy = Tree::object();
-            let root = copy.root();
-            match found {
-                Some(found) => copy.replace_with(root, object, found),
-                None => copy.replace(root, ()),
-            }
-            add(object, parent, &key, &copy, Some(root))
-        }
-        _ => None,
-    }
+/// The error for an operation that cannot be done. Upstream gives no reason.
+fn rejected() -> Status {
+    invalid("the server rejected our request due to an error in our request".to_owned())
+}
+
+fn invalid(message: String) -> Status {
+    Status::new(422, "Invalid", message).with_empty_details()
+}
+
+struct Run<'a> {
+    object: &'a mut Tree,
+    patch: &'a Tree,
+    budget: Budget,
+    copied_bytes: usize,
 }
 
 /// The object or array that a path leads into, and the last part of the path.
-fn locate(object: &Tree, path: &str) -> Option<(At, String)> {
-    let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
-    let (parents, last) = path.rsplit_once('/')?;
-    let mut at = object.root();
-    for part in parents.split('/').skip(1) {
-        let part = unescape(part);
-        at = match object.kind(at) {
-            Kind::Array => item(object, at, &part)?,
-            _ => object.get(at, &part)?,
-        };
-    }
-    matches!(object.kind(at), Kind::Object | Kind::Array).then(|| (at, unescape(last)))
+struct Place {
+    parent: At,
+    key: String,
+    /// Levels of nesting down to and with `parent`
+    depth: usize,
 }
 
-fn item(object: &Tree, array: At, index: &str) -> Option<At> {
-    let index: isize = index.parse().ok()?;
-    let index = if index < 0 {
-        index + object.len(array) as isize
-    } else {
-        index
-    };
-    object.items(array).nth(usize::try_from(index).ok()?)
-}
-
-fn add(object: &mut Tree, parent: At, key: &str, patch: &Tree, value: Option<At>) -> Option<()> {
-    let at = match object.kind(parent) {
-        Kind::Array if key == "-" => object.push(parent, ()),
-        Kind::Array => {
-            let len = object.len(parent) as isize;
-            let index: isize = key.parse().ok()?;
-            let index = if index < 0 { index + len + 1 } else { index };
-            if index > len {
-                return None;
+impl Run<'_> {
+    fn apply(&mut self, operation: At) -> Result<()> {
+        let patch = self.patch;
+        let text = |name| patch.field_str(operation, name).ok_or_else(rejected);
+        let place = self.locate(&text("path")?)?;
+        let value = patch.get(operation, "value");
+        match &*text("op")? {
+            op @ ("add" | "replace") => {
+                if let Some(value) = value {
+                    self.check_depth(&place, patch, value)?;
+                }
+                let at = match (op, self.object.kind(place.parent)) {
+                    ("replace", Kind::Array) => self.item(place.parent, &place.key)?,
+                    _ => self.insert(&place)?,
+                };
+                match value {
+                    Some(value) => self.object.replace_with(at, patch, value),
+                    None => self.object.replace(at, ()),
+                }
             }
-            object.insert_at(parent, usize::try_from(index).ok()?, ())
+            "remove" => drop(self.remove(&place)?),
+            "test" => {
+                let found = self.child(place.parent, &place.key)?;
+                let found = found.filter(|at| !self.object.is_null(*at));
+                match (found, value.filter(|at| !patch.is_null(*at))) {
+                    (None, None) => {}
+                    (Some(found), Some(wanted)) if self.object.equal(found, patch, wanted) => {}
+                    _ => return Err(rejected()),
+                }
+            }
+            "move" => {
+                let from = self.locate(&text("from")?)?;
+                let moved = self.remove(&from)?;
+                let place = self.locate(&text("path")?)?;
+                if place.depth > from.depth {
+                    self.check_depth(&place, self.object, moved)?;
+                }
+                let at = self.insert(&place)?;
+                self.object.take_value(at, moved);
+            }
+            "copy" => self.copy(&self.locate(&text("from")?)?, &place)?,
+            _ => return Err(rejected()),
         }
-        _ => object.set(parent, key, ()),
-    };
-    put(object, at, patch, value)
-}
-
-fn put(object: &mut Tree, at: At, patch: &Tree, value: Option<At>) -> Option<()> {
-    match value {
-        Some(value) => object.replace_with(at, patch, value),
-        None => object.replace(at, ()),
+        Ok(())
     }
-    Some(())
-}
 
-fn remove(object: &mut Tree, parent: At, key: &str) -> Option<At> {
-    match object.kind(parent) {
-        Kind::Array => {
-            let at = item(object, parent, key)?;
-            object.unlink(parent, at);
-            Some(at)
+    fn copy(&mut self, from: &Place, to: &Place) -> Result<()> {
+        let mut text = b"null".to_vec();
+        if let Some(found) = self.child(from.parent, &from.key)? {
+            self.check_depth(to, self.object, found)?;
+            text = self.object.bytes_at(found);
         }
-        _ => object.remove(parent, key),
+        self.copied_bytes += text.len();
+        if self.copied_bytes > MAX_COPIED_BYTES {
+            return Err(invalid(format!(
+                "the copy operations of the JSON patch add {} bytes, limit is {MAX_COPIED_BYTES}",
+                self.copied_bytes
+            )));
+        }
+        let at = self.insert(to)?;
+        let done = self.object.replace_json(at, &text);
+        done.map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Keeps the object shallow enough for recursion after every operation.
+    fn check_depth(&self, place: &Place, tree: &Tree, value: At) -> Result<()> {
+        let (depth, values) = tree.depth(value);
+        if depth > 0 && place.depth + depth > MAX_DEPTH {
+            return Err(invalid(format!(
+                "exceeded max depth: the JSON patch nests {} levels, limit is {MAX_DEPTH}",
+                place.depth + depth
+            )));
+        }
+        self.budget.spend(values * DEPTH_STEPS)
+    }
+
+    fn locate(&self, path: &str) -> Result<Place> {
+        let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
+        let (parents, last) = path.rsplit_once('/').ok_or_else(rejected)?;
+        let (mut parent, mut depth) = (self.object.root(), 1);
+        for part in parents.split('/').skip(1) {
+            parent = self.child(parent, &unescape(part))?.ok_or_else(rejected)?;
+            depth += 1;
+        }
+        if !matches!(self.object.kind(parent), Kind::Object | Kind::Array) {
+            return Err(rejected());
+        }
+        let key = unescape(last);
+        Ok(Place { parent, key, depth })
+    }
+
+    /// Returns an item, which must exist, or a field, which may be missing.
+    fn child(&self, parent: At, key: &str) -> Result<Option<At>> {
+        if self.object.kind(parent) == Kind::Array {
+            return self.item(parent, key).map(Some);
+        }
+        let (hash, mut steps) = (crate::tree::hash(key.as_bytes()), 0);
+        let first = self.object.first(parent);
+        let found = std::iter::successors(first, |at| self.object.next(*at)).find(|at| {
+            let collides = self.object.key_hash(*at) == hash;
+            steps += if collides { 16 + key.len() } else { 1 };
+            collides && self.object.key(*at) == key
+        });
+        self.budget.spend(steps)?;
+        Ok(found)
+    }
+
+    fn item(&self, array: At, index: &str) -> Result<At> {
+        let index = self.index(array, index, 0)?;
+        self.object.items(array).nth(index).ok_or_else(rejected)
+    }
+
+    /// Reads an index. A negative one counts back from `past_end` places after the last item.
+    fn index(&self, array: At, text: &str, past_end: usize) -> Result<usize> {
+        let index: isize = text.parse().map_err(|_| rejected())?;
+        let index = match usize::try_from(index) {
+            Ok(index) => index,
+            Err(_) => {
+                let len = self.object.len(array);
+                self.budget.spend(len)?;
+                let index = (len + past_end).checked_add_signed(index);
+                index.ok_or_else(rejected)?
+            }
+        };
+        let before = self.object.items(array).take(index).count();
+        self.budget.spend(before)?;
+        (before == index).then_some(index).ok_or_else(rejected)
+    }
+
+    /// Returns the node for a value that is added: a new item, or the field of that name.
+    fn insert(&mut self, Place { parent, key, .. }: &Place) -> Result<At> {
+        Ok(match self.object.kind(*parent) {
+            Kind::Array if key == "-" => self.object.push(*parent, ()),
+            Kind::Array => {
+                let index = self.index(*parent, key, 1)?;
+                self.object.insert_at(*parent, index, ())
+            }
+            _ => match self.child(*parent, key)? {
+                Some(field) => field,
+                None => self.object.append_field(*parent, key),
+            },
+        })
+    }
+
+    fn remove(&mut self, place: &Place) -> Result<At> {
+        let at = self.child(place.parent, &place.key)?.ok_or_else(rejected)?;
+        self.object.unlink(place.parent, at);
+        Ok(at)
     }
 }

@@ -1,6 +1,6 @@
 //! JSON merge patch, RFC 7386.
 
-use crate::tree::{At, Kind, New, Tree};
+use crate::tree::{At, FieldIndex, Kind, New, Tree};
 
 /// Applies a merge patch: objects are merged, `null` removes, everything else replaces.
 pub fn merge(object: &mut Tree, patch: &Tree) {
@@ -15,14 +15,14 @@ fn merge_at(object: &mut Tree, at: At, patch: &Tree, from: At) {
     if object.kind(at) != Kind::Object {
         object.replace(at, New::Object);
     }
+    let (index, mut removed) = (FieldIndex::new(object, at), Vec::new());
     for (name, value) in patch.fields(from) {
         if patch.is_null(value) {
-            object.remove(at, name);
+            removed.extend(index.get(object, name));
             continue;
         }
-        let child = object
-            .get(at, name)
-            .unwrap_or_else(|| object.set(at, name, ()));
+        let child = index.get_or_append(object, at, name);
         merge_at(object, child, patch, value);
     }
+    object.unlink_all(at, removed);
 }

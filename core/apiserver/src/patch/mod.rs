@@ -4,6 +4,7 @@
 //! They behave as clients have seen them behave, quirks included: those are listed where they are made. What comes out is
 //! not checked against the schema yet; [`decode`](crate::schema::decode) does that next.
 
+mod budget;
 mod json;
 mod merge;
 mod request;

@@ -6,6 +6,7 @@ use super::{go_text, json, merge, shown, strategic};
 use crate::body::{Validation, complete};
 use crate::custom;
 use crate::kinds::{BUILTIN, Kind};
+use crate::limits;
 use crate::schema::{self, Words};
 use crate::status::{FieldError, Result, Status};
 use crate::tree::{Kind as Form, Tree};
@@ -77,12 +78,14 @@ pub fn patched(
             "json: cannot unmarshal {found} into Go value of type {into}"
         )));
     }
+    limits::check_counts(kind, &sent, None)?;
     let mut new = old.clone();
     match patch {
         Patch::Json => json(&mut new, &sent)?,
         Patch::Merge => merge(&mut new, &sent),
         Patch::Strategic => strategic(&kind.schema, kind.root, &mut new, &sent)?,
     }
+    limits::check_counts(kind, &new, Some(old))?;
     let invalid = |shown: String, why: String| {
         Status::invalid("", "", "", vec![FieldError::invalid("patch", &shown, why)])
     };

@@ -8,8 +8,14 @@ use crate::kinds::Kind;
 use crate::schema::{Schema, Shape, TypeId};
 use crate::tree::{At, Kind as Form, New, Tree, quote};
 
+/// A larger object is shown as it is: sorting its fields is quadratic, and errors cut it short.
+const MAX_SORTED_VALUES: usize = 2_000;
+
 /// The text of `new`, which `sent` made of `old`.
 pub(super) fn shown(kind: &Kind, old: &Tree, new: &Tree, sent: &Tree, patch: Patch) -> String {
+    if new.node_count().max(sent.node_count()) > MAX_SORTED_VALUES {
+        return new.to_string();
+    }
     let opened = match patch {
         Patch::Json => opened(sent),
         _ => sent.clone(),

@@ -3,29 +3,40 @@
 //! Lists whose fields say so are merged item by item, known by a key. Directives in the patch say what a plain merge
 //! cannot: `$patch` (replace, delete, merge), `$retainKeys`, `$setElementOrder/FIELD`, `$deleteFromPrimitiveList/FIELD`.
 
-use super::go_text;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{budget::Budget, go_text};
 use crate::schema::{Field, Schema, Shape, TypeId};
 use crate::status::{Result, Status};
-use crate::tree::{At, Kind, New, Tree};
+use crate::tree::{At, FieldIndex, Kind, New, Tree};
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ORDER: &str = "$setElementOrder/";
+/// Indexing a field or an item costs about this many steps.
+const INDEX_STEPS: usize = 64;
 
 /// Applies a strategic merge patch.
 ///
 /// # Errors
-/// 400 for a `$retainKeys` that leaves out what the patch sets; 500 for other patches that cannot be applied, as upstream
+/// 400 for a `$retainKeys` that leaves out what the patch sets, 413 for too much work; 500 for other patches that cannot be applied, as upstream
 /// has it.
 pub fn strategic(schema: &Schema, root: TypeId, object: &mut Tree, patch: &Tree) -> Result<()> {
     let at = object.root();
-    Merge { schema, patch }.map(object, at, Some(root), patch.root())
+    let budget = Budget::default();
+    Merge {
+        schema,
+        patch,
+        budget,
+    }
+    .map(object, at, Some(root), patch.root())
 }
 
 struct Merge<'a> {
     schema: &'a Schema,
     patch: &'a Tree,
+    budget: Budget,
 }
 
 /// What is known about a list that is merged.
@@ -45,7 +56,8 @@ impl<'a> Merge<'a> {
             match patch.str(directive).as_deref() {
                 Some("replace") => {
                     for (name, value) in patch.fields(from).filter(|(name, _)| *name != DIRECTIVE) {
-                        object.graft(at, name, patch, value);
+                        let child = object.append_field(at, name);
+                        object.replace_with(child, patch, value);
                     }
                 }
                 Some("delete") => {}
@@ -53,10 +65,12 @@ impl<'a> Merge<'a> {
             }
             return Ok(());
         }
+        self.budget.spend(object.len(at) * INDEX_STEPS)?;
         self.retain_keys(object, at, from)?;
         let ordered = self.ordered_lists(object, at, of, from)?;
+        let (index, mut removed) = (FieldIndex::new(object, at), Vec::new());
         for (name, value) in patch.fields(from) {
-            if name == RETAIN_KEYS || name.starts_with(ORDER) || ordered.contains(&name) {
+            if name == RETAIN_KEYS || name.starts_with(ORDER) || ordered.contains(name) {
                 continue;
             }
             let (name, deletes) = match name.strip_prefix(DELETE_FROM) {
@@ -64,17 +78,17 @@ impl<'a> Merge<'a> {
                 None => (name, false),
             };
             if patch.is_null(value) {
-                object.remove(at, name);
+                removed.extend(index.get(object, name));
                 continue;
             }
             let field = of.and_then(|of| self.schema.field(of, name));
-            let there = object
-                .get(at, name)
+            let there = index
+                .get(object, name)
                 .filter(|there| object.kind(*there) == patch.kind(value));
             match (there, patch.kind(value)) {
                 (None, _) if deletes => {}
                 (None, _) => {
-                    let new = object.set(at, name, ());
+                    let new = index.get_or_append(object, at, name);
                     self.take(object, new, value);
                 }
                 (Some(there), Kind::Object) => {
@@ -97,6 +111,7 @@ impl<'a> Merge<'a> {
                 (Some(there), _) => object.replace_with(there, patch, value),
             }
         }
+        object.unlink_all(at, removed);
         Ok(())
     }
 
@@ -125,21 +140,17 @@ impl<'a> Merge<'a> {
         let Some(keys) = patch.get(from, RETAIN_KEYS) else {
             return Ok(());
         };
-        let kept: Vec<_> = patch.items(keys).filter_map(|key| patch.str(key)).collect();
+        let kept: BTreeSet<_> = patch.items(keys).filter_map(|key| patch.str(key)).collect();
         let mut set = patch.fields(from).filter(|(name, value)| {
             !patch.is_null(*value)
                 && *name != RETAIN_KEYS
                 && !name.starts_with(DELETE_FROM)
                 && !name.starts_with(ORDER)
         });
-        if patch.kind(keys) != Kind::Array
-            || set.any(|(name, _)| !kept.iter().any(|key| key == name))
-        {
+        if patch.kind(keys) != Kind::Array || set.any(|(name, _)| !kept.contains(name)) {
             return Err(Status::bad_request("invalid patch format of retainKeys"));
         }
-        object.retain(at, |object, child| {
-            kept.iter().any(|key| key == object.key(child))
-        });
+        object.retain(at, |object, child| kept.contains(object.key(child)));
         Ok(())
     }
 
@@ -150,14 +161,15 @@ impl<'a> Merge<'a> {
         at: At,
         of: Option<TypeId>,
         from: At,
-    ) -> Result<Vec<&'a str>> {
+    ) -> Result<BTreeSet<&'a str>> {
         let patch = self.patch;
-        let mut done = Vec::new();
+        let mut done = BTreeSet::new();
+        let (fields, sent_fields) = (FieldIndex::new(object, at), FieldIndex::new(patch, from));
         for (directive, order) in patch.fields(from) {
             let Some(name) = directive.strip_prefix(ORDER) else {
                 continue;
             };
-            let (there, sent) = (object.get(at, name), patch.get(from, name));
+            let (there, sent) = (fields.get(object, name), sent_fields.get(patch, name));
             for (found, kind) in [
                 (go_kind(patch, order), patch.kind(order)),
                 there.map_or(("", Kind::Array), |there| {
@@ -177,7 +189,7 @@ impl<'a> Merge<'a> {
             let wanted: Vec<At> = patch.items(order).collect();
             if let Some(sent) = sent {
                 self.check_order(list, sent, order)?;
-                done.push(name);
+                done.insert(name);
             }
             let (there, before) = match (there, sent) {
                 (Some(there), Some(sent)) => {
@@ -192,13 +204,13 @@ impl<'a> Merge<'a> {
                 }
                 (Some(there), None) => (there, object.items(there).collect()),
                 (None, Some(sent)) => {
-                    let new = object.set(at, name, ());
+                    let new = object.append_field(at, name);
                     self.take(object, new, sent);
                     (new, Vec::new())
                 }
                 (None, None) => continue,
             };
-            self.reorder(object, there, list.key, &before, &wanted);
+            self.reorder(object, there, list.key, &before, &wanted)?;
         }
         Ok(done)
     }
@@ -211,7 +223,8 @@ impl<'a> Merge<'a> {
             .items(sent)
             .filter(|item| patch.field_str(*item, DIRECTIVE).as_deref() != Some("delete"));
         for item in kept {
-            if !wanted.any(|wanted| self.same(patch, item, wanted, list.key)) {
+            let key = identity(patch, item, list.key);
+            if key.is_none() || !wanted.any(|wanted| identity(patch, wanted, list.key) == key) {
                 return Err(untyped(format!(
                     "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
                     go_text(patch, sent),
@@ -239,29 +252,24 @@ impl<'a> Merge<'a> {
             .map(|item| object.kind(*item))
             .or(items.first().map(|item| patch.kind(*item)));
         if objects != Some(Kind::Object) {
-            let sent = |object: &Tree, there: At| {
-                items.iter().any(|item| object.equal(there, patch, *item))
-            };
             if deletes {
-                object.retain(at, |object, there| !sent(object, there));
+                let sent = self.positions(patch, items, None)?;
+                self.remove_items(object, at, None, |key| sent.contains_key(key))?;
                 return Ok(());
             }
+            let mut known = self.positions(object, &before, None)?;
             for item in items {
-                if !object
-                    .items(at)
-                    .any(|there| object.equal(there, patch, *item))
-                {
+                if identity(patch, *item, None).is_some_and(|key| known.insert(key, 0).is_none()) {
                     object.push_copy(at, patch, *item);
                 }
             }
-            self.reorder(object, at, None, &before, items);
-            return Ok(());
+            return self.reorder(object, at, None, &before, items);
         }
         let Some(key) = list.key else {
             return Err(untyped("cannot merge lists without merge key for slice"));
         };
         let mut replaces = false;
-        let mut plain = Vec::new();
+        let (mut plain, mut deleted) = (Vec::new(), BTreeSet::new());
         for item in items {
             let Some(directive) = patch.get(*item, DIRECTIVE) else {
                 plain.push(*item);
@@ -269,14 +277,8 @@ impl<'a> Merge<'a> {
             };
             match patch.str(directive).as_deref() {
                 Some("delete") => {
-                    let value = patch
-                        .get(*item, key)
-                        .ok_or_else(|| self.no_key(*item, key))?;
-                    object.retain(at, |object, there| {
-                        object
-                            .get(there, key)
-                            .is_none_or(|there| !object.equal(there, patch, value))
-                    });
+                    let value = identity(patch, *item, Some(key));
+                    deleted.insert(value.ok_or_else(|| self.no_key(*item, key))?);
                 }
                 Some("replace") => replaces = true,
                 Some("merge") => {
@@ -290,26 +292,70 @@ impl<'a> Merge<'a> {
         if replaces {
             object.clear(at);
         }
+        if !deleted.is_empty() {
+            self.remove_items(object, at, Some(key), |key| deleted.contains(key))?;
+        }
+        let mut current: Vec<At> = object.items(at).collect();
+        let mut positions = self.positions(object, &current, Some(key))?;
         for item in &plain {
-            let value = patch
-                .get(*item, key)
-                .ok_or_else(|| self.no_key(*item, key))?;
-            let there = object.items(at).find(|there| {
-                object
-                    .get(*there, key)
-                    .is_some_and(|there| object.equal(there, patch, value))
-            });
-            match there {
-                Some(there) => self.map(object, there, list.item, *item)?,
+            let value = identity(patch, *item, Some(key)).ok_or_else(|| self.no_key(*item, key))?;
+            match current.get(*positions.entry(value).or_insert(current.len())) {
+                Some(there) => self.map(object, *there, list.item, *item)?,
                 None => {
                     let new = object.push(at, ());
                     self.take(object, new, *item);
+                    current.push(new);
                 }
             }
         }
-        if !replaces {
-            self.reorder(object, at, Some(key), &before, &plain);
+        match replaces {
+            true => Ok(()),
+            false => self.reorder(object, at, Some(key), &before, &plain),
         }
+    }
+
+    /// [`identity`], counted against the budget.
+    fn identify(&self, tree: &Tree, item: At, key: Option<&str>) -> Result<Option<Vec<u8>>> {
+        let found = identity(tree, item, key);
+        let bytes = found.as_ref().map_or(0, Vec::len);
+        self.budget.spend(INDEX_STEPS + tree.len(item) + bytes)?;
+        Ok(found)
+    }
+
+    /// Returns the position of the first item with each identity.
+    fn positions(
+        &self,
+        tree: &Tree,
+        items: &[At],
+        key: Option<&str>,
+    ) -> Result<BTreeMap<Vec<u8>, usize>> {
+        let mut positions = BTreeMap::new();
+        for (position, item) in items.iter().enumerate() {
+            if let Some(identity) = self.identify(tree, *item, key)? {
+                positions.entry(identity).or_insert(position);
+            }
+        }
+        Ok(positions)
+    }
+
+    fn remove_items(
+        &self,
+        object: &mut Tree,
+        at: At,
+        key: Option<&str>,
+        is_deleted: impl Fn(&Vec<u8>) -> bool,
+    ) -> Result<()> {
+        let mut deleted = Vec::new();
+        for item in object.items(at) {
+            if self
+                .identify(object, item, key)?
+                .as_ref()
+                .is_some_and(&is_deleted)
+            {
+                deleted.push(item);
+            }
+        }
+        object.unlink_all(at, deleted);
         Ok(())
     }
 
@@ -336,25 +382,28 @@ impl<'a> Merge<'a> {
     }
 
     /// Puts the items that the patch speaks of in its order; the others keep theirs, and their place among them.
-    fn reorder(&self, object: &mut Tree, at: At, key: Option<&str>, before: &[At], wanted: &[At]) {
-        let position = |object: &Tree, item: At| {
-            wanted.iter().position(|wanted| match key {
-                Some(key) => match (object.get(item, key), self.patch.get(*wanted, key)) {
-                    (Some(a), Some(b)) => object.equal(a, self.patch, b),
-                    _ => false,
-                },
-                None => object.equal(item, self.patch, *wanted),
-            })
-        };
+    fn reorder(
+        &self,
+        object: &mut Tree,
+        at: At,
+        key: Option<&str>,
+        before: &[At],
+        wanted: &[At],
+    ) -> Result<()> {
+        let positions = self.positions(self.patch, wanted, key)?;
         let (mut sent, mut others) = (Vec::new(), Vec::new());
         for item in object.items(at) {
-            match position(object, item) {
-                Some(place) => sent.push((place, item)),
+            match self
+                .identify(object, item, key)?
+                .and_then(|key| positions.get(&key))
+            {
+                Some(place) => sent.push((*place, item)),
                 None => others.push(item),
             }
         }
         sent.sort_by_key(|(place, _)| *place);
-        let was = |item: At| before.iter().position(|before| *before == item);
+        let before: BTreeMap<At, usize> = before.iter().copied().zip(0..).collect();
+        let was = |item: At| before.get(&item);
         let (mut sent, mut others) = (
             sent.into_iter().map(|(_, item)| item).peekable(),
             others.into_iter().peekable(),
@@ -376,6 +425,7 @@ impl<'a> Merge<'a> {
             });
         }
         object.reorder(at, &order);
+        Ok(())
     }
 
     /// Takes a value that the object did not have, without what only a merge understands.
@@ -386,7 +436,7 @@ impl<'a> Merge<'a> {
                 object.replace(at, New::Object);
                 for (name, value) in patch.fields(from) {
                     if !name.starts_with('$') && !patch.is_null(value) {
-                        let child = object.set(at, name, ());
+                        let child = object.append_field(at, name);
                         self.take(object, child, value);
                     }
                 }
@@ -404,16 +454,6 @@ impl<'a> Merge<'a> {
         }
     }
 
-    fn same(&self, tree: &Tree, a: At, b: At, key: Option<&str>) -> bool {
-        match key {
-            Some(key) => match (tree.get(a, key), tree.get(b, key)) {
-                (Some(a), Some(b)) => tree.equal(a, tree, b),
-                _ => false,
-            },
-            None => tree.equal(a, tree, b),
-        }
-    }
-
     fn unknown_directive(&self, directive: At, map: At) -> Status {
         let (directive, map) = (go_text(self.patch, directive), go_text(self.patch, map));
         untyped(format!("unknown patch type: {directive} in map: {map}"))
@@ -425,6 +465,16 @@ impl<'a> Merge<'a> {
             "map: {item} does not contain declared merge key: {key}"
         ))
     }
+}
+
+/// Returns the text by which an item is known: that of its field `key`, or its own without a key.
+fn identity(tree: &Tree, item: At, key: Option<&str>) -> Option<Vec<u8>> {
+    let at = key.map_or(Some(item), |key| tree.get(item, key))?;
+    Some(match tree.f64(at) {
+        // 80.0 is the port 80
+        Some(number) if tree.i64(at).is_none() => number.to_string().into_bytes(),
+        _ => tree.bytes_at(at),
+    })
 }
 
 /// A refusal that upstream did not foresee, and so answers with 500 and no reason.

@@ -4,6 +4,7 @@ use super::Call;
 use crate::{
     cache::{self, Object},
     hooks,
+    limits::Attempts,
     server::{store_failed, store_key},
     status::{Result, Status},
 };
@@ -55,7 +56,9 @@ impl Call {
     ) -> Result<Committed> {
         let at = store_key(&self.resource, key);
         let value = new.map(|text| hooks::seal(&self.server, &self.resource, at.as_bytes(), text));
+        let mut attempts = Attempts::default();
         loop {
+            attempts.count()?;
             let term = self.term().await?;
             let mut txn = Txn::new().when(Compare::modified(at.clone(), Revision(expected)));
             if let Some(term) = &term {
@@ -63,7 +66,7 @@ impl Call {
             }
             txn = match &value {
                 Some(value) => {
-                    let lease = self.life().await;
+                    let lease = self.life().await?;
                     txn.then(Put::new(at.clone(), value.clone()).with_lease(lease))
                 }
                 None => txn.then(Delete::new(Keys::one(at.clone()))),
@@ -82,7 +85,9 @@ impl Call {
             let done = self.server.store.txn(txn).await.map_err(store_failed)?;
             if done.succeeded {
                 // so that whoever reads here next finds it
-                let _ = self.server.reached(done.revision.0).await;
+                if let Err(error) = self.server.reached(done.revision.0).await {
+                    tracing::warn!(key = at, %error, "a write is stored, but the cache lags behind");
+                }
                 return Ok(Committed::Done(done.revision.0));
             }
             let found = done.first_kv();
@@ -131,26 +136,24 @@ impl Call {
     }
 
     /// The store's lease that lets events end. Events of one minute share one.
-    async fn life(&self) -> LeaseId {
+    async fn life(&self) -> Result<LeaseId> {
         if self.resource != "/events" {
-            return LeaseId::NONE;
+            return Ok(LeaseId::NONE);
         }
         let Some(leases) = self.server.store.leases() else {
-            return LeaseId::NONE;
+            return Ok(LeaseId::NONE);
         };
         let now = self.server.env.now().0;
         if let Some((id, until)) = self.server.event_lease()
             && now < until
         {
-            return id;
+            return Ok(id);
         }
         let minute = Duration::from_secs(60);
-        match leases.grant(EVENT_LIFE + minute, None).await {
-            Ok(lease) => {
-                self.server.set_event_lease(lease.id, now + minute);
-                lease.id
-            }
-            Err(_) => LeaseId::NONE,
-        }
+        // without a lease the event would be kept for ever
+        let lease = leases.grant(EVENT_LIFE + minute, None).await;
+        let lease = lease.map_err(store_failed)?;
+        self.server.set_event_lease(lease.id, now + minute);
+        Ok(lease.id)
     }
 }

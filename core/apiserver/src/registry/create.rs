@@ -2,11 +2,12 @@
 
 use super::{Call, commit::Committed, options, prepare, service};
 use crate::{
-    cache::encode,
+    cache::{Object, encode, fill_required_times},
     hooks::{self, Operation},
     http::Answer,
+    limits::{self, Attempts, MAX_NAME_BYTES},
     server::key_of,
-    status::{Result, Status},
+    status::{FieldError, Result, Status},
     tree::{At, Tree},
 };
 use bytes::Bytes;
@@ -67,7 +68,9 @@ impl Call {
     }
 
     async fn insert_named(&self, new: Tree) -> Result<Tree> {
+        let mut attempts = Attempts::default();
         loop {
+            attempts.count()?;
             if let Some(done) = self.try_insert(new.clone()).await? {
                 return Ok(done);
             }
@@ -85,6 +88,9 @@ impl Call {
         prepare::create(self, &mut new)?;
         let write = self.write(Operation::Create, &name, None);
         self.refuse(&name, hooks::validate(&self.server, &write, &new))?;
+        fill_required_times(&self.resource, &mut new);
+        // before admission, which charges quotas
+        let text = self.encode_checked(&new, None).await?;
         hooks::admit(&self.server, &write, Some(&new)).await?;
         if !matches!(&*version, "" | "0") {
             let why = "resourceVersion should not be set on objects to be created";
@@ -98,7 +104,6 @@ impl Call {
                 None => Ok(Some(new)),
             };
         }
-        let text = self.encode(&new).await?;
         match self.commit(&key, 0, Some(text), &claims).await? {
             Committed::Done(revision) => {
                 new.set(metadata, "resourceVersion", &revision.to_string());
@@ -109,7 +114,7 @@ impl Call {
         }
     }
 
-    fn exists(&self, name: &str, old: &crate::cache::Object) -> Status {
+    fn exists(&self, name: &str, old: &Object) -> Status {
         let mut status = Status::already_exists(&self.kind.group, &self.kind.plural, name);
         let old = old.tree();
         if old.path(&["metadata", "deletionTimestamp"]).is_some() {
@@ -118,12 +123,21 @@ impl Call {
         status
     }
 
-    /// The text to store of an object in the version that was asked for.
-    pub(super) async fn encode(&self, tree: &Tree) -> Result<Bytes> {
-        if !tree.is_shallow() {
-            return Err(Status::bad_request("exceeded max depth"));
+    /// [`encode`](Self::encode) for a client's write, which must keep to the limits on objects.
+    pub(super) async fn encode_checked(&self, new: &Tree, old: Option<&Object>) -> Result<Bytes> {
+        if old.is_none() && new.text(new.root(), &["metadata", "name"]).len() > MAX_NAME_BYTES {
+            let error = FieldError::too_long("metadata.name", MAX_NAME_BYTES);
+            self.refuse("", vec![error])?;
         }
-        let text = if std::sync::Arc::ptr_eq(&self.kind, &self.stored) {
+        let text = self.encode(new).await?;
+        limits::check_stored(&text, old.map(|old| &old.stored()[..]))?;
+        Ok(text)
+    }
+
+    /// The text to store of an object in the version that was asked for. No limits apply, so that
+    /// every stored object can be marked for deletion.
+    pub(super) async fn encode(&self, tree: &Tree) -> Result<Bytes> {
+        let text = if std::sync::Arc::ptr_eq(&self.kind, &self.stored) || self.skips_conversion() {
             encode(tree)
         } else {
             let mut stored = tree.clone();
@@ -133,7 +147,7 @@ impl Call {
         text.ok_or_else(|| Status::internal("no metadata"))
     }
 
-    pub(super) fn refuse(&self, name: &str, errors: Vec<crate::status::FieldError>) -> Result<()> {
+    pub(super) fn refuse(&self, name: &str, errors: Vec<FieldError>) -> Result<()> {
         if errors.is_empty() {
             return Ok(());
         }

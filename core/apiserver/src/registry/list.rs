@@ -255,6 +255,8 @@ impl Call {
     pub(super) async fn list(self: &Arc<Self>) -> Result<Answer> {
         let options = self.list_options(false)?;
         let (source, revision) = self.source(&options).await?;
+        let account = self.server.flow.account(&self.request.identity);
+        account.room_to_send().await;
         if let (Source::View(all), 0, None, true) =
             (&source, options.limit, &options.next, self.sends_stored())
         {

@@ -7,6 +7,11 @@ use crate::{
 };
 use std::fmt;
 
+/// The most requirements of a label selector. Each is checked against every object.
+const MAX_LABEL_REQUIREMENTS: usize = 256;
+/// The most requirements of a field selector. Each may parse every object.
+const MAX_FIELD_REQUIREMENTS: usize = 64;
+
 /// Which objects are asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
@@ -19,6 +24,7 @@ pub struct Selector {
 struct Requirement {
     key: String,
     is: Is,
+    /// Sorted
     values: Vec<String>,
 }
 
@@ -38,10 +44,18 @@ impl Selector {
     /// # Errors
     /// 400
     pub fn parse(labels: &str, fields: &str) -> Result<Self, Status> {
-        Ok(Self {
-            labels: parse_labels(labels).map_err(Status::bad_request)?,
-            fields: parse_fields(fields).map_err(Status::bad_request)?,
-        })
+        let labels = parse_labels(labels).map_err(Status::bad_request)?;
+        let fields = parse_fields(fields).map_err(Status::bad_request)?;
+        for (name, count, limit) in [
+            ("labelSelector", labels.len(), MAX_LABEL_REQUIREMENTS),
+            ("fieldSelector", fields.len(), MAX_FIELD_REQUIREMENTS),
+        ] {
+            if count > limit {
+                let message = format!("{name} has {count} requirements, limit is {limit}");
+                return Err(Status::bad_request(message));
+            }
+        }
+        Ok(Self { labels, fields })
     }
 
     /// What a `LabelSelector` of an object says, or a plain map of labels. One without conditions selects everything.
@@ -67,6 +81,8 @@ impl Selector {
         for one in more.into_iter().flat_map(|m| tree.items(m)) {
             let values = tree.get(one, "values");
             let values = values.into_iter().flat_map(|v| tree.items(v));
+            let mut values: Vec<String> = values.map(|v| text(Some(v))).collect();
+            values.sort();
             labels.push(Requirement {
                 key: text(tree.get(one, "key")),
                 is: match &*text(tree.get(one, "operator")) {
@@ -75,7 +91,7 @@ impl Selector {
                     "Exists" => Is::There,
                     _ => Is::NotThere,
                 },
-                values: values.map(|v| text(Some(v))).collect(),
+                values,
             });
         }
         labels.sort_by(|a, b| a.key.cmp(&b.key));
@@ -153,7 +169,7 @@ impl fmt::Display for Selector {
 
 impl Requirement {
     fn matches(&self, value: Option<&str>) -> bool {
-        let listed = |v: &str| self.values.iter().any(|x| x == v);
+        let listed = |v: &str| self.values.binary_search_by(|x| x.as_str().cmp(v)).is_ok();
         let compared = |v: &str| {
             let (a, b) = (v.parse::<i64>().ok()?, self.values.first()?.parse().ok()?);
             Some(a.cmp(&b))

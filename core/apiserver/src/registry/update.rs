@@ -7,9 +7,10 @@ use super::{
     options, prepare, service,
 };
 use crate::{
-    cache::Object,
+    cache::{Object, fill_required_times},
     hooks::{self, Operation},
     http::Answer,
+    limits::Attempts,
     server::key_of,
     status::{FieldError, Result, Shown, Status},
     tree::Tree,
@@ -42,7 +43,8 @@ pub(super) struct Updated {
 }
 
 enum Next {
-    Write(Tree, Claims),
+    /// The object, and its text to store
+    Write(Tree, Bytes, Claims),
     /// Nothing differs
     Keep(Tree),
     /// Its last finalizer went, and it was to be deleted
@@ -143,8 +145,9 @@ impl Call {
             .collection(&self.resource)
             .get_key(&key)
             .map(|o| (**o).clone());
-        let mut current = false;
+        let (mut current, mut attempts) = (false, Attempts::default());
         loop {
+            attempts.count()?;
             let revision = old.as_ref().map_or(0, Object::revision);
             let tree = match &old {
                 Some(old) => Some(self.tree(old).await?),
@@ -163,15 +166,15 @@ impl Call {
                     continue;
                 }
             }
-            let (mut new, claims, deleted) = match next? {
+            let (mut new, text, claims) = match next? {
                 Next::Keep(object) => {
                     let created = false;
                     return Ok(Updated { object, created });
                 }
-                Next::Write(new, claims) => (new, claims, false),
+                Next::Write(new, text, claims) => (new, Some(text), claims),
                 Next::Delete(new) => {
                     let claims = service::release(self, &new);
-                    (new, claims, true)
+                    (new, None, claims)
                 }
             };
             let created = old.is_none();
@@ -181,10 +184,7 @@ impl Call {
                     created,
                 });
             }
-            let text = match deleted {
-                true => None,
-                false => Some(self.encode(&new).await?),
-            };
+            let deleted = text.is_none();
             match self.commit(&key, revision, text, &claims).await? {
                 Committed::Done(done) => {
                     if !deleted {
@@ -259,16 +259,21 @@ impl Call {
         let claims = service::claim(self, &mut new, Some(old))?;
         prepare::update(self, &mut new, old)?;
         self.refuse(name, hooks::validate(&self.server, &write, &new))?;
+        fill_required_times(&self.resource, &mut new);
         prepare::ignore_times(&mut new, old);
+        // before admission, which charges quotas
+        let text = match prepare::is_finished(self, &new, old) {
+            true => None,
+            false => Some(self.encode_checked(&new, Some(object)).await?),
+        };
         hooks::admit(&self.server, &write, Some(&new)).await?;
-        if prepare::is_finished(self, &new, old) {
+        let Some(text) = text else {
             return Ok(Next::Delete(new));
-        }
-        let text = self.encode(&new).await?;
+        };
         if text == *object.stored() || new.equal(new.root(), old, old.root()) {
             return Ok(Next::Keep(new));
         }
-        Ok(Next::Write(new, claims))
+        Ok(Next::Write(new, text, claims))
     }
 
     /// An object made by PUT or apply.
@@ -291,8 +296,10 @@ impl Call {
         let claims = service::claim(self, &mut new, None)?;
         prepare::create(self, &mut new)?;
         self.refuse(name, hooks::validate(&self.server, &write, &new))?;
+        fill_required_times(&self.resource, &mut new);
+        let text = self.encode_checked(&new, None).await?;
         hooks::admit(&self.server, &write, Some(&new)).await?;
-        Ok(Next::Write(new, claims))
+        Ok(Next::Write(new, text, claims))
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     cache::{Change, Collection, Lagged, Object, Scope, Watcher},
     hooks,
     http::{
-        Answer, Body, Media, Shape,
+        Answer, Body, Charge, Media, Shape,
         websocket::{self, Handshake},
     },
     status::{Result, Status},
@@ -38,6 +38,8 @@ struct Watch {
     /// Changes up to here are not wanted.
     since: u64,
     redefinition: Option<Redefinition>,
+    /// Counts the watch among its user's streams.
+    _slot: Charge,
 }
 
 enum Phase {
@@ -57,6 +59,8 @@ impl Call {
         let handshake = websocket::is_requested(headers)
             .then(|| Handshake::new(headers, self.upgrade.clone(), protocol))
             .transpose()?;
+        let account = self.server.flow.account(&self.request.identity);
+        let slot = account.open_stream()?;
         let scope = self.scope(&options.selector);
         let env = &self.server.env;
         let life = options.timeout.unwrap_or_else(|| {
@@ -96,6 +100,7 @@ impl Call {
             columns_sent: false,
             since,
             redefinition,
+            _slot: slot,
         };
         let pieces = stream::unfold(watch, |mut watch| async {
             let piece = watch.next().await?;
@@ -103,6 +108,7 @@ impl Call {
         });
         let media = self.format.media;
         if let Some(handshake) = handshake {
+            let pieces = account.metered(pieces);
             let messages =
                 pieces.flat_map(move |piece| stream::iter(events::messages(media, &piece)));
             return Ok(handshake.send(env, self.closing.clone(), messages));

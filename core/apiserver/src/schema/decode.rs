@@ -9,7 +9,8 @@ use base64::engine::general_purpose::{PAD, STANDARD};
 use base64::{Engine, alphabet};
 
 use super::{Field, Schema, Shape, TypeId, quantity, time};
-use crate::tree::{At, Kind as Form, Tree};
+use crate::limits::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
+use crate::tree::{At, Kind as Form, New, Tree};
 
 /// Makes `tree` what a server of typed structs would keep, and gives the problems that strict validation refuses and
 /// lenient validation warns of, such as `unknown field "spec.x"`.
@@ -36,13 +37,8 @@ pub fn decode_at(
         .iter()
         .map(|path| format!("duplicate field \"{path}\""));
     let offsets = tree.duplicate_offsets().iter().copied();
-    let mut walk = Walk {
-        schema,
-        words: Words::Json,
-        problems: offsets.zip(duplicates).collect(),
-        path: Vec::new(),
-        unknown: Vec::new(),
-    };
+    let mut walk = Walk::new(schema, Words::Json, tree);
+    walk.problems.extend(offsets.zip(duplicates));
     walk.value(tree, at, of, None)?;
     if !tree.duplicates().is_empty() {
         // Go's decoder reports both kinds in the order of the text
@@ -58,16 +54,19 @@ pub(crate) fn decode_in(
     root: TypeId,
     tree: &mut Tree,
 ) -> Result<Vec<String>, String> {
-    let mut walk = Walk {
-        schema,
-        words,
-        problems: Vec::new(),
-        path: Vec::new(),
-        unknown: Vec::new(),
-    };
+    let mut walk = Walk::new(schema, words, tree);
     let at = tree.root();
     walk.value(tree, at, root, None)?;
     Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
+}
+
+/// Returns the decoded object without the fields that have a wrong type; none if there are none.
+pub(crate) fn drop_mistyped(schema: &Schema, root: TypeId, tree: &Tree) -> Option<Tree> {
+    let mut walk = Walk::new(schema, Words::Json, tree);
+    walk.dropped = Some(0);
+    let (mut decoded, at) = (tree.clone(), tree.root());
+    let done = walk.value(&mut decoded, at, root, None);
+    (done.is_ok() && walk.dropped > Some(0)).then_some(decoded)
 }
 
 /// In whose words a wrong type is refused.
@@ -88,7 +87,7 @@ pub(crate) fn zero(schema: &Schema, tree: &mut Tree, at: At, of: TypeId) {
         Shape::Quantity { .. } => tree.replace(at, "0"),
         Shape::Duration => tree.replace(at, "0s"),
         Shape::Struct { .. } => {
-            tree.replace(at, crate::tree::New::Object);
+            tree.replace(at, New::Object);
             for field in schema.fields(of).iter().filter(|field| field.always) {
                 zero_field(schema, tree, at, field);
             }
@@ -112,6 +111,10 @@ struct Walk<'a> {
     path: Vec<Step<'a>>,
     /// Fields to be removed, kept for its memory.
     unknown: Vec<At>,
+    /// Fields that are always written may grow the tree up to this many nodes.
+    max_nodes: usize,
+    /// If set, fields of a wrong type are removed and counted instead of being an error.
+    dropped: Option<usize>,
 }
 
 #[derive(Clone, Copy)]
@@ -123,6 +126,18 @@ enum Step<'a> {
 }
 
 impl<'a> Walk<'a> {
+    fn new(schema: &'a Schema, words: Words, tree: &Tree) -> Self {
+        Self {
+            schema,
+            words,
+            problems: Vec::new(),
+            path: Vec::new(),
+            unknown: Vec::new(),
+            max_nodes: tree.node_count() + MAX_VALUES,
+            dropped: None,
+        }
+    }
+
     /// Checks one value and brings it to its normal form. `null` becomes the type's zero.
     fn value(
         &mut self,
@@ -131,17 +146,30 @@ impl<'a> Walk<'a> {
         of: TypeId,
         field: Option<&'a Field>,
     ) -> Result<(), String> {
+        if tree.node_count() > self.max_nodes {
+            return Err(format!(
+                "too many JSON values with the required fields, limit is {MAX_VALUES}"
+            ));
+        }
         let form = tree.kind(at);
         if form == Form::Null {
-            if field.is_none_or(|field| !field.pointer) {
-                zero(self.schema, tree, at, of);
+            // Go keeps a nil member of a map or list, which typed Rust clients cannot decode
+            match (field, self.schema.shape(of)) {
+                (Some(field), _) if field.pointer => {}
+                (None, Shape::Bytes) => tree.replace(at, ""),
+                (None, Shape::List { .. }) => tree.replace(at, New::Array),
+                (None, Shape::Any) if self.is_union(of) => tree.replace(at, New::Object),
+                _ => zero(self.schema, tree, at, of),
             }
             return Ok(());
         }
         match (self.schema.shape(of), form) {
-            (Shape::String, Form::String)
-            | (Shape::Bool, Form::Bool)
-            | (Shape::Double, Form::Number) => Ok(()),
+            (Shape::String, Form::String) | (Shape::Bool, Form::Bool) => Ok(()),
+            (Shape::Double, Form::Number) => match tree.f64(at).is_some_and(f64::is_finite) {
+                true => Ok(()),
+                false => Err(self.mismatch(&number(tree, at), of)),
+            },
+            (Shape::Any, _) if self.is_union(of) => self.union(tree, at, of),
             (Shape::Any | Shape::Raw, _) => Ok(()),
             (Shape::Int32, Form::Number) => match tree.i64(at) {
                 Some(n) if i32::try_from(n).is_ok() => Ok(()),
@@ -215,9 +243,6 @@ impl<'a> Walk<'a> {
             (Shape::Map { value, .. }, Form::Object) => {
                 let mut next = tree.first(at);
                 while let Some(child) = next {
-                    if tree.is_null(child) && *self.schema.shape(*value) == Shape::Bytes {
-                        tree.replace(child, "");
-                    }
                     self.path.push(Step::Key(child));
                     self.value(tree, child, *value, None)?;
                     self.path.pop();
@@ -240,6 +265,40 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Whether a type is one of `JSONSchemaPropsOr{Array,Bool,StringArray}`.
+    fn is_union(&self, of: TypeId) -> bool {
+        self.schema.get(of).name.contains(".JSONSchemaPropsOr")
+    }
+
+    /// Checks a schema inside a schema, or the alternative that its field allows.
+    fn union(&mut self, tree: &mut Tree, at: At, of: TypeId) -> Result<(), String> {
+        let enclosing = self.path.iter().rev().find_map(|step| match step {
+            Step::Field(_, parent) => Some(*parent),
+            _ => None,
+        });
+        let Some(props) = enclosing else {
+            return Ok(());
+        };
+        let alternative = self.schema.get(of).name.rsplit("PropsOr").next();
+        let items: Vec<At> = tree.items(at).collect();
+        let reported = self.problems.len();
+        match (tree.kind(at), alternative.unwrap_or_default()) {
+            (Form::Object, _) => self.object(tree, at, props)?,
+            (Form::Bool, "Bool") => {}
+            (_, "Bool") => return Err("boolean or JSON schema expected".to_owned()),
+            (Form::Array, "Array") => {
+                for item in items {
+                    self.value(tree, item, props, None)?;
+                }
+            }
+            (Form::Array, _) if items.iter().all(|item| tree.kind(*item) == Form::String) => {}
+            (form, _) => return Err(self.mismatch(word(form), of)),
+        }
+        // Go decodes these types on their own, which is never strict
+        self.problems.truncate(reported);
+        Ok(())
+    }
+
     fn object(&mut self, tree: &mut Tree, at: At, of: TypeId) -> Result<(), String> {
         let schema = self.schema;
         let kept = self.unknown.len();
@@ -247,16 +306,25 @@ impl<'a> Walk<'a> {
         while let Some(child) = next {
             next = tree.next(child);
             let Some(field) = schema.field_hashed(of, tree.key_hash(child), tree.key(child)) else {
-                self.path.push(Step::Key(child));
-                let problem = format!("unknown field \"{}\"", self.path_text(tree));
-                self.problems.push((tree.key_place(child).0, problem));
-                self.path.pop();
+                if self.problems.len() < MAX_PROBLEMS {
+                    self.path.push(Step::Key(child));
+                    let problem = format!("unknown field \"{}\"", self.path_text(tree));
+                    self.problems.push((tree.key_place(child).0, problem));
+                    self.path.pop();
+                }
                 self.unknown.push(child);
                 continue;
             };
+            let (level, pending) = (self.path.len(), self.unknown.len());
             self.path.push(Step::Field(field, of));
-            self.value(tree, child, field.of, Some(field))?;
-            self.path.pop();
+            let checked = self.value(tree, child, field.of, Some(field));
+            self.path.truncate(level);
+            if let Err(error) = checked {
+                *self.dropped.as_mut().ok_or(error)? += 1;
+                self.unknown.truncate(pending);
+                self.unknown.push(child);
+                continue;
+            }
             let gone = if field.pointer {
                 tree.is_null(child)
             } else {
@@ -347,7 +415,7 @@ impl<'a> Walk<'a> {
             }
             text.push_str(name);
         }
-        text
+        limits::abridged(&text, MAX_PATH_BYTES).into_owned()
     }
 }
 

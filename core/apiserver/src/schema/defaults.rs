@@ -1,6 +1,7 @@
 //! Filling in what an object left out.
 
 use super::{Name, Schema, Shape, TypeId};
+use crate::limits::MAX_OBJECT_BYTES;
 use crate::tree::{At, Kind as Form, Tree};
 
 /// One value that is filled in, for built-in and custom kinds alike.
@@ -39,15 +40,17 @@ pub(crate) enum Value {
 }
 
 /// Fills in what the object left out, from the outside in.
+///
+/// A default is copied into every item of a list. This stops once the defaults alone are larger
+/// than an object may be, so that the object is rejected for its size.
 pub fn fill(schema: &Schema, root: TypeId, tree: &mut Tree) {
-    let at = tree.root();
-    fill_at(schema, root, tree, at);
+    let (at, max_added) = (tree.root(), tree.added_bytes() + 2 * MAX_OBJECT_BYTES);
+    fill_at(schema, root, tree, at, max_added);
 }
 
-/// [`fill`] for a part of an object.
-pub(crate) fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At) {
+fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At, max_added: usize) {
     let kind = schema.get(of);
-    if !kind.filled {
+    if !kind.filled || tree.added_bytes() > max_added {
         return;
     }
     match (&kind.shape, tree.kind(at)) {
@@ -59,9 +62,9 @@ pub(crate) fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At) {
             while let Some(child) = next {
                 if let Some(field) = schema.field_hashed(of, tree.key_hash(child), tree.key(child))
                 {
-                    fill_at(schema, field.of, tree, child);
+                    fill_at(schema, field.of, tree, child, max_added);
                 } else if let Some(value) = schema.additional(of) {
-                    fill_at(schema, value, tree, child);
+                    fill_at(schema, value, tree, child, max_added);
                 }
                 next = tree.next(child);
             }
@@ -70,7 +73,7 @@ pub(crate) fn fill_at(schema: &Schema, of: TypeId, tree: &mut Tree, at: At) {
         | (Shape::List { item: inner, .. }, Form::Array) => {
             let mut next = tree.first(at);
             while let Some(child) = next {
-                fill_at(schema, *inner, tree, child);
+                fill_at(schema, *inner, tree, child, max_added);
                 next = tree.next(child);
             }
         }

@@ -22,7 +22,9 @@ pub(crate) mod quantity;
 pub(crate) mod time;
 
 pub use arena::Builder;
-pub(crate) use decode::{Words, decode_base64, decode_in, normal_base64, word, zero};
+pub(crate) use decode::{
+    Words, decode_base64, decode_in, drop_mistyped, normal_base64, word, zero,
+};
 pub use decode::{decode, decode_at};
 pub use defaults::fill;
 pub(crate) use defaults::{Condition, Rule, Value};

@@ -6,6 +6,8 @@ pub(crate) const FORMAT: &str =
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
 const NUMERIC: &str = "unable to parse numeric part of quantity";
 const SUFFIX: &str = "unable to parse quantity's suffix";
+/// The largest power of ten in a quantity. Readers with exact arithmetic would compute every digit.
+const MAX_EXPONENT: i64 = 1000;
 
 /// An amount: `value` times ten to the power of `scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,19 +100,27 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
         .unwrap_or(&digits)
         .parse()
         .map_err(|_| NUMERIC.to_owned())?;
-    let lost = digits.len().saturating_sub(30) as i32;
+    let lost = digits.len().saturating_sub(30) as i64;
+    let scale = i64::from(scale) - fraction.len() as i64 + lost;
+    if scale > MAX_EXPONENT {
+        return Err(format!(
+            "quantity's exponent is too large, limit is {MAX_EXPONENT}"
+        ));
+    }
     let mut quantity = Quantity {
         value,
-        scale: scale - fraction.len() as i32 + lost,
+        // all that is smaller is rounded up to the same amount
+        scale: scale.max(-MAX_EXPONENT) as i32,
         style,
     };
     if binary > 0 {
         quantity.value = quantity.value.saturating_mul(1 << binary);
     }
+    let is_exact = quantity.scale >= -9;
     quantity.round_up(-9);
     let max = i128::from(i64::MAX);
-    if style == Style::Binary && quantity.scale == 0 && quantity.value > max {
-        quantity.value = max;
+    if style == Style::Binary && quantity.nano() > max * 1_000_000_000 {
+        (quantity.value, quantity.scale) = (max, 0);
     }
     let canonical = match style {
         Style::Binary => fraction.is_empty() && value & 7 != 0,
@@ -121,7 +131,7 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
     }
     Ok((
         quantity,
-        text == "0" || canonical && digits.len() <= 18 && quantity.scale >= -9,
+        text == "0" || canonical && digits.len() <= 18 && is_exact,
     ))
 }
 

@@ -54,20 +54,29 @@ pub(crate) fn normal(text: &str, micro: bool) -> Result<Option<String>, String> 
     } else {
         rest
     };
-    if zone == "Z" && (digits == if micro { 6 } else { 0 }) && text.parse::<Timestamp>().is_ok() {
+    // Go cannot read a leap second, which is rewritten as second 59 below
+    let is_normal = zone == "Z" && (digits == if micro { 6 } else { 0 }) && &text[17..19] != "60";
+    if is_normal && text.parse::<Timestamp>().is_ok() {
         return Ok(None);
     }
     let offset = zone.len() == 6 && zone.starts_with(['+', '-']) && zone.as_bytes()[3] == b':';
     if zone != "Z" && !offset {
         return fail(zone, "Z07:00");
     }
-    match text.parse::<Timestamp>() {
-        Ok(time) => Ok(Some(if micro {
-            format!("{time:.6}")
-        } else {
-            write(time)
-        })),
-        Err(_) => Err(format!("parsing time {text:?}: day out of range")),
+    let out_of_range = || {
+        format!(
+            "parsing time {text:?}: out of range, limits are the year 0 and 9999-12-30T22:00:00Z"
+        )
+    };
+    let normal = match text.parse::<Timestamp>() {
+        Ok(time) if micro => format!("{time:.6}"),
+        Ok(time) => write(time),
+        Err(_) if text.starts_with("9999-12-3") => return Err(out_of_range()),
+        Err(_) => return Err(format!("parsing time {text:?}: day out of range")),
+    };
+    match normal.starts_with('-') {
+        true => Err(out_of_range()),
+        false => Ok(Some(normal)),
     }
 }
 
@@ -94,41 +103,7 @@ pub(crate) fn from_nanos(nanos: i64) -> String {
 
 /// Reads a length of time as Go writes it.
 pub(crate) fn duration(text: &str) -> Result<SignedDuration, String> {
-    let invalid = || format!("time: invalid duration {text:?}");
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    if rest == "0" {
-        return Ok(SignedDuration::ZERO);
-    }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    let mut nanos = 0f64;
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| c != '.' && !c.is_ascii_digit())
-            .unwrap_or(rest.len());
-        let unit_end = rest[digits..]
-            .find(|c: char| c == '.' || c.is_ascii_digit())
-            .map_or(rest.len(), |i| i + digits);
-        let amount: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        let unit = match &rest[digits..unit_end] {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            "" => return Err(format!("time: missing unit in duration {text:?}")),
-            other => return Err(format!("time: unknown unit {other:?} in duration {text:?}")),
-        };
-        nanos += amount * unit;
-        rest = &rest[unit_end..];
-    }
-    let total = SignedDuration::from_nanos(nanos as i64);
-    Ok(if negative { -total } else { total })
+    luthier_apimachinery::duration::parse(text).map_err(|error| error.to_string())
 }
 
 fn write_duration(total: SignedDuration) -> String {

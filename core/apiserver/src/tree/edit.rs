@@ -234,15 +234,24 @@ impl Tree {
         }
     }
 
+    /// Gives a node the value of a number in JSON's syntax.
+    pub(super) fn set_number(&mut self, at: At, text: &str) {
+        let (form, a, b) = self.append(Form::Number, text.as_bytes());
+        self.nodes[at.0 as usize].set_form(form, a, b);
+    }
+
     fn field(&mut self, at: At, name: &str) -> At {
+        let found = self.get(at, name);
+        found.unwrap_or_else(|| self.append_field(at, name))
+    }
+
+    /// Appends a field with the value `null`. The object must not have one of that name.
+    pub(crate) fn append_field(&mut self, at: At, name: &str) -> At {
         assert_eq!(
             self.node(at).form(),
             Form::Object,
             "only objects have fields"
         );
-        if let Some(child) = self.get(at, name) {
-            return child;
-        }
         let mut node = Node::new(Form::Null, 0, 0);
         self.name(&mut node, name);
         let child = self.add(node);
@@ -257,7 +266,7 @@ impl Tree {
         node.hash = hash(name.as_bytes());
     }
 
-    fn append(&mut self, form: Form, text: &[u8]) -> (Form, u32, u32) {
+    pub(super) fn append(&mut self, form: Form, text: &[u8]) -> (Form, u32, u32) {
         let start = self.text.len() + self.added.len();
         self.added.extend_from_slice(text);
         (form, start as u32, text.len() as u32)

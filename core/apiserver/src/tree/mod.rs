@@ -15,11 +15,14 @@
 //! ```
 //!
 //! # Invariants
-//! - Keys are kept unescaped, strings as they were written; both are valid UTF-8.
-//! - No object has two fields of one name: the last one wins, the path is reported by [`Tree::duplicates`].
+//! - Keys are kept unescaped, and strings with only the escapes that JSON requires, so equal strings
+//!   have equal bytes. Lone surrogates and invalid UTF-8 become U+FFFD, as in Go.
+//! - No object has two fields of one name: the last one wins, the first 100 paths are reported by [`Tree::duplicates`].
 //! - `metadata.managedFields[*].fieldsV1` is one node of [`Kind::Raw`]: its text is checked and kept, not taken apart.
 
 mod edit;
+mod index;
+mod measure;
 mod parse;
 mod text;
 mod write;
@@ -27,6 +30,10 @@ mod write;
 pub use edit::New;
 pub use parse::{MAX_DEPTH, SyntaxError};
 pub use text::{hash, quote};
+
+pub(crate) use index::FieldIndex;
+pub(crate) use measure::Measure;
+pub(crate) use text::unescape;
 
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -40,6 +47,19 @@ pub struct Tree {
     nodes: Vec<Node>,
     duplicates: Vec<String>,
     duplicate_offsets: Vec<u32>,
+    source: Source,
+}
+
+/// What the parser noticed about the text of a document.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Source {
+    /// Writing the tree gives other bytes: the text has white space, needless escapes, invalid
+    /// UTF-8 or duplicate keys
+    pub(crate) irregular: bool,
+    /// Levels of nesting, `fieldsV1` included
+    pub(crate) depth: usize,
+    /// A number does not fit an `f64`
+    pub(crate) number_out_of_range: bool,
 }
 
 /// The address of a node in its [`Tree`].
@@ -146,7 +166,18 @@ impl Tree {
     /// # Errors
     /// [`SyntaxError`], in the words of Go's `encoding/json`.
     pub fn parse(text: Bytes) -> Result<Self, SyntaxError> {
-        parse::document(text)
+        parse::document(text, MAX_DEPTH)
+    }
+
+    /// Parses a stored object, or a response made of such. Earlier releases stored objects that
+    /// are deeper than [`MAX_DEPTH`].
+    pub(crate) fn parse_stored(text: Bytes) -> Result<Self, SyntaxError> {
+        parse::document(text, parse::MAX_STORED_DEPTH)
+    }
+
+    /// What the parser noticed; edits do not change it.
+    pub(crate) fn source(&self) -> Source {
+        self.source
     }
 
     /// A new document: `{}`.
@@ -157,6 +188,7 @@ impl Tree {
             nodes: vec![Node::new(Form::Object, NONE, NONE)],
             duplicates: Vec::new(),
             duplicate_offsets: Vec::new(),
+            source: Source::default(),
         }
     }
 
@@ -347,11 +379,6 @@ impl Tree {
                 }
                 a.is_none() && b.is_none()
             }
-            (Form::Plain | Form::Escaped, Form::Plain | Form::Escaped) => {
-                self.span(n.a, n.b) == other.span(m.a, m.b)
-                    || (n.form() == Form::Escaped || m.form() == Form::Escaped)
-                        && self.str(at) == other.str(there)
-            }
             (Form::Number, Form::Number) => {
                 self.span(n.a, n.b) == other.span(m.a, m.b)
                     || match (self.i64(at), other.i64(there)) {
@@ -359,7 +386,9 @@ impl Tree {
                         _ => self.f64(at) == other.f64(there),
                     }
             }
-            (Form::Raw, Form::Raw) => self.span(n.a, n.b) == other.span(m.a, m.b),
+            (Form::Plain, Form::Plain)
+            | (Form::Escaped, Form::Escaped)
+            | (Form::Raw, Form::Raw) => self.span(n.a, n.b) == other.span(m.a, m.b),
             (Form::Raw, Form::Object) | (Form::Object, Form::Raw) => {
                 let parsed = |t: &Self, at| Self::parse(t.bytes_at(at).into());
                 match (parsed(self, at), parsed(other, there)) {
@@ -391,11 +420,14 @@ impl Tree {
 
     fn equal_objects(&self, at: At, other: &Self, there: At) -> bool {
         let (mut a, mut b, mut ours) = (self.first(at), other.first(there), 0);
+        let mut index = None;
         while let Some(x) = a {
             // mostly both sides have one order, and the field is the next one
             let y = match b.filter(|y| self.same_key(x, other, *y)) {
                 Some(y) => Some(y),
-                None => other.find(there, self.key_hash(x), self.key(x).as_bytes()),
+                None => index
+                    .get_or_insert_with(|| FieldIndex::new(other, there))
+                    .get(other, self.key(x)),
             };
             match y {
                 Some(y) if self.equal(x, other, y) => b = other.next(y),

@@ -1,11 +1,14 @@
 //! From text to nodes, in one pass and without recursion.
 
-use super::{Form, NONE, Node, Tree, hash, text};
+use super::{At, Form, NONE, Node, Source, Tree, hash, measure, text};
+use crate::limits::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use bytes::Bytes;
-use std::fmt;
+use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// How deep arrays and objects may nest.
 pub const MAX_DEPTH: usize = 500;
+/// Earlier releases stored up to [`MAX_DEPTH`] levels, and as many again inside `fieldsV1`.
+pub(super) const MAX_STORED_DEPTH: usize = 2 * MAX_DEPTH + 24;
 
 /// Text that is not JSON, said in the words of Go's `encoding/json`, which clients know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,39 +28,42 @@ impl fmt::Display for SyntaxError {
 
 impl std::error::Error for SyntaxError {}
 
-pub(super) fn document(text: Bytes) -> Result<Tree, SyntaxError> {
-    let text = match std::str::from_utf8(&text) {
-        Ok(_) => text,
-        Err(_) => String::from_utf8_lossy(&text).into_owned().into(),
+pub(super) fn document(text: Bytes, max_depth: usize) -> Result<Tree, SyntaxError> {
+    let (text, replaced) = match text::to_utf8(&text) {
+        Cow::Borrowed(_) => (text, false),
+        Cow::Owned(valid) => (valid.into(), true),
     };
     let mut tree = Tree {
         added: Vec::new(),
         nodes: Vec::with_capacity(text.len() / 20 + 4),
         duplicates: Vec::new(),
         duplicate_offsets: Vec::new(),
-        text: Bytes::new(),
+        source: Source::default(),
+        text: text.clone(),
     };
-    let mut parser = Parser::new(&text, 0, text.len(), &mut tree);
+    let mut parser = Parser::new(&text, 0, max_depth, &mut tree);
     parser.run()?;
-    tree.text = text;
+    tree.source = Source {
+        irregular: replaced || parser.irregularities > 0,
+        ..parser.source
+    };
     Ok(tree)
 }
 
 /// Adds the nodes of `json` to the tree, linked to nothing, and gives the first one.
-pub(super) fn fragment(tree: &mut Tree, json: &[u8]) -> Result<super::At, SyntaxError> {
-    let json = String::from_utf8_lossy(json);
-    let base = tree.text.len() + tree.added.len();
-    tree.added.extend_from_slice(json.as_bytes());
+pub(super) fn fragment(tree: &mut Tree, json: &[u8]) -> Result<At, SyntaxError> {
+    let json = text::to_utf8(json);
     let (nodes, added) = (tree.nodes.len(), tree.added.len());
-    let text_len = tree.text.len();
-    let mut parser = Parser::new(json.as_bytes(), base, text_len, tree);
+    let base = tree.text.len() + added;
+    tree.added.extend_from_slice(json.as_bytes());
+    let mut parser = Parser::new(json.as_bytes(), base, MAX_DEPTH, tree);
     parser.fragment = true;
     let done = parser.run();
     if done.is_err() {
         tree.nodes.truncate(nodes);
-        tree.added.truncate(added - json.len());
+        tree.added.truncate(added);
     }
-    done.map(|()| super::At(nodes as u32))
+    done.map(|()| At(nodes as u32))
 }
 
 struct Parser<'a> {
@@ -65,15 +71,16 @@ struct Parser<'a> {
     i: usize,
     /// Address of `s` in the tree.
     base: usize,
-    /// Address of the first byte of `added`.
-    text_len: usize,
+    max_depth: usize,
     tree: &'a mut Tree,
     open: Vec<Open>,
     /// Hashes of the names in all open objects.
     hashes: Vec<u32>,
     fragment: bool,
-    spaces: usize,
-    /// The object that will be kept as text: node, start, `spaces` seen before it.
+    /// Counts the places where the text is not what the tree would write.
+    irregularities: usize,
+    source: Source,
+    /// The object that will be kept as text: node, start, `irregularities` before it.
     raw: Option<(u32, usize, usize)>,
 }
 
@@ -95,17 +102,18 @@ const FIELDS_V1: u32 = hash(b"fieldsV1");
 const MANAGED_FIELDS: u32 = hash(b"managedFields");
 
 impl<'a> Parser<'a> {
-    fn new(s: &'a [u8], base: usize, text_len: usize, tree: &'a mut Tree) -> Self {
+    fn new(s: &'a [u8], base: usize, max_depth: usize, tree: &'a mut Tree) -> Self {
         Self {
             s,
             i: 0,
             base,
-            text_len,
+            max_depth,
             tree,
             open: Vec::with_capacity(8),
             hashes: Vec::with_capacity(32),
             fragment: false,
-            spaces: 0,
+            irregularities: 0,
+            source: Source::default(),
             raw: None,
         }
     }
@@ -159,23 +167,16 @@ impl<'a> Parser<'a> {
         };
         let start = self.i;
         let (form, a, b) = match first {
-            b'"' => {
-                let escaped = self.string()?;
-                let form = if escaped { Form::Escaped } else { Form::Plain };
-                (form, start + 1, self.i - start - 2)
-            }
+            b'"' => self.string_value()?,
             b'{' => (Form::Object, 0, 0),
             b'[' => (Form::Array, 0, 0),
-            b'-' | b'0'..=b'9' => {
-                self.number()?;
-                (Form::Number, start, self.i - start)
-            }
-            b't' => (self.literal("true", Form::True)?, start, 4),
-            b'f' => (self.literal("false", Form::False)?, start, 5),
+            b'-' | b'0'..=b'9' => self.number_value()?,
+            b't' => (self.literal("true", Form::True)?, self.address(start), 4),
+            b'f' => (self.literal("false", Form::False)?, self.address(start), 5),
             b'n' => (self.literal("null", Form::Null)?, 0, 0),
             _ => return self.unexpected("looking for beginning of value"),
         };
-        let mut node = Node::new(form, (self.base + a) as u32, b as u32);
+        let mut node = Node::new(form, a, b);
         node.key = key.start;
         node.shape |= key.len;
         node.hash = key.hash;
@@ -192,11 +193,12 @@ impl<'a> Parser<'a> {
         }
         (node.a, node.b) = (NONE, NONE);
         self.tree.nodes.push(node);
-        if self.open.len() >= MAX_DEPTH {
+        if self.open.len() >= self.max_depth {
             return self.fail("exceeded max depth");
         }
+        self.source.depth = self.source.depth.max(self.open.len() + 1);
         if self.raw.is_none() && form == Form::Object && self.is_fields(key) {
-            self.raw = Some((id, start, self.spaces));
+            self.raw = Some((id, start, self.irregularities));
         }
         self.open.push(Open {
             node: id,
@@ -213,6 +215,40 @@ impl<'a> Parser<'a> {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    fn address(&self, offset: usize) -> u32 {
+        (self.base + offset) as u32
+    }
+
+    /// Reads a string, and rewrites it if its escapes are not the canonical ones.
+    fn string_value(&mut self) -> Result<(Form, u32, u32), SyntaxError> {
+        let (start, before) = (self.i + 1, self.irregularities);
+        let escaped = self.string()?;
+        let written = &self.s[start..self.i - 1];
+        if self.irregularities == before {
+            let form = if escaped { Form::Escaped } else { Form::Plain };
+            return Ok((form, self.address(start), written.len() as u32));
+        }
+        let (value, mut canonical) = (text::unescape(written), Vec::new());
+        text::escape(&value, &mut canonical);
+        let form = match canonical.len() == value.len() {
+            true => Form::Plain,
+            false => Form::Escaped,
+        };
+        Ok(self.tree.append(form, &canonical))
+    }
+
+    fn number_value(&mut self) -> Result<(Form, u32, u32), SyntaxError> {
+        let mut start = self.i;
+        self.number()?;
+        // Go reads `-0` as an integer, serde_json as a float
+        if &self.s[start..self.i] == b"-0" {
+            start += 1;
+            self.irregularities += 1;
+        }
+        self.source.number_out_of_range |= !measure::is_in_range(&self.s[start..self.i]);
+        Ok((Form::Number, self.address(start), (self.i - start) as u32))
     }
 
     /// Whether this is the key of `managedFields[*].fieldsV1`.
@@ -234,85 +270,67 @@ impl<'a> Parser<'a> {
             }
             self.hashes.truncate(open.hashes);
         }
-        if let Some((node, start, spaces)) = self.raw
+        if let Some((node, start, before)) = self.raw
             && node == open.node
         {
             self.raw = None;
+            let (_, a, len) = match self.irregularities == before {
+                true => (Form::Raw, self.address(start), (self.i - start) as u32),
+                false => {
+                    let mut canonical = Vec::with_capacity(self.i - start);
+                    self.tree.write_at(At(node), &mut canonical);
+                    self.tree.append(Form::Raw, &canonical)
+                }
+            };
             self.tree.nodes.truncate(node as usize + 1);
-            let (mut a, mut len) = (self.base + start, self.i - start);
-            if self.spaces != spaces {
-                a = self.text_len + self.tree.added.len();
-                let before = self.tree.added.len();
-                without_space(&self.s[start..self.i], &mut self.tree.added);
-                len = self.tree.added.len() - before;
-            }
-            self.tree.nodes[node as usize].set_form(Form::Raw, a as u32, len as u32);
+            self.tree.nodes[node as usize].set_form(Form::Raw, a, len);
         }
     }
 
     /// Keeps the last of the fields that share a name.
     #[cold]
     fn drop_duplicates(&mut self, open: &Open) {
-        let name = |p: &Self, id: u32| {
-            let n = &p.tree.nodes[id as usize];
-            let (key, len) = (n.key as usize, n.key_len() as usize);
-            let in_source = key >= p.base && key + len <= p.base + p.s.len();
-            let text = if in_source {
-                &p.s[key - p.base..][..len]
-            } else {
-                &p.tree.added[key - p.text_len..][..len]
-            };
-            String::from_utf8_lossy(text).into_owned()
-        };
-        let mut place: std::collections::BTreeMap<String, usize> = Default::default();
-        let mut kept: Vec<Option<u32>> = Vec::new();
-        let mut twice = Vec::new();
-        let mut i = self.tree.nodes[open.node as usize].a;
-        while i != NONE {
-            let n = name(self, i);
-            if let Some(earlier) = place.insert(n.clone(), kept.len()) {
-                kept[earlier] = None;
-                if !twice.contains(&n) {
-                    twice.push(n);
-                    let offset = self.tree.nodes[i as usize].key;
-                    self.tree.duplicate_offsets.push(offset);
-                }
+        let (object, tree) = (At(open.node), &*self.tree);
+        let room = MAX_PROBLEMS.saturating_sub(tree.duplicates.len());
+        // the last field of each name, and whether it had a predecessor
+        let mut seen: BTreeMap<&str, (At, bool)> = BTreeMap::new();
+        let (mut dropped, mut reported) = (Vec::new(), Vec::new());
+        for (name, at) in tree.fields(object) {
+            let (last, repeated) = seen.entry(name).or_insert((at, false));
+            if *last == at {
+                continue;
             }
-            kept.push(Some(i));
-            i = self.tree.nodes[i as usize].next;
-        }
-        let kept: Vec<u32> = kept.into_iter().flatten().collect();
-        for (k, id) in kept.iter().enumerate() {
-            self.tree.nodes[*id as usize].next = kept.get(k + 1).copied().unwrap_or(NONE);
-        }
-        let parent = &mut self.tree.nodes[open.node as usize];
-        parent.a = kept.first().copied().unwrap_or(NONE);
-        parent.b = kept.last().copied().unwrap_or(NONE);
-        let mut path = String::new();
-        for (k, o) in self.open.iter().enumerate() {
-            let child = self.open.get(k + 1).map_or(open.node, |o| o.node);
-            if o.object {
-                if !path.is_empty() {
-                    path.push('.');
-                }
-                path.push_str(&name(self, child));
-            } else {
-                let (mut index, mut i) = (0, self.tree.nodes[o.node as usize].a);
-                while i != child && i != NONE {
-                    index += 1;
-                    i = self.tree.nodes[i as usize].next;
-                }
-                path.push_str(&format!("[{index}]"));
+            dropped.push(std::mem::replace(last, at));
+            if !std::mem::replace(repeated, true) && reported.len() < room {
+                reported.push((tree.node(at).key, self.path_to(object, name)));
             }
         }
-        for n in twice {
-            let path = if path.is_empty() {
-                n
-            } else {
-                format!("{path}.{n}")
-            };
+        self.irregularities += dropped.len();
+        self.tree.unlink_all(object, dropped);
+        for (offset, path) in reported {
+            self.tree.duplicate_offsets.push(offset);
             self.tree.duplicates.push(path);
         }
+    }
+
+    /// Returns the path of a field of the object that has just ended.
+    fn path_to(&self, object: At, name: &str) -> String {
+        let mut path = String::new();
+        let push_name = |path: &mut String, name: &str| {
+            path.push_str(if path.is_empty() { "" } else { "." });
+            path.push_str(name);
+        };
+        for (level, parent) in self.open.iter().enumerate() {
+            let child = self.open.get(level + 1).map_or(object, |o| At(o.node));
+            if parent.object {
+                push_name(&mut path, self.tree.key(child));
+            } else {
+                // the open item is the last one
+                path += &format!("[{}]", self.tree.len(At(parent.node)) - 1);
+            }
+        }
+        push_name(&mut path, name);
+        abridged(&path, MAX_PATH_BYTES).into_owned()
     }
 
     /// Reads `"name":`.
@@ -326,11 +344,10 @@ impl<'a> Parser<'a> {
         let raw = &self.s[start..self.i - 1];
         let key = if escaped {
             let name = text::unescape(raw);
-            let at = self.text_len + self.tree.added.len();
-            self.tree.added.extend_from_slice(name.as_bytes());
+            let (_, start, len) = self.tree.append(Form::Plain, name.as_bytes());
             Key {
-                start: at as u32,
-                len: name.len() as u32,
+                start,
+                len,
                 hash: hash(name.as_bytes()),
             }
         } else {
@@ -354,7 +371,7 @@ impl<'a> Parser<'a> {
         while let Some(b' ' | b'\t' | b'\r' | b'\n') = self.s.get(self.i) {
             self.i += 1;
         }
-        self.spaces += self.i - start;
+        self.irregularities += self.i - start;
     }
 
     /// Skips a string, quotes included; true if it has escapes.
@@ -372,7 +389,11 @@ impl<'a> Parser<'a> {
                     escaped = true;
                     self.i += 1;
                     match self.s.get(self.i) {
-                        Some(b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"') => self.i += 1,
+                        Some(b'n' | b'r' | b't' | b'\\' | b'"') => self.i += 1,
+                        Some(b'b' | b'f' | b'/') => {
+                            self.i += 1;
+                            self.irregularities += 1;
+                        }
                         Some(b'u') => {
                             self.i += 1;
                             for _ in 0..4 {
@@ -384,6 +405,8 @@ impl<'a> Parser<'a> {
                                     }
                                 }
                             }
+                            let digits = &self.s[self.i - 4..self.i];
+                            self.irregularities += usize::from(!text::is_canonical_unit(digits));
                         }
                         _ => return self.unexpected("in string escape code"),
                     }
@@ -466,7 +489,7 @@ impl<'a> Parser<'a> {
 }
 
 /// The number of bytes before the first quote, backslash or control character.
-fn plain_prefix(s: &[u8]) -> usize {
+pub(super) fn plain_prefix(s: &[u8]) -> usize {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const TOPS: u64 = 0x8080_8080_8080_8080;
     let zero = |w: u64| w.wrapping_sub(ONES) & !w & TOPS;
@@ -494,19 +517,4 @@ fn any_twice(hashes: &[u32]) -> bool {
     let mut sorted = hashes.to_vec();
     sorted.sort_unstable();
     sorted.windows(2).any(|w| w[0] == w[1])
-}
-
-fn without_space(json: &[u8], out: &mut Vec<u8>) {
-    let (mut quoted, mut escaped) = (false, false);
-    for &b in json {
-        if quoted || !matches!(b, b' ' | b'\t' | b'\r' | b'\n') {
-            out.push(b);
-        }
-        match b {
-            _ if escaped => escaped = false,
-            b'\\' => escaped = quoted,
-            b'"' => quoted = !quoted,
-            _ => {}
-        }
-    }
 }

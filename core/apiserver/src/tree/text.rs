@@ -54,8 +54,30 @@ pub(super) fn escape(s: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(&bytes[done..]);
 }
 
+/// Whether [`escape`] writes a character as `\u` and these four digits.
+pub(super) fn is_canonical_unit(digits: &[u8]) -> bool {
+    match digits {
+        b"0009" | b"000a" | b"000d" => false,
+        [b'0', b'0', b'0' | b'1', last] => !last.is_ascii_uppercase(),
+        _ => false,
+    }
+}
+
+/// Replaces each byte that is not part of a character with U+FFFD, as Go's JSON decoder does.
+pub(super) fn to_utf8(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return text.into();
+    }
+    let mut out = String::with_capacity(bytes.len() + 8);
+    for chunk in bytes.utf8_chunks() {
+        out.push_str(chunk.valid());
+        out.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    out.into()
+}
+
 /// The value of checked text between quotes. A lone surrogate becomes U+FFFD, as in Go.
-pub(super) fn unescape(text: &[u8]) -> String {
+pub(crate) fn unescape(text: &[u8]) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut i = 0;
     while i < text.len() {

@@ -70,20 +70,7 @@ impl Tree {
 
     /// Whether no branch is deeper than the parser would take. Patches can build such trees; they must not be stored.
     pub fn is_shallow(&self) -> bool {
-        let mut below = vec![(self.root(), 1)];
-        while let Some((at, depth)) = below.pop() {
-            if depth > super::MAX_DEPTH {
-                return false;
-            }
-            let mut child = self.first(at);
-            while let Some(c) = child {
-                if self.node(c).is_container() {
-                    below.push((c, depth + 1));
-                }
-                child = self.next(c);
-            }
-        }
-        true
+        self.depth(self.root()).0 <= super::MAX_DEPTH
     }
 }
 

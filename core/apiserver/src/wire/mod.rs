@@ -8,5 +8,7 @@ pub use protobuf::{
 };
 pub use yaml::{read as from_yaml, write as to_yaml};
 
+pub(crate) use yaml::read_bytes as from_yaml_bytes;
+
 #[cfg(test)]
 mod tests;

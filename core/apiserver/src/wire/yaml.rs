@@ -2,6 +2,7 @@
 
 use granit_parser::{Event, Parser, ScalarStyle};
 
+use crate::limits::{MAX_BODY_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use crate::tree::{At, Kind, MAX_DEPTH, Tree, quote};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +34,25 @@ pub fn read(text: &str) -> Result<(Vec<u8>, Vec<String>), String> {
     Ok((reader.out, reader.twice))
 }
 
+/// [`read`] for UTF-8, or for UTF-16 with a byte order mark. Unlike JSON, YAML with invalid bytes
+/// is rejected.
+pub(crate) fn read_bytes(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), String> {
+    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
+        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
+        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
+        _ => {
+            let text = std::str::from_utf8(bytes);
+            return read(text.map_err(|error| format!("yaml: {error}"))?);
+        }
+    };
+    let pairs = rest.chunks_exact(2);
+    let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
+    match String::from_utf16(&units) {
+        Ok(text) if rest.len() % 2 == 0 => read(&text),
+        _ => Err("yaml: invalid UTF-16".to_owned()),
+    }
+}
+
 /// Errors that people meet often, in the words that they know.
 fn known<'a>(info: &'a str, text: &str) -> &'a str {
     if info.starts_with("unclosed bracket") {
@@ -51,8 +71,12 @@ fn known<'a>(info: &'a str, text: &str) -> &'a str {
 struct Reader {
     out: Vec<u8>,
     open: Vec<Open>,
-    /// Where the values of anchors are in `out`, which only grows.
-    anchors: BTreeMap<usize, Range<usize>>,
+    /// For each anchor, where its value is in `out`, which only grows, and its number of nodes.
+    anchors: BTreeMap<usize, (Range<usize>, usize)>,
+    /// Keys and values so far, with those that aliases stand for.
+    nodes: usize,
+    aliased_nodes: usize,
+    aliased_bytes: usize,
     line: usize,
     twice: Vec<String>,
 }
@@ -61,13 +85,19 @@ struct Reader {
 struct Open {
     anchor: usize,
     start: usize,
+    /// `Reader::nodes` before it.
+    nodes_before: usize,
     count: usize,
     /// Keys so far; none for a sequence.
     keys: Option<BTreeSet<String>>,
 }
 
-/// Aliases can make a small text large: so much is read.
-const MAX_BYTES: usize = 16 << 20;
+/// The most JSON that all aliases of a document may stand for.
+const MAX_ALIASED_BYTES: usize = MAX_BODY_BYTES;
+/// The largest share of a document's nodes that may come from aliases, as in Go.
+const MAX_ALIASED_PERCENT: usize = 99;
+/// The share is not limited in a document of up to this many nodes.
+const SMALL_DOCUMENT_NODES: usize = 1000;
 
 impl Reader {
     /// Takes one event; true at the end of the document.
@@ -91,26 +121,38 @@ impl Reader {
                 } else {
                     quote(&text, &mut self.out);
                 }
-                self.anchor(anchor, start);
+                self.anchor(anchor, start, 1);
             }
             Event::SequenceStart(_, anchor, _) => self.open(anchor, b'[', None)?,
             Event::MappingStart(_, anchor, _) => self.open(anchor, b'{', Some(BTreeSet::new()))?,
             Event::SequenceEnd => self.close(b']'),
             Event::MappingEnd => self.close(b'}'),
             Event::Alias(anchor) => {
-                let Some(value) = self.anchors.get(&anchor).cloned() else {
+                let Some((value, nodes)) = self.anchors.get(&anchor).cloned() else {
                     return Err(format!("yaml: line {}: unknown anchor", self.line));
                 };
-                if self.out.len() + value.len() > MAX_BYTES {
-                    return Err("yaml: document contains excessive aliasing".to_owned());
-                }
                 self.begin();
+                self.count_alias(value.len(), nodes)?;
                 self.out.extend_from_within(value);
             }
             Event::DocumentEnd => return Ok(true),
             _ => {}
         }
         Ok(false)
+    }
+
+    fn count_alias(&mut self, bytes: usize, nodes: usize) -> Result<(), String> {
+        self.nodes += nodes;
+        self.aliased_nodes += nodes;
+        self.aliased_bytes += bytes;
+        let is_mostly_aliased = self.nodes > SMALL_DOCUMENT_NODES
+            && self.aliased_nodes * 100 > self.nodes * MAX_ALIASED_PERCENT;
+        if is_mostly_aliased || self.aliased_bytes > MAX_ALIASED_BYTES {
+            return Err(format!(
+                "yaml: document contains excessive aliasing, limit is {MAX_ALIASED_PERCENT}% of the nodes and {MAX_ALIASED_BYTES} bytes"
+            ));
+        }
+        Ok(())
     }
 
     fn is_key(&self) -> bool {
@@ -121,6 +163,7 @@ impl Reader {
 
     /// Writes what parts a key or value from the one before; gives where it begins.
     fn begin(&mut self) -> usize {
+        self.nodes += 1;
         if let Some(open) = self.open.last_mut() {
             let mapping = open.keys.is_some();
             if open.count > 0 {
@@ -138,7 +181,9 @@ impl Reader {
     fn key(&mut self, text: &str) {
         let line = self.line;
         let keys = self.open.last_mut().and_then(|open| open.keys.as_mut());
-        if keys.is_some_and(|keys| !keys.insert(text.to_owned())) {
+        if keys.is_some_and(|keys| !keys.insert(text.to_owned())) && self.twice.len() < MAX_PROBLEMS
+        {
+            let text = abridged(text, MAX_PATH_BYTES);
             self.twice
                 .push(format!("  line {line}: key {text:?} already set in map"));
         }
@@ -162,6 +207,7 @@ impl Reader {
         self.open.push(Open {
             anchor,
             start,
+            nodes_before: self.nodes - 1,
             count: 0,
             keys,
         });
@@ -171,13 +217,13 @@ impl Reader {
     fn close(&mut self, bracket: u8) {
         self.out.push(bracket);
         if let Some(open) = self.open.pop() {
-            self.anchor(open.anchor, open.start);
+            self.anchor(open.anchor, open.start, self.nodes - open.nodes_before);
         }
     }
 
-    fn anchor(&mut self, anchor: usize, start: usize) {
+    fn anchor(&mut self, anchor: usize, start: usize, nodes: usize) {
         if anchor > 0 {
-            self.anchors.insert(anchor, start..self.out.len());
+            self.anchors.insert(anchor, (start..self.out.len(), nodes));
         }
     }
 }
@@ -253,7 +299,7 @@ fn value(tree: &Tree, at: At, indent: usize, out: &mut String) {
                 scalar(name, indent, out);
                 out.push(':');
                 match tree.kind(child) {
-                    Kind::Object if !tree.is_empty(child) => {
+                    Kind::Object | Kind::Raw if has_fields(tree, child) => {
                         out.push('\n');
                         out.push_str(&pad);
                         out.push_str("  ");
@@ -287,7 +333,7 @@ fn value(tree: &Tree, at: At, indent: usize, out: &mut String) {
         Kind::String => scalar(&tree.str(at).unwrap_or_default(), indent, out),
         Kind::Raw => {
             let text = tree.raw(at).unwrap_or_default().to_vec();
-            if let Ok(inner) = Tree::parse(text.into()) {
+            if let Ok(inner) = Tree::parse_stored(text.into()) {
                 value(&inner, inner.root(), indent, out);
             }
         }
@@ -295,10 +341,23 @@ fn value(tree: &Tree, at: At, indent: usize, out: &mut String) {
     }
 }
 
+fn has_fields(tree: &Tree, at: At) -> bool {
+    tree.raw(at).map_or(!tree.is_empty(at), |raw| raw != b"{}")
+}
+
+/// Whether YAML 1.1 could take the text for a date or a time.
+fn is_timestamp(text: &str) -> bool {
+    let date = text.get(..10).map(str::parse::<jiff::civil::Date>);
+    matches!(date, Some(Ok(_))) && (text.len() == 10 || text.parse::<jiff::Timestamp>().is_ok())
+}
+
 fn scalar(text: &str, indent: usize, out: &mut String) {
     let mut resolved = Vec::new();
     resolve(text, &mut resolved);
-    if resolved.first() != Some(&b'"') || text.contains(|c: char| c.is_control() && c != '\n') {
+    if resolved.first() != Some(&b'"')
+        || is_timestamp(text)
+        || text.contains(|c: char| c.is_control() && c != '\n')
+    {
         let mut quoted = Vec::new();
         quote(text, &mut quoted);
         return out.push_str(&String::from_utf8_lossy(&quoted));

@@ -1,12 +1,13 @@
 //! Decodes protobuf into a tree, by its schema.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::field::{Part, Parts};
 use super::{MAGIC, TYPES, Union, is_empty_message, is_wrapped, nested_in};
+use crate::limits::MAX_VALUES;
 use crate::schema::{self, Field, Schema, Shape, TypeId};
 use crate::tree::{At, MAX_DEPTH, New, Tree};
 
@@ -58,6 +59,7 @@ pub fn decode(schema: &Schema, of: TypeId, message: &[u8]) -> Result<Tree, Strin
         schema,
         tree,
         depth: 0,
+        entries: BTreeMap::new(),
     };
     reader.message(of, found.raw, root, &[])?;
     Ok(reader.tree)
@@ -68,6 +70,8 @@ struct Reader<'a> {
     tree: Tree,
     /// Objects and arrays that are open, as JSON would count them
     depth: usize,
+    /// The entries of all maps, by map and key
+    entries: BTreeMap<(At, String), At>,
 }
 
 impl Reader<'_> {
@@ -177,10 +181,13 @@ impl Reader<'_> {
                 _ => {}
             }
         }
-        if let (Shape::List { .. }, Some(Part::Bytes(list))) = (self.schema.shape(of), &value) {
-            return self.wrapped(of, list, map, &key);
+        let known = self.entries.entry((map, key.to_string()));
+        let child = *known.or_insert_with(|| self.tree.append_field(map, &key));
+        if let (Shape::List { item, .. }, Some(Part::Bytes(list))) = (self.schema.shape(of), &value)
+        {
+            self.tree.replace(child, New::Array);
+            return Parts(list).try_for_each(|part| self.items(*item, part?.1, child));
         }
-        let child = self.tree.set(map, &key, ());
         let Some(part) = value else {
             schema::zero(self.schema, &mut self.tree, child, of);
             return Ok(());
@@ -189,6 +196,9 @@ impl Reader<'_> {
     }
 
     fn value(&mut self, of: TypeId, part: Part<'_>, at: At) -> Result<(), String> {
+        if self.tree.node_count() > MAX_VALUES {
+            return Err(format!("too many values, limit is {MAX_VALUES}"));
+        }
         let tree = &mut self.tree;
         match (self.schema.shape(of), part) {
             (Shape::Bool, Part::Number(number)) => tree.replace(at, number != 0),

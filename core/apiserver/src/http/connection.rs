@@ -1,0 +1,212 @@
+//! Tracks what a connection does, to close one that is idle or whose client does not read.
+
+use super::{
+    Body,
+    flow::{Account, Charge},
+};
+use crate::server::Server;
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use http::Response;
+use http_body::{Frame, SizeHint};
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+/// The time for the head of a connection's first request.
+pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a connection may be without a request, as in Kubernetes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time that a client may leave a response unread.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same, while other responses wait for the memory that it holds.
+const CONGESTED_STALL_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A response is handed to hyper in slices of this size, so that it cannot buffer all of a large
+/// one, and so that progress shows.
+const SLICE_BYTES: usize = 128 << 10;
+
+/// Why a connection is to be closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It has had no request for some time
+    Idle,
+    /// Its client does not read, or has never sent a request
+    Stalled,
+}
+
+/// The counters of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    /// Requests so far
+    begun: AtomicUsize,
+    /// Requests whose response has not ended
+    open: AtomicUsize,
+    /// Slices that were handed to hyper so far
+    slices: AtomicUsize,
+    /// The size of the pieces that hyper has not asked past
+    unsent_bytes: AtomicUsize,
+}
+
+impl Activity {
+    /// Counts a request until its response has ended.
+    pub(super) fn begin(self: &Arc<Self>) -> Exchange {
+        self.begun.fetch_add(1, Relaxed);
+        self.open.fetch_add(1, Relaxed);
+        Exchange {
+            activity: self.clone(),
+            unsent: None,
+        }
+    }
+
+    /// Returns when the connection is to be closed.
+    pub(super) async fn watch(self: Arc<Self>, server: Arc<Server>) -> Verdict {
+        // intervals are counted, so a time in which this process did not run is not the client's
+        let (mut idle, mut stalled) = (Duration::ZERO, Duration::ZERO);
+        let (mut begun, mut slices) = (0, 0);
+        loop {
+            server.env.sleep(CHECK_INTERVAL).await;
+            let was_begun = std::mem::replace(&mut begun, self.begun.load(Relaxed));
+            let was_sent = std::mem::replace(&mut slices, self.slices.load(Relaxed));
+            let unsent_bytes = self.unsent_bytes.load(Relaxed);
+            idle = match begun == was_begun && self.open.load(Relaxed) == 0 {
+                true => idle + CHECK_INTERVAL,
+                false => Duration::ZERO,
+            };
+            stalled = match slices == was_sent && unsent_bytes > 0 {
+                true => stalled + CHECK_INTERVAL,
+                false => Duration::ZERO,
+            };
+            let is_in_the_way = unsent_bytes >= SLICE_BYTES / 4 && server.flow.is_congested();
+            if stalled >= STALL_TIMEOUT || is_in_the_way && stalled >= CONGESTED_STALL_TIMEOUT {
+                tracing::warn!(
+                    unsent_bytes,
+                    ?stalled,
+                    "closing a connection that is not read"
+                );
+                return Verdict::Stalled;
+            }
+            if begun == 0 && idle >= FIRST_REQUEST_TIMEOUT {
+                return Verdict::Stalled;
+            }
+            if idle >= IDLE_TIMEOUT {
+                return Verdict::Idle;
+            }
+        }
+    }
+}
+
+/// One request and its response.
+#[derive(Debug)]
+pub(super) struct Exchange {
+    activity: Arc<Activity>,
+    /// The size of the piece that is being sent, and its charge
+    unsent: Option<(usize, Option<Charge>)>,
+}
+
+impl Exchange {
+    /// Wraps the response so that its bytes are counted until they are sent.
+    pub(super) fn respond(self, mut response: Response<Body>) -> Response<Metered> {
+        let account = response.extensions_mut().remove::<Arc<Account>>();
+        response.map(|body| Metered {
+            is_whole: body.whole().is_some(),
+            body,
+            rest: Bytes::new(),
+            exchange: self,
+            account,
+            room: None,
+        })
+    }
+
+    fn release(&mut self) {
+        if let Some((bytes, _charge)) = self.unsent.take() {
+            self.activity.unsent_bytes.fetch_sub(bytes, Relaxed);
+        }
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        self.release();
+        self.activity.open.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A response body on a connection.
+pub(super) struct Metered {
+    body: Body,
+    /// A whole body is in memory already, so holding it back would save nothing.
+    is_whole: bool,
+    /// What is left of the current piece
+    rest: Bytes,
+    exchange: Exchange,
+    /// None for a request that was not authenticated
+    account: Option<Arc<Account>>,
+    room: Option<BoxFuture<'static, ()>>,
+}
+
+impl Metered {
+    /// Waits until the user may have another piece in memory.
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let account = self.account.as_ref().filter(|_| !self.is_whole);
+        if let Some(account) = account.filter(|account| !account.has_room_to_send()) {
+            let account = account.clone();
+            let wait = || async move { account.room_to_send().await }.boxed();
+            ready!(self.room.get_or_insert_with(wait).poll_unpin(cx));
+        }
+        self.room = None;
+        Poll::Ready(())
+    }
+}
+
+impl http_body::Body for Metered {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let this = self.get_mut();
+        if this.rest.is_empty() {
+            this.exchange.release();
+            ready!(this.poll_room(cx));
+            let Some(Ok(frame)) = ready!(Pin::new(&mut this.body).poll_frame(cx)) else {
+                return Poll::Ready(None);
+            };
+            this.rest = frame.into_data().unwrap_or_default();
+            let bytes = this.rest.len();
+            if this.is_whole && bytes < SLICE_BYTES / 4 {
+                // small responses are no sign that the large ones of this connection are read
+                return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.rest)))));
+            }
+            let charge = this.account.as_ref().map(|account| account.send(bytes));
+            this.exchange
+                .activity
+                .unsent_bytes
+                .fetch_add(bytes, Relaxed);
+            this.exchange.unsent = Some((bytes, charge));
+        }
+        this.exchange.activity.slices.fetch_add(1, Relaxed);
+        let slice = this.rest.split_to(this.rest.len().min(SLICE_BYTES));
+        Poll::Ready(Some(Ok(Frame::data(slice))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.body.size_hint().exact() {
+            Some(left) => SizeHint::with_exact(left + self.rest.len() as u64),
+            None => SizeHint::default(),
+        }
+    }
+}

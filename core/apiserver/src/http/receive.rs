@@ -1,0 +1,100 @@
+//! Reads the body of a request within the limits on its size and on all bodies in flight.
+//!
+//! A body is read as it arrives and never waits for room: on HTTP/2 an unread stream would use up
+//! its connection's window and stop the other requests on it.
+
+use super::flow::{Charge, MAX_RECEIVED_BYTES, too_many};
+use crate::{
+    limits::{MAX_BODY_BYTES, too_large},
+    status::{Result, Status},
+};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use luthier_env::Env;
+use std::{pin::Pin, time::Duration};
+
+/// Bodies and objects up to this size are small.
+pub(super) const SMALL_BYTES: usize = 64 << 10;
+/// Room that only small bodies may use, so that large ones do not crowd them out. Leases have as
+/// much again.
+const RESERVE_BYTES: usize = 8 << 20;
+/// Charged for a request besides its body, which bounds the number of stalled ones.
+const REQUEST_BYTES: usize = 16 << 10;
+/// So much of a rejected body is read and discarded: a client that is cut off while it sends does
+/// not see the response.
+const MAX_DISCARDED_BYTES: usize = 64 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Reads a body, and adds its bytes to `charge` if there is one.
+///
+/// # Errors
+/// 413 if it is too large, 429 if there is no room for it, 400 if it breaks off.
+pub(super) async fn read<B>(
+    env: &Env,
+    body: B,
+    mut charge: Option<&mut Charge>,
+    is_lease: bool,
+) -> Result<Bytes>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let mut body = Box::pin(body);
+    let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    let mut admit = |added: usize, size: usize| {
+        let reserve = match size.max(declared) {
+            size if size > MAX_BODY_BYTES => {
+                return Err(too_large(format!("limit is {MAX_BODY_BYTES}")));
+            }
+            size if size > SMALL_BYTES => 0,
+            _ if is_lease => 2 * RESERVE_BYTES,
+            _ => RESERVE_BYTES,
+        };
+        let charge = charge.as_deref_mut();
+        match charge.is_none_or(|charge| charge.try_add(added, MAX_RECEIVED_BYTES, reserve)) {
+            true => Ok(()),
+            false => Err(too_many(
+                "bytes of request bodies of one user",
+                MAX_RECEIVED_BYTES,
+            )),
+        }
+    };
+    // most bodies are one frame; the frames of others are copied, since each pins a buffer
+    let (mut first, mut all) = (Bytes::new(), Vec::new());
+    let mut admitted = admit(REQUEST_BYTES, 0);
+    while admitted.is_ok() {
+        let frame = match body.frame().await {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => return Err(Status::bad_request(error.into().to_string())),
+            None if all.is_empty() => return Ok(first),
+            None => {
+                all.shrink_to_fit();
+                return Ok(all.into());
+            }
+        };
+        let data = frame.into_data().unwrap_or_default();
+        admitted = admit(data.len(), first.len() + all.len() + data.len());
+        if first.is_empty() && all.is_empty() {
+            first = data;
+        } else if admitted.is_ok() {
+            all.extend_from_slice(&std::mem::take(&mut first));
+            all.extend_from_slice(&data);
+        }
+    }
+    if declared <= MAX_DISCARDED_BYTES {
+        let timer = env.clone();
+        let work = async move { timer.timeout(DISCARD_TIMEOUT, discard(body)).await };
+        env.spawn("apiserver/discard body", work).detach();
+    }
+    admitted.map(|()| Bytes::new())
+}
+
+async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<Box<B>>) {
+    let mut discarded = 0;
+    while discarded <= MAX_DISCARDED_BYTES {
+        let Some(Ok(frame)) = body.frame().await else {
+            return;
+        };
+        discarded += frame.data_ref().map_or(0, Bytes::len);
+    }
+}
