@@ -4,9 +4,9 @@
 mod place;
 
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Mount,
-    Output, ProcessRuntime, Resources, Result, SandboxConfig, SandboxId, SeLinux, Seccomp,
-    StreamRequest,
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Kind,
+    Mount, Output, Prepared, Preparing, ProcessRuntime, Resources, Result, SandboxConfig,
+    SandboxId, SeLinux, Seccomp, StreamRequest,
 };
 use place::Place;
 use std::{fs, os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
@@ -401,6 +401,42 @@ async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
         };
         let error = run(&place, &runtime, "true", with).await.unwrap_err();
         assert!(error.to_string().contains(field), "{error}");
+    }
+}
+
+/// A kind whose containers need a newer shim than any.
+#[derive(Debug)]
+struct Future;
+
+#[async_trait::async_trait]
+impl Kind for Future {
+    fn takes(&self, image: &str) -> bool {
+        image == "future"
+    }
+
+    async fn prepare(&self, _: &Preparing<'_>) -> Result<Prepared> {
+        let mut prepared = Prepared::new("host", "", "future");
+        prepared.min_shim_version = u32::MAX;
+        Ok(prepared)
+    }
+
+    fn images(&self) -> Option<&dyn luthier_runtime::ImageService> {
+        None
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shim_that_is_too_old_rejects_a_new_container_and_is_stopped_for_a_restart() {
+    let place = Place::new();
+    let kinds = vec![std::sync::Arc::new(Future) as _];
+    let runtime = ProcessRuntime::open_with(place.env.clone(), place.options(), kinds);
+    let runtime = runtime.await.unwrap();
+    let (sandbox, _) = run(&place, &runtime, "sleep 1000", |c| c).await.unwrap();
+    for (attempt, stays) in [(0u32, true), (1, false)] {
+        let config = ContainerConfig::new("other", "future").with_attempt(attempt);
+        let error = runtime.create(&sandbox, &config).await.unwrap_err();
+        assert!(error.to_string().contains("earlier release"), "{error}");
+        assert_eq!(runtime.view("p").await.unwrap().sandboxes[0].ready, stays);
     }
 }
 

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn tree_of_20000_levels_is_removed_without_following_links() {
-        let dir = tempfile::tempdir().unwrap();
+        // A disk may take a millisecond for each directory
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
         fs::create_dir_all(tree.join("deep-1/taken")).unwrap();
         fs::create_dir_all(outside.join("canary")).unwrap();

@@ -110,6 +110,26 @@ impl SeccompFilter {
             .map_err(|why| format!("seccompProfile {name}: {why}"))
     }
 
+    /// Compiles a filter that allows only these calls, or returns `None` without seccomp.
+    pub(crate) fn allowing(names: &[&str]) -> Result<Option<Self>, String> {
+        let Some(native) = Abi::NATIVE.filter(|_| Self::is_supported()) else {
+            return Ok(None);
+        };
+        let known = names.iter().filter_map(|name| Syscall::named(name));
+        let rules = known.map(|syscall| Rule {
+            syscall,
+            conditions: Vec::new(),
+            action: Action::ALLOW,
+        });
+        let policy = Policy {
+            default: Action::EPERM,
+            abis: vec![native],
+            rules: rules.collect(),
+            flags: profile::DEFAULT_FLAGS,
+        };
+        compile::filter(&policy).map(Some)
+    }
+
     /// Installs it in the calling thread, for good. Unlike seccompiler's own function, this leaves
     /// `no_new_privs` alone.
     ///

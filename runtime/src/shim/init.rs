@@ -1,10 +1,11 @@
 //! Process 1 of a pod's shared PID namespace. It keeps the namespace alive and reaps orphans.
 //!
 //! Containers see this process, and one with `CAP_SYS_PTRACE` can follow its `/proc/1/root` and
-//! `/proc/1/fd`. So it keeps no directory, descriptor or privilege of the node.
+//! `/proc/1/fd`. So it keeps no directory, descriptor or privilege of the node. Such a container can
+//! also run code in it, outside its own seccomp and device filters, so it may do nothing but wait.
 
 use super::namespaces::become_user;
-use crate::os;
+use crate::{confine::SeccompFilter, os};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
@@ -16,6 +17,15 @@ use std::io::{self, Read, Write};
 /// The user of Kubernetes' pause image.
 const UID: u32 = 65535;
 const READY: &str = "ready";
+/// The system calls that it needs to report, to close its descriptors and to wait.
+const CALLS: [&str; 6] = [
+    "write",
+    "close",
+    "close_range",
+    "prlimit64",
+    "pause",
+    "ppoll",
+];
 
 /// Starts it as the first child of a process that has unshared its PID namespace, and returns its
 /// PID once it is confined. `id_count` is the size of the pod's user namespace, if it has one.
@@ -42,6 +52,7 @@ pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
 }
 
 fn confine(uid: u32) -> io::Result<()> {
+    let filter = SeccompFilter::allowing(&CALLS).map_err(io::Error::other)?;
     setsid()?;
     prctl::set_name(c"pause")?;
     // The kernel then reaps its children
@@ -58,5 +69,6 @@ fn confine(uid: u32) -> io::Result<()> {
     chdir("/")?;
     become_user(uid)?;
     prctl::set_no_new_privs()?;
-    Ok(prctl::set_dumpable(false)?)
+    prctl::set_dumpable(false)?;
+    filter.iter().try_for_each(SeccompFilter::install)
 }

@@ -169,6 +169,15 @@ async fn file_of_the_shim_and_of_the_pods_init_is_read_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_of_a_shared_pid_namespace_waits_under_a_seccomp_filter() {
+    let Some(place) = Place::new() else { return };
+    let pod = Pod::new(&place, |c| c.with_share_pids(true)).await;
+    let text = "grep -E '^(State|Seccomp):' /proc/1/status";
+    let status = pod.output(script(text)).await;
+    assert_eq!(status, "State:\tS (sleeping)\nSeccomp:\t2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_descriptor_of_the_shim_reaches_a_container() {
     let Some(place) = Place::new() else { return };
     let pod = Pod::new(&place, |c| c).await;
