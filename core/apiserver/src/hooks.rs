@@ -178,10 +178,23 @@ pub fn set_defaults(_server: &Server, kind: &Kind, object: &mut Tree) {
 /// The same object in another version of its kind.
 ///
 /// # Errors
-/// If a conversion webhook fails.
+/// 500 if that takes a conversion webhook, which is not called.
 pub async fn convert(server: &Server, from: &Kind, to: &Kind, object: &mut Tree) -> Result<()> {
     if !to.custom && from.version == to.version && from.group == to.group {
         return Ok(());
+    }
+    if to
+        .definition
+        .as_ref()
+        .is_some_and(|d| d.has_conversion_webhook())
+    {
+        // Objects stay in the version that they were stored in when the storage version changes.
+        let own = object.field_str(object.root(), "apiVersion");
+        let own = own.filter(|own| !own.is_empty());
+        let own = own.map_or_else(|| from.api_version(), String::from);
+        if own != to.api_version() {
+            return Err(custom::needs_webhook(to, &own));
+        }
     }
     crate::conversion::convert(from, to, object);
     normalise(server, to, object)?;
@@ -294,7 +307,7 @@ pub fn encode(_server: &Server, media: Media, kind: &Kind, json: Vec<u8>) -> Res
     if media == Media::Json {
         return Ok(json);
     }
-    let tree = Tree::parse(json.into()).map_err(Status::internal)?;
+    let tree = Tree::parse_stored(json.into()).map_err(Status::internal)?;
     match media {
         Media::Yaml => Ok(wire::to_yaml(&tree, tree.root()).into_bytes()),
         _ => wire::any_to_protobuf(kind, &tree),
@@ -308,6 +321,20 @@ pub fn encode(_server: &Server, media: Media, kind: &Kind, json: Vec<u8>) -> Res
 /// # Errors
 /// A refusal.
 pub async fn mutate(server: &Server, write: &Write<'_>, new: &mut Tree) -> Result<()> {
+    let kind = write.kind;
+    if kind.custom && write.operation == Operation::Create {
+        let definitions = server.definitions.entries();
+        let entry = definitions.get(&kind.qualified());
+        if entry.is_none_or(|entry| entry.is_terminating()) {
+            let why = "create not allowed while custom resource definition is terminating";
+            return Err(Status::forbidden(
+                &kind.group,
+                &kind.plural,
+                write.name,
+                why,
+            ));
+        }
+    }
     crate::admission::mutate(server, write, new).await
 }
 
@@ -333,9 +360,12 @@ pub fn validate(server: &Server, write: &Write<'_>, new: &Tree) -> Vec<FieldErro
         let (group, plural) = (&write.kind.group, &write.kind.plural);
         let warnings = match write.kind.custom {
             true => crate::validation::custom_warnings(new, write.old),
+            false if plural == "customresourcedefinitions" => {
+                custom::definition_warnings(new, write.old)
+            }
             false => crate::validation::warnings(group, plural, new, write.old),
         };
-        for warning in warnings {
+        for warning in crate::unenforced::warnings(write.kind, new).chain(warnings) {
             write.request.warn(warning);
         }
     }
@@ -381,8 +411,21 @@ pub fn unseal(
 /// The kinds to serve when custom resource definitions have changed; `view` has them as they are now.
 pub fn kinds(server: &Server, view: &View) -> Table {
     let definitions = view.resource("apiextensions.k8s.io", "customresourcedefinitions");
-    let definitions: Vec<Tree> = definitions.iter().map(|object| object.tree()).collect();
-    let mut table = custom::with_definitions(&server.kinds(), &definitions);
+    let mut table = Table::clone(&server.kinds());
+    table.retain(|kind| !kind.custom);
+    for entry in server.definitions.update(definitions).values() {
+        let name = entry.served.first().map(|kind| kind.qualified());
+        if !server
+            .computed
+            .iter()
+            .any(|c| Some(c.kind.qualified()) == name)
+        {
+            entry
+                .served
+                .iter()
+                .for_each(|kind| table.insert(kind.clone()));
+        }
+    }
     server
         .computed
         .iter()

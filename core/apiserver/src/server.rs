@@ -45,10 +45,12 @@ pub struct Server {
     pub closing: Cancel,
     /// Told when definitions of custom resources have changed, and the view has them
     pub(crate) redefined: tokio::sync::Notify,
+    pub(crate) definitions: crate::custom::Catalog,
     pub(crate) computed: Vec<crate::computed::Served>,
     /// Of other parts of this process
     pub(crate) other_metrics: Vec<Box<dyn Figures>>,
     pub(crate) encodings: crate::registry::Encodings,
+    pub(crate) flow: crate::http::Flow,
     pub(crate) openapi_v2: crate::openapi::RenderedV2,
     kinds: RwLock<Arc<Table>>,
     uids: Mutex<Rng>,
@@ -88,9 +90,11 @@ impl Server {
             ranges,
             tolerations: DefaultTolerations::default(),
             loopback: false,
+            definitions: Default::default(),
             computed: vec![],
             other_metrics: vec![],
             encodings: Default::default(),
+            flow: Default::default(),
             openapi_v2: Default::default(),
             dialer,
             draws: Mutex::new(env.rng("apiserver/allocation")),
@@ -227,7 +231,9 @@ impl Server {
 
     /// What the time will be, in seconds.
     pub fn time_in(&self, later: Duration) -> String {
-        let seconds = (self.env.wall().0 / 1_000_000_000) as i64 + later.as_secs() as i64;
+        let seconds = (self.env.wall().0 / 1_000_000_000) as i64;
+        let seconds = seconds.saturating_add_unsigned(later.as_secs());
+        let seconds = seconds.min(jiff::Timestamp::MAX.as_second());
         jiff::Timestamp::from_second(seconds)
             .unwrap_or_default()
             .to_string()
@@ -245,17 +251,21 @@ pub fn resource_of(kind: &Kind) -> String {
 
 /// The version of a kind that the store has.
 pub fn stored_kind(table: &Table, kind: &Arc<Kind>) -> Arc<Kind> {
+    if let Some(definition) = &kind.definition {
+        let stored = definition.version(table, kind, definition.storage_version());
+        let stored = stored.unwrap_or_else(|| kind.clone());
+        // A copy is never the kind that was asked for, so each object is converted when it is read.
+        return match definition.changed || definition.has_conversion_webhook() {
+            true => Arc::new(Kind::clone(&stored)),
+            false => stored,
+        };
+    }
     if kind.group == "events.k8s.io" {
         return table.resource("", "v1", "events").unwrap_or(kind).clone();
     }
     let mut versions = table.versions(&kind.group, &kind.plural);
     let stored = versions.find(|k| k.storage_hash == storage_hash(k));
-    let stored = stored.unwrap_or(kind);
-    match &stored.definition {
-        // another kind than the one asked for: so each object is brought in line with the schema of now when it is read
-        Some(definition) if definition.changed => Arc::new(Kind::clone(stored)),
-        _ => stored.clone(),
-    }
+    stored.unwrap_or(kind).clone()
 }
 
 /// Discovery's hash of a version, which tells in which one objects are stored.

@@ -5,15 +5,26 @@
 //! said here: unknown fields are taken away as the schema says ([`decode`]), and values are checked against the rules of
 //! the schema ([`validate`]), not against types.
 
+mod approval;
+mod catalog;
 mod check;
+mod embedded;
 mod format;
 mod names;
+mod pattern;
 mod prune;
+mod reserved;
+mod scale;
 mod structure;
+mod warnings;
 
+pub(crate) use approval::check_approval;
+pub(crate) use catalog::{Catalog, Entry};
 pub(crate) use check::check_default;
 pub use names::{Names, accepted};
+pub(crate) use pattern::Patterns;
 pub use prune::decode;
+pub(crate) use warnings::definition_warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +54,34 @@ pub struct Definition {
     pub changed: bool,
     /// What clients are told when the version is deprecated
     pub warning: Option<String>,
+    storage_version: String,
+    webhook: bool,
+    /// Versions that are not served, but that objects may be stored in
+    unserved: Vec<Arc<Kind>>,
+}
+
+impl Definition {
+    pub(crate) fn has_conversion_webhook(&self) -> bool {
+        self.webhook
+    }
+
+    pub(crate) fn storage_version(&self) -> &str {
+        &self.storage_version
+    }
+
+    /// Returns another version of `kind`, which has this definition. It need not be served.
+    pub(crate) fn version(&self, table: &Table, kind: &Kind, name: &str) -> Option<Arc<Kind>> {
+        let unserved = self.unserved.iter().find(|other| other.version == name);
+        let found = unserved.or_else(|| table.resource(&kind.group, name, &kind.plural));
+        found.cloned()
+    }
+}
+
+/// The versions of one generation of a definition.
+#[derive(Debug)]
+struct Compiled {
+    served: Vec<Arc<Kind>>,
+    unserved: Vec<Arc<Kind>>,
 }
 
 /// Where a custom resource keeps what its scale subresource shows.
@@ -58,52 +97,65 @@ pub struct ScalePaths {
 
 /// All versions that a definition serves.
 pub fn kinds(definition: &Tree) -> Vec<Kind> {
-    let text = |path: &[&str]| {
-        definition
-            .path(path)
-            .and_then(|at| definition.str(at))
-            .unwrap_or_default()
-            .into_owned()
-    };
-    let list = |path: &[&str]| {
-        let items = definition
-            .path(path)
+    let served = Compiled::new(definition).served.into_iter();
+    served.map(Arc::unwrap_or_clone).collect()
+}
+
+impl Compiled {
+    fn storage(&self) -> Option<&Arc<Kind>> {
+        self.served.iter().chain(&self.unserved).find(|kind| {
+            let definition = kind.definition.as_ref();
+            definition.is_some_and(|definition| definition.storage_version == kind.version)
+        })
+    }
+
+    fn new(definition: &Tree) -> Self {
+        let text = |path: &[&str]| {
+            definition
+                .path(path)
+                .and_then(|at| definition.str(at))
+                .unwrap_or_default()
+                .into_owned()
+        };
+        let list = |path: &[&str]| {
+            let items = definition
+                .path(path)
+                .into_iter()
+                .flat_map(|at| definition.items(at));
+            items
+                .filter_map(|at| definition.str(at))
+                .map(|text| Name::Owned(text.into_owned()))
+                .collect::<Vec<_>>()
+        };
+        let group = text(&["spec", "group"]);
+        let kind = text(&["spec", "names", "kind"]);
+        let versions = definition
+            .path(&["spec", "versions"])
             .into_iter()
             .flat_map(|at| definition.items(at));
-        items
-            .filter_map(|at| definition.str(at))
-            .map(|text| Name::Owned(text.into_owned()))
-            .collect::<Vec<_>>()
-    };
-    let group = text(&["spec", "group"]);
-    let kind = text(&["spec", "names", "kind"]);
-    let versions = definition
-        .path(&["spec", "versions"])
-        .into_iter()
-        .flat_map(|at| definition.items(at));
-    let versions: Vec<Version<'_>> = versions.map(|at| Version { definition, at }).collect();
-    let stored = versions
-        .iter()
-        .find(|version| version.flag("storage"))
-        .map(Version::name)
-        .unwrap_or_default();
-    let newest = versions
-        .iter()
-        .filter(|version| version.flag("served") && !version.flag("deprecated"));
-    let newest = newest
-        .max_by_key(|version| priority(&version.name()))
-        .map(Version::name);
-    let generation = definition.path(&["metadata", "generation"]);
-    let changed = generation.and_then(|at| definition.i64(at)) > Some(1);
-    let served = versions.iter().filter(|version| version.flag("served"));
-    served
-        .map(|version| {
+        let versions: Vec<Version<'_>> = versions.map(|at| Version { definition, at }).collect();
+        let stored = versions
+            .iter()
+            .find(|version| version.flag("storage"))
+            .map(Version::name)
+            .unwrap_or_default();
+        let newest = versions
+            .iter()
+            .filter(|version| version.flag("served") && !version.flag("deprecated"));
+        let newest = newest
+            .max_by_key(|version| priority(&version.name()))
+            .map(Version::name);
+        let generation = definition.path(&["metadata", "generation"]);
+        let changed = generation.and_then(|at| definition.i64(at)) > Some(1);
+        let webhook = has_conversion_webhook(definition);
+        let mut patterns = Patterns::default();
+        let mut compile = |version: &Version<'_>, unserved: &[Arc<Kind>]| {
             let name = version.name();
             let schema = version.get(&["schema", "openAPIV3Schema"]);
             let structure = structure::read(definition, schema);
             let scale = version
                 .get(&["subresources", "scale"])
-                .map(|at| scale(definition, at));
+                .map(|at| scale_paths(definition, at));
             let warning = version.flag("deprecated").then(|| {
                 let own = definition
                     .field_str(version.at, "deprecationWarning")
@@ -115,7 +167,7 @@ pub fn kinds(definition: &Tree) -> Vec<Kind> {
                     None => format!("{group}/{name} {kind} is deprecated"),
                 })
             });
-            Kind {
+            Arc::new(Kind {
                 group: group.clone().into(),
                 kind: kind.clone().into(),
                 list_kind: text(&["spec", "names", "listKind"]).into(),
@@ -146,18 +198,73 @@ pub fn kinds(definition: &Tree) -> Vec<Kind> {
                 columns: columns(version),
                 definition: Some(Arc::new(Definition {
                     check: schema
-                        .map(|at| Check::read(definition, at))
+                        .map(|at| Check::read(definition, at, &mut patterns))
                         .unwrap_or_default(),
                     metadata: structure.metadata,
                     scale,
                     changed,
                     selectable: version.selectable(),
                     warning,
+                    storage_version: stored.clone(),
+                    webhook,
+                    unserved: unserved.to_vec(),
                 })),
                 version: name.into(),
+            })
+        };
+        let (served, unserved): (Vec<&Version<'_>>, Vec<&Version<'_>>) =
+            versions.iter().partition(|v| v.flag("served"));
+        let unserved = unserved
+            .into_iter()
+            .filter(|v| webhook || v.flag("storage"));
+        let unserved: Vec<_> = unserved.map(|version| compile(version, &[])).collect();
+        let served = served
+            .into_iter()
+            .map(|version| compile(version, &unserved));
+        Self {
+            served: served.collect(),
+            unserved,
+        }
+    }
+}
+
+/// Returns whether a definition converts between its versions by a webhook.
+pub(crate) fn has_conversion_webhook(definition: &Tree) -> bool {
+    definition.text(definition.root(), &["spec", "conversion", "strategy"]) == "Webhook"
+}
+
+/// Returns the error for an object in `api_version` that is needed in the version of `to`. It has
+/// the code of a conversion webhook that cannot be reached.
+pub(crate) fn needs_webhook(to: &Kind, api_version: &str) -> Status {
+    let storage = to.definition.as_ref().map_or("", |d| d.storage_version());
+    Status::internal(format!(
+        "conversion webhook for {api_version}, Kind={} failed: Luthier does not call conversion \
+         webhooks, so the object cannot be converted to {}; write objects in the storage version \
+         {storage}, and read them in the version that they are stored in",
+        to.kind,
+        to.api_version(),
+    ))
+}
+
+/// Returns every schema of a definition, of all versions and at all depths.
+pub(crate) fn schemas(definition: &Tree) -> impl Iterator<Item = At> {
+    let versions = definition.path(&["spec", "versions"]).into_iter();
+    let mut pending: Vec<At> = versions
+        .flat_map(|at| definition.items(at))
+        .filter_map(|at| definition.path_from(at, &["schema", "openAPIV3Schema"]))
+        .collect();
+    std::iter::from_fn(move || {
+        let schema = pending.pop()?;
+        for (keyword, value) in definition.fields(schema) {
+            match keyword {
+                "items" | "additionalProperties" | "not" => pending.push(value),
+                "allOf" | "anyOf" | "oneOf" => pending.extend(definition.items(value)),
+                "properties" => pending.extend(definition.fields(value).map(|(_, at)| at)),
+                _ => {}
             }
-        })
-        .collect()
+        }
+        Some(schema)
+    })
 }
 
 /// Refuses an object of another kind or version than that of the path.
@@ -189,29 +296,18 @@ pub fn validate(kind: &Kind, subresource: &str, old: Option<&Tree>, new: &Tree) 
     let Some(definition) = &kind.definition else {
         return Vec::new();
     };
-    let mut errors = Vec::new();
-    check::check(
-        &definition.check,
-        subresource == "status",
-        old,
-        new,
-        &mut errors,
-    );
-    structure::check_lists(&kind.schema, kind.root, new, &mut errors);
-    if let Some(scale) = &definition.scale {
-        let path: Vec<&str> = scale.spec.iter().map(String::as_str).collect();
-        if let Some(replicas) = new
-            .path(&path)
-            .and_then(|at| new.i64(at))
-            .filter(|replicas| *replicas < 0)
-        {
-            let field = format!(".{}", scale.spec.join("."));
-            errors.push(FieldError::invalid(
-                field,
-                replicas,
-                "should be a non-negative integer",
-            ));
-        }
+    let status_only = subresource == "status";
+    let mut errors = definition.check.check(status_only, old, new);
+    let duplicates = |tree| structure::duplicates(&kind.schema, kind.root, tree);
+    let found = duplicates(new);
+    // An object that had duplicates before its lists became sets or maps may keep having them.
+    if !found.is_empty() && old.is_none_or(|old| duplicates(old).is_empty()) {
+        errors.extend(found);
+    }
+    if let Some(paths) = &definition.scale {
+        let before = old.map(|old| scale::check(paths, status_only, old));
+        let found = scale::check(paths, status_only, new).into_iter();
+        errors.extend(found.filter(|error| !before.iter().flatten().any(|old| old == error)));
     }
     errors
 }
@@ -253,7 +349,7 @@ impl Version<'_> {
     }
 }
 
-fn scale(definition: &Tree, at: At) -> ScalePaths {
+fn scale_paths(definition: &Tree, at: At) -> ScalePaths {
     let path = |name| {
         let text = definition.field_str(at, name).unwrap_or_default();
         text.split('.')
@@ -363,8 +459,8 @@ fn hash(group: &str, version: &str, kind: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(&digest.as_ref()[..8])
 }
 
-/// The table with the kinds of these definitions in place of the custom ones it has. Only definitions that have got their
-/// names count.
+/// Returns the table with the kinds of these definitions in place of its custom ones. Only
+/// established definitions count, and none replaces a built-in kind.
 pub fn with_definitions<'a>(
     table: &Table,
     definitions: impl IntoIterator<Item = &'a Tree>,
@@ -372,11 +468,8 @@ pub fn with_definitions<'a>(
     let mut table = table.clone();
     table.retain(|kind| !kind.custom);
     for definition in definitions {
-        if names::is_established(definition) {
-            kinds(definition)
-                .into_iter()
-                .for_each(|kind| table.insert(Arc::new(kind)));
-        }
+        let served = catalog::served(definition, &Compiled::new(definition));
+        served.into_iter().for_each(|kind| table.insert(kind));
     }
     table
 }

@@ -1,5 +1,11 @@
 //! Whether a definition gets the names that it asks for.
 
+use std::collections::BTreeSet;
+
+use super::approval::Approval;
+use super::reserved;
+use crate::kinds::Kind;
+use crate::schema::Name;
 use crate::tree::{At, New, Tree};
 
 /// The names that a definition asks for, and why it does not get them all.
@@ -8,47 +14,76 @@ pub struct Names {
     /// Empty if there is no conflict
     conflict: String,
     reason: &'static str,
+    /// Whether the conflict ends the service of a definition that is established
+    revokes: bool,
 }
 
-/// Whether a definition gets its names, among `all` definitions (itself included): a name is whose status has it.
+/// Decides whether a definition gets its names, among `all` definitions (itself included). A name
+/// belongs to the definition whose status has it, or to a built-in resource in the same group.
 pub fn accepted<'a>(definition: &Tree, all: impl IntoIterator<Item = &'a Tree>) -> Names {
-    let text = |tree: &Tree, path: &[&str]| {
-        tree.path(path)
-            .and_then(|at| tree.str(at))
-            .unwrap_or_default()
-            .into_owned()
+    if let Some(collision) = reserved::collision(definition) {
+        return Names {
+            conflict: collision.message,
+            reason: collision.reason,
+            revokes: true,
+        };
+    }
+    let group = definition.text(definition.root(), &["spec", "group"]);
+    let held = |tree: &Tree| {
+        let names = names(tree, &["status", "acceptedNames"]).into_iter();
+        names.map(|(field, name)| (is_kind(field), name))
     };
-    let (group, own) = (
-        text(definition, &["spec", "group"]),
-        text(definition, &["metadata", "name"]),
-    );
-    let mut taken = Vec::new();
-    for other in all {
-        if text(other, &["spec", "group"]) == group && text(other, &["metadata", "name"]) != own {
-            taken.extend(names(other, &["status", "acceptedNames"]));
-        }
-    }
-    let wanted = names(definition, &["spec", "names"]);
-    let conflict = wanted.iter().find(|name| taken.contains(name));
-    match conflict {
-        None => Names {
-            conflict: String::new(),
-            reason: "NoConflicts",
+    let in_group = |other: &&Tree| other.text(other.root(), &["spec", "group"]) == group;
+    let taken: BTreeSet<_> = all.into_iter().filter(in_group).flat_map(held).collect();
+    let own: BTreeSet<_> = held(definition).collect();
+    let conflict = names(definition, &["spec", "names"])
+        .into_iter()
+        .find(|(field, name)| {
+            let key = (is_kind(field), name.clone());
+            taken.contains(&key) && !own.contains(&key)
+        });
+    Names {
+        reason: match conflict {
+            None => "NoConflicts",
+            Some(("plural", _)) => "PluralConflict",
+            Some(("singular", _)) => "SingularConflict",
+            Some(("shortNames", _)) => "ShortNamesConflict",
+            Some(("kind", _)) => "KindConflict",
+            Some(_) => "ListKindConflict",
         },
-        Some((kind, name)) => {
-            let (reason, what) = match *kind {
-                "plural" => ("PluralConflict", name.clone()),
-                "singular" => ("SingularConflict", name.clone()),
-                "shortNames" => ("ShortNamesConflict", name.clone()),
-                "kind" => ("KindConflict", name.clone()),
-                _ => ("ListKindConflict", name.clone()),
-            };
-            Names {
-                conflict: format!("{what:?} is already in use"),
-                reason,
-            }
+        conflict: conflict.map_or_else(String::new, |(_, name)| {
+            format!("{name:?} is already in use")
+        }),
+        revokes: false,
+    }
+}
+
+fn is_kind(field: &str) -> bool {
+    matches!(field, "kind" | "listKind")
+}
+
+/// Returns a kind under the names that its definition was given, without the aliases of built-in
+/// resources. The spec of an established definition may ask for names that another one holds.
+pub(super) fn with_accepted_names(kind: &Kind, definition: &Tree) -> Kind {
+    let mut kind = kind.clone();
+    let accepted = names(definition, &["status", "acceptedNames"]);
+    if !accepted.is_empty() {
+        kind.short_names.clear();
+    }
+    for (field, name) in accepted {
+        match field {
+            "singular" => kind.singular = name.into(),
+            "listKind" => kind.list_kind = name.into(),
+            "shortNames" => kind.short_names.push(name.into()),
+            _ => {}
         }
     }
+    let is_free = |name: &Name| reserved::resource_owner(&kind.group, name).is_none();
+    kind.short_names.retain(is_free);
+    if !is_free(&kind.singular) {
+        kind.singular = kind.plural.clone();
+    }
+    kind
 }
 
 /// Names by what they name. Plural, singular and short names share one room, kinds and list kinds another.
@@ -79,7 +114,8 @@ impl Names {
         self.conflict.is_empty()
     }
 
-    /// Writes the outcome into the definition's status. Gives whether that changed something.
+    /// Writes the outcome and the state of its API approval into the definition's status. Returns
+    /// whether that changed something.
     pub fn write(&self, definition: &mut Tree, now: &str) -> bool {
         let before = definition.clone();
         let root = definition.root();
@@ -116,7 +152,7 @@ impl Names {
                 message,
                 now,
             );
-        } else if !accepted && !established {
+        } else if !accepted && (!established || self.revokes) {
             let message = "not all names are accepted";
             condition(
                 definition,
@@ -127,6 +163,11 @@ impl Names {
                 message,
                 now,
             );
+        }
+        if let Some((approval, message)) = Approval::of(&before) {
+            let kind = "KubernetesAPIApprovalPolicyConformant";
+            let (holds, reason) = (approval == Approval::Approved, approval.reason());
+            condition(definition, status, kind, holds, reason, &message, now);
         }
         !definition.equal(root, &before, before.root())
     }

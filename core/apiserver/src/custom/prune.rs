@@ -2,6 +2,7 @@
 
 use super::Definition;
 use crate::kinds::Kind;
+use crate::limits::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use crate::schema::{Schema, Shape, TypeId, decode_at};
 use crate::tree::{At, Kind as Form, Tree};
 
@@ -17,6 +18,7 @@ pub fn decode(kind: &Kind, tree: &mut Tree) -> Result<Vec<String>, String> {
     let duplicates = tree
         .duplicates()
         .iter()
+        .take(MAX_PROBLEMS)
         .map(|path| format!("duplicate field \"{path}\""));
     let mut walk = Prune {
         schema: &kind.schema,
@@ -51,30 +53,25 @@ impl Prune<'_> {
                     let field = self.schema.field_hashed(of, tree.key_hash(child), &name);
                     match (field, self.schema.additional(of)) {
                         (Some(field), _) if field.of == self.definition.metadata => {
-                            self.metadata(tree, at, child, root)?;
+                            self.metadata(tree, child, root)?;
                         }
                         (Some(field), _) => {
                             self.value(tree, child, field.of, false)?;
                             // null stands for nothing unless the schema lets it be; a default takes its place later
-                            if tree.is_null(child)
-                                && !field.pointer
-                                && field.default.is_none()
-                                && !root
-                            {
+                            if tree.is_null(child) && !field.pointer && field.default.is_none() {
                                 gone.push(child);
                             }
                         }
                         (None, Some(value)) => self.value(tree, child, value, false)?,
                         (None, None) if open => {}
                         (None, None) => {
-                            self.problems
-                                .push(format!("unknown field \"{}\"", self.path));
+                            self.unknown("");
                             gone.push(child);
                         }
                     }
                     self.path.truncate(len);
                 }
-                gone.into_iter().for_each(|child| tree.unlink(at, child));
+                tree.unlink_all(at, gone);
             }
             (Shape::Map { value, .. }, Form::Object) => {
                 let mut next = tree.first(at);
@@ -101,22 +98,29 @@ impl Prune<'_> {
         Ok(())
     }
 
+    /// Records that the field at the current path, followed by `suffix`, is unknown.
+    fn unknown(&mut self, suffix: &str) {
+        if self.problems.len() < MAX_PROBLEMS {
+            let path = abridged(&self.path, MAX_PATH_BYTES);
+            self.problems
+                .push(format!("unknown field \"{path}{suffix}\""));
+        }
+    }
+
     /// `metadata` has types: at the root wrong ones are refused, further in they are for validation.
-    fn metadata(&mut self, tree: &mut Tree, parent: At, at: At, root: bool) -> Result<(), String> {
+    fn metadata(&mut self, tree: &mut Tree, at: At, root: bool) -> Result<(), String> {
         match decode_at(self.schema, self.definition.metadata, tree, at) {
             Ok(problems) => {
-                let unknown = problems.into_iter().filter_map(|problem| {
-                    let field = problem.strip_prefix("unknown field \"")?.to_owned();
-                    Some(format!("unknown field \"{}.{field}", self.path))
-                });
-                self.problems.extend(unknown);
+                let quoted = problems
+                    .iter()
+                    .filter_map(|p| p.strip_prefix("unknown field \""));
+                for field in quoted.filter_map(|field| field.strip_suffix('"')) {
+                    self.unknown(&format!(".{field}"));
+                }
                 Ok(())
             }
             Err(why) if root => Err(why),
-            Err(_) => {
-                tree.unlink(parent, at);
-                Ok(())
-            }
+            Err(_) => Ok(()),
         }
     }
 }

@@ -1,6 +1,9 @@
 //! From the schema of a definition to the form that all kinds share.
 
+use std::collections::BTreeSet;
+
 use super::{BUILTIN, shown};
+use crate::limits::{MAX_CAUSES, MAX_PATH_BYTES, abridged};
 use crate::schema::{Builder, Field, ListKind, Name, Patch, Rule, Rules, Schema, Shape, TypeId};
 use crate::status::{FieldError, Shown};
 use crate::tree::{At, Kind as Form, Tree, hash};
@@ -16,15 +19,8 @@ pub(super) struct Structure {
 pub(super) fn read(definition: &Tree, schema: Option<At>) -> Structure {
     let mut builder = Builder::default();
     let string = builder.unnamed(Shape::String);
-    let config_maps = BUILTIN
-        .resource("", "v1", "configmaps")
-        .expect("the core group has ConfigMaps");
-    let of = config_maps
-        .schema
-        .field(config_maps.root, "metadata")
-        .expect("all kinds have metadata")
-        .of;
-    let metadata = builder.import(&config_maps.schema, of);
+    let (builtin, of) = metadata_type();
+    let metadata = builder.import(builtin, of);
     let mut reader = Reader {
         builder,
         definition,
@@ -45,6 +41,18 @@ pub(super) fn read(definition: &Tree, schema: Option<At>) -> Structure {
         root,
         metadata,
     }
+}
+
+/// Returns the type ObjectMeta.
+pub(super) fn metadata_type() -> (&'static Schema, TypeId) {
+    let config_maps = BUILTIN
+        .resource("", "v1", "configmaps")
+        .expect("the core group has ConfigMaps");
+    let field = config_maps.schema.field(config_maps.root, "metadata");
+    (
+        &config_maps.schema,
+        field.expect("all kinds have metadata").of,
+    )
 }
 
 struct Reader<'a> {
@@ -128,14 +136,17 @@ impl Reader<'_> {
     fn object(&mut self, id: TypeId, at: At, root: bool, open: bool, embedded: bool) -> Shape {
         let definition = self.definition;
         let atomic = self.text(at, "x-kubernetes-map-type") == "atomic";
+        let properties = definition.get(at, "properties");
         let additional = definition
             .get(at, "additionalProperties")
             .and_then(|at| match definition.kind(at) {
                 Form::Object => Some(self.of(at)),
-                _ if definition.bool(at) == Some(true) => Some(self.builder.unnamed(Shape::Any)),
+                // Under `false` a field is not pruned either: validation rejects it.
+                _ if definition.bool(at) == Some(true) || properties.is_none() => {
+                    Some(self.builder.unnamed(Shape::Any))
+                }
                 _ => None,
             });
-        let properties = definition.get(at, "properties");
         if let (Some(value), None, false, false) = (additional, properties, root, embedded) {
             return Shape::Map { value, atomic };
         }
@@ -203,14 +214,18 @@ fn field(name: Name, of: TypeId) -> Field {
     }
 }
 
-/// Items of sets and maps must differ.
-pub(super) fn check_lists(
-    schema: &Schema,
-    root: TypeId,
-    tree: &Tree,
-    errors: &mut Vec<FieldError>,
-) {
-    walk(schema, root, tree, tree.root(), &mut String::new(), errors);
+/// Returns an error for each repeated item in a list of type set or map.
+pub(super) fn duplicates(schema: &Schema, root: TypeId, tree: &Tree) -> Vec<FieldError> {
+    let mut errors = Vec::new();
+    walk(
+        schema,
+        root,
+        tree,
+        tree.root(),
+        &mut String::new(),
+        &mut errors,
+    );
+    errors
 }
 
 fn walk(
@@ -241,7 +256,7 @@ fn walk(
             }
         }
         (Shape::List { item, list }, Form::Array) => {
-            let mut seen = Vec::new();
+            let mut seen = BTreeSet::new();
             for (i, child) in tree.items(at).enumerate() {
                 path.push_str(&format!("[{i}]"));
                 let key = match list {
@@ -259,11 +274,11 @@ fn walk(
                         Some(format!("{{{}}}", keys.join(",")))
                     }
                 };
-                if let Some(key) = key {
-                    if seen.contains(&key) {
-                        errors.push(FieldError::duplicate(&*path, Shown::plain(&key)));
-                    }
-                    seen.push(key);
+                if let Some(repeated) = key.and_then(|key| seen.replace(key))
+                    && errors.len() < MAX_CAUSES
+                {
+                    let value = Shown::plain(abridged(&repeated, MAX_PATH_BYTES));
+                    errors.push(FieldError::duplicate(abridged(path, MAX_PATH_BYTES), value));
                 }
                 walk(schema, *item, tree, child, path, errors);
                 path.truncate(len);

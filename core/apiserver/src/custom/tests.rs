@@ -138,3 +138,133 @@ fn a_name_belongs_to_who_had_it_first() {
     let second = Tree::parse(text.into()).unwrap();
     assert!(!accepted(&second, [&first, &second]).is_accepted());
 }
+
+/// Returns whether `value` is valid as the field `spec` with `schema`.
+fn is_valid(schema: &str, value: &str) -> bool {
+    let kind = kind(&format!(
+        r#"{{"type":"object","properties":{{"spec":{schema}}}}}"#
+    ));
+    read(&kind, &format!(r#"{{"spec":{value}}}"#)).2.is_empty()
+}
+
+#[test]
+fn each_restricting_keyword_is_enforced() {
+    let embedded = r#"{"type":"object","x-kubernetes-embedded-resource":true,
+        "x-kubernetes-preserve-unknown-fields":true,
+        "properties":{"kind":{"type":"string","maxLength":3}}}"#;
+    let pod = r#"{"apiVersion":"v1","kind":"Pod"}"#;
+    for (schema, good, bad) in [
+        (
+            r#"{"type":"integer"}"#,
+            "9223372036854775807",
+            "9223372036854775808",
+        ),
+        (
+            r#"{"type":"integer","format":"int32"}"#,
+            "2147483647",
+            "2147483648",
+        ),
+        (r#"{"type":"number","format":"float"}"#, "1e38", "1e39"),
+        (
+            r#"{"type":"integer","maximum":9007199254740992}"#,
+            "9007199254740992",
+            "9007199254740993",
+        ),
+        (r#"{"type":"number","minimum":0.5}"#, "1", "0"),
+        (r#"{"type":"number","multipleOf":0.1}"#, "0.3", "0.35"),
+        (
+            r#"{"type":"integer","multipleOf":2}"#,
+            "9007199254740994",
+            "9007199254740993",
+        ),
+        (
+            r#"{"x-kubernetes-int-or-string":true,"anyOf":[{"pattern":"%$"}]}"#,
+            r#""1%""#,
+            r#""1""#,
+        ),
+        (
+            r#"{"x-kubernetes-preserve-unknown-fields":true,"maxLength":9,"maxItems":1}"#,
+            r#""abc""#,
+            "[1,2]",
+        ),
+        (
+            r#"{"type":"object","additionalProperties":false}"#,
+            "{}",
+            r#"{"a":1}"#,
+        ),
+        (
+            r#"{"type":"string","not":{"enum":["a"]}}"#,
+            "null",
+            r#""a""#,
+        ),
+        (embedded, pod, r#"{"apiVersion":"v1","kind":"Node"}"#),
+        (embedded, pod, r#"{"apiVersion":"","kind":"Pod"}"#),
+        (
+            embedded,
+            pod,
+            r#"{"apiVersion":"v1","kind":"Pod","metadata":{"labels":1}}"#,
+        ),
+        (
+            embedded,
+            pod,
+            r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"a/b"}}"#,
+        ),
+    ] {
+        assert!(is_valid(schema, good), "{schema} {good}");
+        assert!(!is_valid(schema, bad), "{schema} {bad}");
+    }
+}
+
+#[test]
+fn schema_restricts_the_name_of_an_object() {
+    let kind = kind(
+        r#"{"type":"object","properties":{"metadata":{"type":"object","properties":{
+            "name":{"type":"string","pattern":"^a"}}}}}"#,
+    );
+    assert!(read(&kind, r#"{"metadata":{"name":"a"}}"#).2.is_empty());
+    assert_eq!(read(&kind, r#"{"metadata":{"name":"b"}}"#).2.len(), 1);
+}
+
+#[test]
+fn unchanged_item_is_exempt_only_in_a_list_of_type_map() {
+    let list = |extensions: &str| {
+        kind(&format!(
+            r#"{{"type":"object","properties":{{"l":{{"type":"array"{extensions},"items":{{
+                "type":"object","properties":{{"k":{{"type":"string","maxLength":1}}}}}}}}}}}}"#
+        ))
+    };
+    let tree = |json: &str| Tree::parse(json.to_owned().into()).unwrap();
+    let old = tree(r#"{"l":[{"k":"long"}]}"#);
+    let keyed = list(r#","x-kubernetes-list-type":"map","x-kubernetes-list-map-keys":["k"]"#);
+    let inserted = tree(r#"{"l":[{"k":"a"},{"k":"long"}]}"#);
+    assert!(validate(&keyed, "", Some(&old), &inserted).is_empty());
+    let appended = tree(r#"{"l":[{"k":"long"},{"k":"a"}]}"#);
+    assert_eq!(validate(&list(""), "", Some(&old), &appended).len(), 1);
+}
+
+#[test]
+fn replica_counts_must_fit_a_scale() {
+    let scale = r#","subresources":{"scale":{
+        "specReplicasPath":".spec.n","statusReplicasPath":".status.n"}}"#;
+    let open = r#"{"type":"object","x-kubernetes-preserve-unknown-fields":true}"#;
+    let kind = kinds(&definition(open, scale)).remove(0);
+    for (object, errors) in [
+        (r#"{"spec":{"n":2147483647}}"#, 0),
+        (r#"{"spec":{"n":2147483648},"status":{"n":-1}}"#, 2),
+        (r#"{"spec":{"n":"1"}}"#, 1),
+    ] {
+        assert_eq!(read(&kind, object).2.len(), errors, "{object}");
+    }
+}
+
+#[test]
+fn errors_and_their_paths_are_bounded() {
+    let kind = kind(
+        r#"{"type":"object","properties":{"spec":{"type":"object","additionalProperties":{
+            "type":"array","items":{"type":"string"}}}}}"#,
+    );
+    let (key, items) = ("k".repeat(100_000), ["1"; 10_000].join(","));
+    let (_, _, errors) = read(&kind, &format!(r#"{{"spec":{{"{key}":[{items}]}}}}"#));
+    assert_eq!(errors.len(), crate::limits::MAX_CAUSES);
+    assert!(errors.iter().all(|error| error.len() < 2_000));
+}

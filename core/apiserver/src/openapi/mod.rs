@@ -121,12 +121,14 @@ fn group_version(
     group: &str,
     version: &str,
 ) -> Option<Value> {
-    let mut kinds = source
-        .kinds
-        .iter()
+    let kinds = source.kinds.iter();
+    let kinds: Vec<_> = kinds
         .filter(|kind| kind.group == group && kind.version == version)
-        .peekable();
-    let custom = kinds.peek()?.custom;
+        .collect();
+    if kinds.is_empty() {
+        return None;
+    }
+    let custom = kinds.iter().all(|kind| kind.custom);
     schemas.describe(group, version);
     let mut paths = serde_json::Map::new();
     if !custom {

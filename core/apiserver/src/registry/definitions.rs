@@ -19,7 +19,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, header};
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 const DEFINITIONS: (&str, &str, &str) = ("apiextensions.k8s.io", "v1", "customresourcedefinitions");
 /// Keeps a definition until its resources are gone.
@@ -43,23 +43,25 @@ pub(crate) async fn tend(server: Arc<Server>) {
 
 /// Gives whether nothing is left to do. A definition that cannot be written keeps no other one waiting.
 async fn look(server: &Arc<Server>) -> Result<bool> {
-    let view = server.view();
-    let definitions = view.resource(DEFINITIONS.0, DEFINITIONS.2).iter();
-    let mut all: Vec<Tree> = definitions.map(|object| object.tree()).collect();
+    let entries = server.definitions.entries();
+    let mut all: Vec<Cow<'_, Tree>> = entries
+        .values()
+        .map(|e| Cow::Borrowed(&e.summary))
+        .collect();
     let (mut done, mut failed) = (true, None);
-    for i in 0..all.len() {
-        if all[i].path(&["metadata", "deletionTimestamp"]).is_some() {
-            match end(server, &all[i]).await {
+    for (i, (name, entry)) in entries.iter().enumerate() {
+        if entry.is_terminating() {
+            match end(server, name, entry).await {
                 Ok(ended) => done &= ended,
                 Err(error) => failed = Some(error),
             }
             continue;
         }
-        let names = custom::accepted(&all[i], &all);
-        if names.write(&mut all[i].clone(), "") {
-            let name = name_of(&all[i]);
-            match write(server, DEFINITIONS, &name, "status", &Accept(names)).await {
-                Ok(updated) => all[i] = updated.object,
+        let names = custom::accepted(&entry.summary, all.iter().map(|tree| &**tree));
+        if names.write(&mut entry.summary.clone(), "") {
+            let change = Accept(names, entry);
+            match write(server, DEFINITIONS, name, "status", &change).await {
+                Ok(updated) => all[i] = Cow::Owned(updated.object),
                 Err(error) if error.code == 404 => {}
                 Err(error) => failed = Some(error),
             }
@@ -69,11 +71,6 @@ async fn look(server: &Arc<Server>) -> Result<bool> {
         Some(error) => Err(error),
         None => Ok(done),
     }
-}
-
-fn name_of(definition: &Tree) -> String {
-    let name = definition.text(definition.root(), &["metadata", "name"]);
-    name.into_owned()
 }
 
 /// Finds the revision at which the definition of a custom kind is deleted or gets another spec.
@@ -151,26 +148,13 @@ pub(super) fn mark(definition: &mut Tree, now: &str) {
 }
 
 /// Deletes the resources of a definition, and when there are none, lets it go. Gives whether it did.
-async fn end(server: &Arc<Server>, definition: &Tree) -> Result<bool> {
-    let text = |path: &[&str]| definition.text(definition.root(), path).into_owned();
-    let (group, plural) = (text(&["spec", "group"]), text(&["spec", "names", "plural"]));
-    let kinds = server.kinds();
-    let kind = kinds
-        .iter()
-        .find(|kind| kind.custom && *kind.group == *group && *kind.plural == *plural);
+async fn end(server: &Arc<Server>, name: &str, entry: &custom::Entry) -> Result<bool> {
     let view = server.view();
-    let objects = view.resource(&group, &plural);
-    let Some(kind) = kind.filter(|_| !objects.is_empty()) else {
+    let owned = entry.owned_kind();
+    let owned = owned.map(|kind| (kind, view.resource(&kind.group, &kind.plural)));
+    let Some((kind, objects)) = owned.filter(|(_, objects)| !objects.is_empty()) else {
         // by its status: what is wrong with its versions does not matter any more
-        return match write(
-            server,
-            DEFINITIONS,
-            &name_of(definition),
-            "status",
-            &Release,
-        )
-        .await
-        {
+        return match write(server, DEFINITIONS, name, "status", &Release).await {
             Err(error) if error.code != 404 => Err(error),
             _ => Ok(true),
         };
@@ -230,13 +214,19 @@ pub(super) fn call(server: &Arc<Server>, kind: Arc<crate::kinds::Kind>, info: In
     Call::new(server.clone(), request, kind, Format::default())
 }
 
-struct Accept(custom::Names);
+/// The outcome for the names of an entry.
+struct Accept<'a>(custom::Names, &'a custom::Entry);
 
 #[async_trait]
-impl Change for Accept {
+impl Change for Accept<'_> {
     async fn apply(&self, call: &Call, old: Option<&Tree>) -> Result<Tree> {
         let mut new = old.cloned().unwrap_or_else(Tree::object);
-        self.0.write(&mut new, &call.server.time());
+        // Names that changed meanwhile were not compared with the others; the next round does that.
+        let (seen, path) = (&self.1.summary, ["spec", "names"]);
+        let names = new.path(&path).zip(seen.path(&path));
+        if names.is_some_and(|(now, before)| new.equal(now, seen, before)) {
+            self.0.write(&mut new, &call.server.time());
+        }
         Ok(new)
     }
 }

@@ -1,11 +1,16 @@
 //! Definitions of custom resources: names, versions, conversion.
 
+mod version;
+
 use super::{
     name,
     spot::{Errors, Spot},
     structural, webhook,
 };
-use crate::status::FieldError;
+use crate::{
+    custom::{self, Patterns},
+    status::FieldError,
+};
 
 /// A definition on its own, or as the successor of another.
 pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Errors) {
@@ -25,7 +30,10 @@ pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
             );
         }
     }
-    check_spec(&spec, errors);
+    // A definition that was stored under laxer rules can still get labels and lose finalizers.
+    if old.is_none_or(|old| !old.get("spec").same(&spec)) {
+        check_spec(&spec, errors);
+    }
     if let Some(old) = old {
         let before = old.get("spec");
         let is_established = |condition: Spot<'_>| {
@@ -51,6 +59,15 @@ pub(super) fn definition(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
         );
     }
     stored_versions(new, old.is_some(), errors);
+    let approval = custom::check_approval(new.place().0, old.map(|old| old.place().0));
+    errors.0.extend(approval);
+    let preserves = spec.get("preserveUnknownFields");
+    let preserved = old.is_some_and(|old| old.get("spec").get("preserveUnknownFields").flag());
+    if preserves.flag() && !preserved {
+        let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
+                   spec.versions[*].schema instead";
+        errors.invalid(&preserves, why);
+    }
 }
 
 fn check_spec(spec: &Spot<'_>, errors: &mut Errors) {
@@ -98,20 +115,45 @@ fn versions(versions: &Spot<'_>, errors: &mut Errors) {
         let why = "must have exactly one version marked as storage version";
         errors.invalid_as(versions, versions.shown_or_null(), why);
     }
-    // upstream shows a schema that all versions share where old clients look for it
-    let schema = |version: &Spot<'_>| version.get("schema").get("openAPIV3Schema").json();
-    let mut all = versions.items().map(|version| schema(&version));
-    let first = all.next();
-    let shared = all.all(|other| Some(other) == first);
-    for (i, version) in versions.items().enumerate() {
-        let holder = version.get("schema");
+    // Kubernetes reports a part that all versions share once, under its path in v1beta1.
+    let is_shared = |part| {
+        let first = versions.items().next();
+        let mut all = versions.items();
+        first.is_some_and(|first| all.all(|other| other.get(part).same(&first.get(part))))
+    };
+    let parts = [
+        ("schema", "spec.validation"),
+        ("subresources", "spec.subresources"),
+        ("additionalPrinterColumns", "spec.additionalPrinterColumns"),
+        ("selectableFields", "spec.selectableFields"),
+    ];
+    let shared = parts.map(|(part, _)| is_shared(part));
+    let has_status = |version: Spot<'_>| version.get("subresources").get("status").exists();
+    let any_status = versions.items().any(has_status);
+    let mut patterns = Patterns::default();
+    for (i, one) in versions.items().enumerate() {
+        version::deprecation(&one, errors);
+        let holder = one.get("schema");
         let schema = holder.get("openAPIV3Schema");
         if !schema.exists() {
             errors.required(&schema, "schemas are required");
-        } else if !shared {
-            structural::schema(&schema, errors);
-        } else if i == 0 {
-            structural::schema(&schema.called("spec.validation.openAPIV3Schema"), errors);
+        }
+        for ((field, shared_path), shared) in parts.into_iter().zip(shared) {
+            let part = match (shared, i) {
+                (false, _) => one.get(field),
+                (true, 0) => one.get(field).called(shared_path),
+                (true, _) => continue,
+            };
+            match field {
+                "schema" if schema.exists() => {
+                    let status = has_status(one) || shared && any_status;
+                    structural::schema(&part.get("openAPIV3Schema"), status, &mut patterns, errors);
+                }
+                "subresources" => version::subresources(&part, errors),
+                "additionalPrinterColumns" => version::columns(&part, errors),
+                "selectableFields" => version::selectable_fields(&part, &schema, errors),
+                _ => {}
+            }
         }
     }
 }
@@ -156,6 +198,8 @@ fn conversion(conversion: &Spot<'_>, errors: &mut Errors) {
             }
             if versions.is_empty() {
                 errors.required(&versions, "");
+            } else if !versions.texts().iter().any(|v| v == "v1" || v == "v1beta1") {
+                errors.invalid(&versions, "must include at least one of v1, v1beta1");
             }
         }
         "None" => {

@@ -1,0 +1,124 @@
+//! The parts of a definition's version beside its schema.
+
+use super::super::spot::{Errors, Spot};
+use crate::status::FieldError;
+use std::collections::BTreeSet;
+
+const MAX_WARNING_BYTES: usize = 256;
+const MAX_SELECTABLE_FIELDS: usize = 8;
+const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
+const COLUMN_FORMATS: &str = "byte,date,date-time,double,float,int32,int64,password";
+const NO_DOT: &str = "must be a simple json path starting with .";
+
+pub(super) fn deprecation(version: &Spot<'_>, errors: &mut Errors) {
+    let warning = version.get("deprecationWarning");
+    let text = warning.text();
+    let fault = if !warning.exists() {
+        return;
+    } else if !version.get("deprecated").flag() {
+        "can only be set for deprecated versions"
+    } else if text.len() > MAX_WARNING_BYTES {
+        "must be <= 256 characters long"
+    } else if text.is_empty() {
+        "must not be an empty string"
+    } else if text.contains(char::is_control) {
+        "must only contain printable UTF-8 characters"
+    } else {
+        return;
+    };
+    errors.invalid(&warning, fault);
+}
+
+pub(super) fn subresources(subresources: &Spot<'_>, errors: &mut Errors) {
+    let scale = subresources.get("scale");
+    if !scale.exists() {
+        return;
+    }
+    for (field, roots, shown) in [
+        ("specReplicasPath", &[".spec."][..], ".spec"),
+        ("statusReplicasPath", &[".status."], ".status"),
+        (
+            "labelSelectorPath",
+            &[".spec.", ".status."],
+            "either .spec or .status",
+        ),
+    ] {
+        let path = scale.get(field);
+        let text = path.text();
+        if text.is_empty() {
+            if field != "labelSelectorPath" {
+                errors.required(&path, "");
+            }
+        } else if !text.starts_with('.') {
+            errors.invalid(&path, NO_DOT);
+        } else if !roots.iter().any(|root| text.starts_with(root)) {
+            errors.invalid(&path, format!("should be a json path under {shown}"));
+        }
+    }
+}
+
+pub(super) fn columns(columns: &Spot<'_>, errors: &mut Errors) {
+    for column in columns.items() {
+        if column.get("name").is_empty() {
+            errors.required(&column.get("name"), "");
+        }
+        for (field, allowed) in [("type", COLUMN_TYPES), ("format", COLUMN_FORMATS)] {
+            let (value, why) = (column.get(field), format!("must be one of {allowed}"));
+            if value.is_empty() {
+                if field == "type" {
+                    errors.required(&value, &why);
+                }
+            } else if !allowed.split(',').any(|one| one == value.text()) {
+                errors.invalid(&value, why);
+            }
+        }
+        let (path, field) = (column.get("jsonPath"), column.path() + ".JSONPath");
+        if path.is_empty() {
+            errors.push(FieldError::required(field, ""));
+        } else if !path.text().starts_with('.') {
+            errors.push(FieldError::invalid(field, path.shown(), NO_DOT));
+        }
+    }
+}
+
+pub(super) fn selectable_fields(fields: &Spot<'_>, schema: &Spot<'_>, errors: &mut Errors) {
+    let mut seen = BTreeSet::new();
+    for field in fields.items() {
+        let path = field.get("jsonPath");
+        let text = path.text().into_owned();
+        if text.is_empty() {
+            errors.required(&path, "");
+            continue;
+        }
+        let steps = text.strip_prefix('.');
+        let Some(of) = steps.and_then(|steps| type_at(schema, steps)) else {
+            errors.invalid(&path, "is an invalid path: does not refer to a valid field");
+            continue;
+        };
+        if text.split('.').nth(1) == Some("metadata") {
+            errors.invalid(&path, "must not point to fields in metadata");
+        }
+        if !matches!(&*of, "string" | "boolean" | "integer") {
+            let why = "must point to a field of type string, boolean or integer. Enum string \
+                       fields and strings with formats are allowed.";
+            errors.invalid(&path, why);
+        }
+        if !seen.insert(text) {
+            errors.duplicate(&path);
+        }
+    }
+    if seen.len() > MAX_SELECTABLE_FIELDS {
+        let error = FieldError::too_many(fields.path(), seen.len(), MAX_SELECTABLE_FIELDS);
+        errors.push(error);
+    }
+}
+
+/// Returns the type that a schema gives the field at a dotted path.
+fn type_at(schema: &Spot<'_>, path: &str) -> Option<String> {
+    let (tree, root) = schema.place();
+    let field = path.split('.').try_fold(root?, |at, name| {
+        let declared = tree.path_from(at, &["properties", name]);
+        declared.or_else(|| tree.get(at, "additionalProperties"))
+    })?;
+    Some(tree.text(field, &["type"]).into_owned())
+}
