@@ -144,7 +144,7 @@ async fn later_containers_and_images_are_checked_without_failing_the_pod() {
             .contains("readOnlyRootFilesystem")
     );
     w.update("a", |spec| {
-        spec["containers"][0]["image"] = json!("host:/bin/sh")
+        spec["containers"][0]["image"] = json!("host:/bin/sh");
     });
     w.after(2.0).await;
     assert_eq!(w.told("a"), "Running c#0:CreateContainerConfigError");
@@ -269,7 +269,7 @@ fn resized(w: &World, name: &str) -> String {
 
 async fn resize(w: &World, name: &str, cpus: &str) -> String {
     w.update(name, |spec| {
-        spec["containers"][0]["resources"]["requests"]["cpu"] = json!(cpus)
+        spec["containers"][0]["resources"]["requests"]["cpu"] = json!(cpus);
     });
     w.after(2.0).await;
     resized(w, name)
@@ -311,7 +311,7 @@ async fn resize_to_a_limit_that_the_runtime_lacks_is_infeasible() {
     w.add(with_cpus("a", "host:/bin/sh", "1"));
     w.after(1.0).await;
     w.update("a", |spec| {
-        spec["containers"][0]["resources"]["limits"] = json!({"memory": "1Gi"})
+        spec["containers"][0]["resources"]["limits"] = json!({"memory": "1Gi"});
     });
     w.after(1.0).await;
     assert_eq!(resized(&w, "a"), "1 1 #0 [Infeasible]");
