@@ -385,7 +385,7 @@ async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
     let mut cases: Vec<(_, fn(&mut ContainerConfig))> = vec![
         ("readOnlyRootFilesystem", |c| c.read_only_root = true),
         ("capabilities.drop", |c| {
-            c.drop_capabilities.push("X".into())
+            c.drop_capabilities.push("X".into());
         }),
         ("seLinuxOptions", |c| c.se_linux = Some(SeLinux::new())),
     ];
