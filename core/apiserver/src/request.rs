@@ -273,7 +273,7 @@ impl Request {
     pub fn warn(&self, message: impl Into<String>) {
         let message = message.into();
         let mut all = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        if !all.contains(&message) {
+        if all.len() < crate::limits::MAX_WARNINGS && !all.contains(&message) {
             all.push(message);
         }
     }

@@ -220,7 +220,7 @@ fn too_large(
 }
 
 /// What a pod asks for as a whole: its containers and sidecars together, or more if starting takes more.
-fn total(pod: &Tree, field: &str) -> Amounts {
+pub(super) fn total(pod: &Tree, field: &str) -> Amounts {
     type Sums = BTreeMap<String, Quantity>;
     let of = |container: At| -> Sums {
         let own = amounts(pod, container, &["resources", field]);

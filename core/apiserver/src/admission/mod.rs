@@ -9,6 +9,7 @@
 //! | nothing is made in a namespace that is missing or ends | `namespace` |
 //! | pods get their service account and its token | `account` |
 //! | pods get priority, tolerations, what their runtime class asks for, topology labels | `pod` |
+//! | a resize fits the pod's node | `resize` |
 //! | limits of a namespace: defaults and bounds | `limits` |
 //! | a namespace has no more than its quotas allow | `quota` |
 //! | claims get the default class and are protected while in use; ingresses get theirs | `storage` |
@@ -28,6 +29,7 @@ mod namespace;
 mod node;
 mod pod;
 mod quota;
+mod resize;
 mod security;
 mod standards;
 mod storage;
@@ -69,6 +71,7 @@ pub async fn admit(server: &Server, write: &Write<'_>, new: Option<&Tree>) -> Re
     account::check(server, write, new).await?;
     pod::check(server, write, new)?;
     security::check(server, write, new).await?;
+    resize::check(server, write, new)?;
     storage::check(server, write, new)?;
     certificate::check(server, write, new)?;
     device::check(server, write, new).await?;

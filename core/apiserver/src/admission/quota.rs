@@ -7,6 +7,7 @@ use super::forbidden;
 use crate::{
     cache,
     hooks::{Operation, Write},
+    limits::Attempts,
     schema::quantity,
     server::{Server, key_of, store_failed, store_key},
     status::{Result, Status},
@@ -16,8 +17,6 @@ use luthier_store::{Compare, Put, Revision, Txn};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ONE: i128 = 1_000_000_000;
-/// A quota that other requests keep changing is read and written this often before 409.
-const MAX_ATTEMPTS: usize = 1000;
 /// What a request for all devices of a class is charged: the most that a claim can be allocated.
 const MAX_DEVICES: i64 = 32;
 const RESOURCE: &str = "/resourcequotas";
@@ -51,13 +50,9 @@ pub(super) async fn charge(server: &Server, write: &Write<'_>, new: &Tree) -> Re
         charge_one(server, write, new, name, true).await?;
     }
     for name in &names {
-        let mut attempts = 1;
+        let mut attempts = Attempts::default();
         while !charge_one(server, write, new, name, write.request.dry_run()).await? {
-            if attempts == MAX_ATTEMPTS {
-                let why = format!("the quota changed during {MAX_ATTEMPTS} attempts to charge it");
-                return Err(Status::conflict("", "resourcequotas", name, why));
-            }
-            attempts += 1;
+            attempts.count()?;
         }
     }
     Ok(())

@@ -209,3 +209,15 @@ async fn expired_certificate_or_token_is_rejected_with_401() {
     env.sleep(hour + hour / 10).await;
     assert_eq!(codes(), [401, 401]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn object_with_thousands_of_faults_gets_a_bounded_response() {
+    let api = server().await;
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true});
+    let map = json!({"metadata": {"name": "m", "ownerReferences": vec![owner; 5000]}});
+    let line = "POST /api/v1/namespaces/default/configmaps";
+    let (code, status) = ask(&api, ADMIN, line, &map).await;
+    assert_eq!(code, 422);
+    assert!(status.to_string().len() < 8 << 20);
+}

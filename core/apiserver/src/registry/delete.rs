@@ -118,7 +118,9 @@ impl Call {
             .await?;
         // The object as this request marked it. Whoever sees the mark may remove it first.
         let mut marked: Option<Tree> = None;
+        let mut attempts = crate::limits::Attempts::default();
         loop {
+            attempts.count()?;
             let uid = |tree: &Tree| tree.text(tree.root(), &["metadata", "uid"]).into_owned();
             let is_gone =
                 |ours: &mut Tree| found.as_ref().is_none_or(|o| uid(&o.tree()) != uid(ours));

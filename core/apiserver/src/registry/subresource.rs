@@ -113,7 +113,9 @@ impl Call {
         let (namespace, name) = (self.namespace(), self.name());
         let key = key_of(namespace, name);
         let mut found = self.server.read(&self.stored, namespace, name).await?;
+        let mut attempts = crate::limits::Attempts::default();
         loop {
+            attempts.count()?;
             let object = found.as_ref().ok_or_else(|| self.not_found(name))?;
             let mut tree = self.tree(object).await?;
             change(&mut tree)?;

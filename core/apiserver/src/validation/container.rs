@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 #[derive(Debug)]
 pub(super) struct Pod {
     pub(super) volumes: Volumes,
-    /// Names of its resource claims
+    /// Names of its resource claims, sorted
     pub(super) claims: Vec<String>,
     pub(super) grace_seconds: Option<i64>,
     pub(super) restart: String,

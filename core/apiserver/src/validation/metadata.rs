@@ -12,6 +12,7 @@ const ANNOTATIONS: usize = 256 * 1024;
 /// The form of a kind's names.
 fn form(kind: &Kind) -> fn(&str) -> Faults {
     match (&*kind.group, &*kind.plural) {
+        _ if kind.custom => name::subdomain,
         ("", "namespaces") => name::label,
         ("", "services") => name::label_1035,
         ("rbac.authorization.k8s.io", _)
@@ -75,7 +76,7 @@ pub(super) fn update(kind: &Kind, new: &Spot<'_>, old: &Spot<'_>, errors: &mut E
 fn change(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     if old.get("deletionTimestamp").exists() {
         let before = old.get("finalizers");
-        let before = before.texts();
+        let before = std::collections::BTreeSet::from_iter(before.texts());
         let finalizers = new.get("finalizers");
         let mut added = finalizers.texts();
         added.retain(|f| !before.contains(f));

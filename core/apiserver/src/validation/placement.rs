@@ -76,17 +76,18 @@ fn label_keys(holder: &Spot<'_>, selector: &Spot<'_>, errors: &mut Errors) {
     }
     let labels = selector.get("matchLabels");
     let mut selected: BTreeSet<String> = labels.entries().map(|(k, _)| k.to_owned()).collect();
+    let places = same.texts().into_iter().enumerate().rev();
+    let first: std::collections::BTreeMap<_, _> = places.map(|(i, key)| (key, i)).collect();
     for term in selector.get("matchExpressions").items() {
         let key = term.get("key").text().into_owned();
-        let found = same.items().enumerate().find(|(_, k)| k.text() == key);
-        if let (Some((i, _)), true) = (found, selected.contains(&key)) {
+        if let (Some(i), true) = (first.get(&*key), selected.contains(&key)) {
             let path = format!("{}[{i}]", holder.path());
             let detail = "exists in both matchLabelKeys and labelSelector";
             errors.invalid_as(&holder.called(&path), &key, detail);
         }
         selected.insert(key);
     }
-    let others = other.texts();
+    let others = BTreeSet::from_iter(other.texts());
     for key in same.items().filter(|k| others.contains(&k.text())) {
         errors.invalid(&key, "exists in both matchLabelKeys and mismatchLabelKeys");
     }

@@ -205,16 +205,16 @@ fn pod_spec(spec: &Spot<'_>, name: &str, more: &[String], errors: &mut Errors) {
 }
 
 fn resource_claims(claims: &Spot<'_>, errors: &mut Errors) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
+    let mut names = BTreeSet::new();
     for claim in claims.items() {
         let name = claim.get("name");
         if name.is_empty() {
             errors.required(&name, "");
-        } else if names.iter().any(|n| *n == name.text()) {
+        } else if names.contains(&*name.text()) {
             errors.duplicate(&name);
         } else {
             errors.faults(&name, name::label(&name.text()));
-            names.push(name.text().into_owned());
+            names.insert(name.text().into_owned());
         }
         let sources = [
             claim.get("resourceClaimName"),
@@ -235,8 +235,7 @@ fn resource_claims(claims: &Spot<'_>, errors: &mut Errors) -> Vec<String> {
             errors.faults(source, name::subdomain(&source.text()));
         }
     }
-    names.sort();
-    names
+    names.into_iter().collect()
 }
 
 /// What goes with using the host's network, processes and users.
@@ -378,13 +377,13 @@ pub(super) fn update(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Errors) {
     }
     added_tolerations(&now, &before, errors);
     let gates = before.get("schedulingGates");
-    let known: Vec<_> = gates
+    let known: BTreeSet<_> = gates
         .items()
         .map(|g| g.get("name").text().into_owned())
         .collect();
     for gate in now.get("schedulingGates").items() {
         let name = gate.get("name");
-        if !known.iter().any(|k| *k == name.text()) {
+        if !known.contains(&*name.text()) {
             let detail = format!(
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 name.text()
@@ -469,11 +468,10 @@ pub(super) fn annotation_updates(new: &Spot<'_>, old: &Spot<'_>, errors: &mut Er
 fn added_tolerations(now: &Spot<'_>, before: &Spot<'_>, errors: &mut Errors) {
     let now = now.get("tolerations");
     let fields = ["key", "operator", "value", "effect"];
+    let identity = |item: Spot<'_>| fields.map(|field| item.get(field).text().into_owned());
+    let kept: BTreeSet<_> = now.items().map(identity).collect();
     for old in before.get("tolerations").items() {
-        let kept = now
-            .items()
-            .any(|new| fields.iter().all(|f| new.get(f).same(&old.get(f))));
-        if !kept {
+        if !kept.contains(&identity(old)) {
             let detail = "existing toleration can not be modified except its tolerationSeconds";
             return errors.forbidden(&now, detail);
         }

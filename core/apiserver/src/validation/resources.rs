@@ -232,7 +232,7 @@ fn used_claims(used: &Spot<'_>, claims: &[String], errors: &mut Errors) {
             errors.push(FieldError::duplicate(claim.path(), &key));
         }
         seen.push(key);
-        if !claims.iter().any(|c| *c == name) {
+        if claims.binary_search_by(|c| c.as_str().cmp(&name)).is_err() {
             let names = match claims.is_empty() {
                 true => " which is empty".to_owned(),
                 false => format!(": {}", claims.join(", ")),

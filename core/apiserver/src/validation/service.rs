@@ -49,8 +49,10 @@ pub(super) fn service(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Error
         cluster_addresses(&spec, errors);
     }
     let before = old.map(|old| old.get("spec"));
+    let was = before.as_ref().map(|before| before.get("externalIPs"));
+    let was: std::collections::BTreeSet<_> = was.iter().flat_map(|was| was.texts()).collect();
     for one in spec.get("externalIPs").items() {
-        let known = before.is_some_and(|b| b.get("externalIPs").texts().contains(&one.text()));
+        let known = was.contains(&one.text());
         let count = errors.0.len();
         if !known {
             address(&one, errors);

@@ -2,6 +2,7 @@
 
 use super::name::Faults;
 use crate::{
+    limits::MAX_CAUSES,
     status::{FieldError, Shown},
     tree::{At, Kind, Tree},
 };
@@ -185,13 +186,38 @@ impl Spot<'_> {
     }
 }
 
-/// What is wrong so far.
+/// Once the errors have this many bytes of text, no more are collected.
+const MAX_ERROR_BYTES: usize = 1 << 20;
+
+/// What is wrong so far, up to [`MAX_CAUSES`] errors.
 #[derive(Debug, Default)]
-pub(super) struct Errors(pub(super) Vec<FieldError>);
+pub(super) struct Errors(pub(super) Vec<FieldError>, Tally);
+
+#[derive(Debug, Default)]
+struct Tally {
+    /// Errors about loopback addresses. A server may allow those, so they must not fill the list.
+    loopback: usize,
+    bytes: usize,
+}
 
 impl Errors {
     pub(super) fn push(&mut self, error: FieldError) {
+        if self.is_full() {
+            return;
+        }
+        let body = error.body();
+        if !body.ends_with(super::LOOPBACK) {
+            self.1.bytes += body.len();
+        } else if self.1.loopback < MAX_CAUSES {
+            self.1.loopback += 1;
+        } else {
+            return;
+        }
         self.0.push(error);
+    }
+
+    fn is_full(&self) -> bool {
+        self.0.len() - self.1.loopback >= MAX_CAUSES || self.1.bytes >= MAX_ERROR_BYTES
     }
 
     pub(super) fn required(&mut self, spot: &Spot<'_>, detail: &str) {
@@ -204,7 +230,9 @@ impl Errors {
 
     /// The value of the place is shown.
     pub(super) fn invalid(&mut self, spot: &Spot<'_>, detail: impl Into<String>) {
-        self.push(FieldError::invalid(spot.path(), spot.shown(), detail));
+        if !self.is_full() {
+            self.push(FieldError::invalid(spot.path(), spot.shown(), detail));
+        }
     }
 
     /// Another value is shown.
@@ -232,7 +260,9 @@ impl Errors {
     }
 
     pub(super) fn duplicate(&mut self, spot: &Spot<'_>) {
-        self.push(FieldError::duplicate(spot.path(), spot.shown()));
+        if !self.is_full() {
+            self.push(FieldError::duplicate(spot.path(), spot.shown()));
+        }
     }
 
     pub(super) fn not_found(&mut self, spot: &Spot<'_>) {

@@ -51,7 +51,7 @@ pub(super) type Volumes = BTreeMap<String, &'static str>;
 /// `pod` is the pod's name; empty in templates.
 pub(super) fn volumes(volumes: &Spot<'_>, pod: &str, errors: &mut Errors) -> Volumes {
     let mut good = Volumes::new();
-    let made: Vec<String> = volumes
+    let made: std::collections::BTreeSet<String> = volumes
         .items()
         .filter(|v| !pod.is_empty() && v.get("ephemeral").exists())
         .map(|v| format!("{pod}-{}", v.get("name").text()))
@@ -72,7 +72,7 @@ pub(super) fn volumes(volumes: &Spot<'_>, pod: &str, errors: &mut Errors) -> Vol
         }
         let claim = volume.get("persistentVolumeClaim");
         let claim = claim.get("claimName");
-        if made.iter().any(|m| *m == claim.text()) {
+        if made.contains(&*claim.text()) {
             let detail = "must not reference a PVC that gets created for an ephemeral volume";
             errors.invalid(&claim, detail);
         }

@@ -235,3 +235,29 @@ async fn terminating_namespace_gets_no_tokens_or_evictions() {
     let line = format!("POST {doomed}/pods/p/eviction");
     expect(&api, ADMIN, &line, json!({"metadata": {"name": "p"}}), 403).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn resize_that_the_node_cannot_carry_out_is_rejected() {
+    let api = server().await;
+    let node = json!({"metadata": {"name": "n"}, "status": {"allocatable": {"cpu": "2"}}});
+    write(&api, "POST /api/v1/nodes", node).await;
+    let sized =
+        |name, cpu| json!([{"name": name, "image": "i", "resources": {"requests": {"cpu": cpu}}}]);
+    let spec =
+        json!({"nodeName": "n", "containers": sized("a", "1"), "initContainers": sized("b", "1")});
+    write(&api, &format!("POST {PODS}"), pod("p", spec)).await;
+    for (spec, code) in [
+        (json!({"containers": sized("a", "3")}), 403),
+        (json!({"initContainers": sized("b", "2")}), 403),
+        (json!({"containers": sized("a", "2")}), 200),
+    ] {
+        expect(
+            &api,
+            ADMIN,
+            &format!("PATCH {PODS}/p/resize"),
+            json!({"spec": spec}),
+            code,
+        )
+        .await;
+    }
+}

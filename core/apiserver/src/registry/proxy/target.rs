@@ -35,7 +35,18 @@ impl Call {
             "/nodes" => {
                 let node = self.node_address(name)?;
                 let Some(port) = number()?.filter(|port| *port != node.port) else {
-                    return Ok(Target::Agent(node));
+                    // The dialer authenticates the agent, so loopback needs no rule here.
+                    let mut ips = node
+                        .hosts
+                        .iter()
+                        .filter_map(|host| host.parse::<IpAddr>().ok());
+                    return match ips
+                        .next()
+                        .is_none_or(|ip| is_global(ip) || ip.is_loopback())
+                    {
+                        true => Ok(Target::Agent(node)),
+                        false => Err(not_allowed()),
+                    };
                 };
                 let ip = node.hosts.iter().find_map(|host| host.parse().ok());
                 (
