@@ -215,6 +215,10 @@ impl Builder {
         if let Some(configure) = configure {
             builder = configure(builder);
         }
+        if let Some(authority) = &authority {
+            let trusting = builder.with_node_authority(authority);
+            builder = trusting.map_err(|e| Error::new("the API server", e))?;
+        }
         let api = builder
             .build()
             .await

@@ -8,7 +8,10 @@ use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::awai
 use luthier_env::Env;
 use luthier_pki::{Credentials, JoinToken, Template, kubeconfig, kubeconfig_with_token};
 use std::{
+    collections::BTreeSet,
     fmt,
+    fs::File,
+    io::Write,
     net::IpAddr,
     path::PathBuf,
     sync::{Arc, PoisonError, RwLock},
@@ -29,6 +32,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// it asks for a certificate with which it speaks to the API as `system:node:<name>`. Once the node has registered, it asks for a second one,
 /// to be spoken to: [`serving`](Self::serving). Both are kept in a folder and used again, so the token is needed once. The first is to be
 /// renewed in time ([`renew`](Self::renew)): with one that has expired, a machine is a stranger again.
+///
+/// # Guarantees
+/// A token gets no certificate for the name of an existing Node. A machine that lost its folder, or
+/// whose certificate expired, can join under its old name once that Node is deleted.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Join {
@@ -112,22 +119,28 @@ impl Join {
         std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(WHAT, e))?;
         let authority_file = self.folder.join("authority.pem");
         let known = std::fs::read_to_string(&authority_file).ok();
-        let kept = known.and_then(|pem| Some((pem, self.load(env, "node")?)));
+        self.address()?;
+        // One that is due for renewal still works, and `renew` needs it to ask for the next.
+        let kept = known.zip(self.load("node")?.filter(|kept| !is_expired(env, kept)));
         let (authority_pem, node) = match kept {
             Some(kept) => kept,
             None => {
-                let token = self
-                    .token
-                    .as_ref()
-                    .ok_or_else(|| Error::said(WHAT, "it has no certificate yet: give a token"))?;
+                let token = self.token.as_ref().ok_or_else(|| self.needs_token())?;
                 let pem = self.greet(env, token).await?;
                 let client = self.bearer(&pem, token)?;
-                let node = self.known(env, &client).await?;
-                std::fs::write(&authority_file, &pem).map_err(|e| Error::new(WHAT, e))?;
-                (pem, node)
+                // first, so that a certificate is never saved without its authority
+                let saved = File::create(&authority_file).and_then(|mut file| {
+                    file.write_all(pem.as_bytes())?;
+                    file.sync_all()
+                });
+                saved.map_err(|e| Error::new(WHAT, e))?;
+                (pem, self.known(env, &client).await?)
             }
         };
-        let client = client(&kubeconfig("node", &self.server, &authority_pem, &node))?;
+        let client = client(
+            env,
+            &kubeconfig("node", &self.server, &authority_pem, &node),
+        )?;
         Ok(Joined::new(authority_pem, client))
     }
 
@@ -137,12 +150,12 @@ impl Join {
     /// # Errors
     /// When the cluster signs no certificate within a minute.
     pub async fn renew(&self, env: &Env, joined: &Joined) -> Result<Duration, Error> {
-        let node = match self.load(env, "node") {
+        let node = match self.load("node")?.filter(|kept| !is_due(env, kept)) {
             Some(node) => node,
             None => {
                 let node = self.known(env, &joined.client).await?;
                 let pem = &joined.authority_pem;
-                let new = client(&kubeconfig("node", &self.server, pem, &node))?;
+                let new = client(env, &kubeconfig("node", &self.server, pem, &node))?;
                 *joined
                     .newest
                     .write()
@@ -162,16 +175,20 @@ impl Join {
     }
 
     /// What the node's own server shows. The cluster signs it for the addresses that the node has registered with, so it is there only
-    /// after that.
+    /// after that. A machine whose addresses changed gets a new one. The issuer is
+    /// [`Authority::for_nodes`](luthier_pki::Authority::for_nodes).
     ///
     /// # Errors
     /// When the cluster signs no certificate within a minute.
     pub async fn serving(&self, env: &Env, client: &Client) -> Result<Credentials, Error> {
-        if let Some(kept) = self.load(env, "serving") {
-            return Ok(kept);
-        }
         let addresses = self.addresses.iter().map(IpAddr::to_string);
         let template = Template::kubelet_server(&self.node, addresses.chain([self.node.clone()]));
+        if let Some(kept) = self.load("serving")?.filter(|kept| !is_due(env, kept)) {
+            let names = kept.names().map_err(|e| Error::new(WHAT, e))?;
+            if BTreeSet::from_iter(&names) == BTreeSet::from_iter(&template.names) {
+                return Ok(kept);
+            }
+        }
         let signer = "kubernetes.io/kubelet-serving";
         self.ask(env, client, "serving", &template, signer).await
     }
@@ -181,11 +198,54 @@ impl Join {
         self.folder.join(format!("{purpose}-{}", self.node))
     }
 
-    /// Credentials kept from before, unless they are due for renewal.
-    fn load(&self, env: &Env, name: &str) -> Option<Credentials> {
-        let kept = Credentials::load(&self.file(name)).ok().flatten()?;
-        let due = kept.validity().ok()?.renew_in(env.wall());
-        (!due.is_zero()).then_some(kept)
+    fn load(&self, purpose: &str) -> Result<Option<Credentials>, Error> {
+        Credentials::load(&self.file(purpose)).map_err(|e| Error::new(WHAT, e))
+    }
+
+    /// Explains why the folder holds no usable client certificate.
+    fn needs_token(&self) -> Error {
+        let files = std::fs::read_dir(&self.folder)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let names: BTreeSet<String> = files
+            .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
+            .collect();
+        let node = &self.node;
+        let why = match names.first() {
+            None => "it has no certificate yet: give a token".to_owned(),
+            Some(_) if names.contains(node) => format!(
+                "its certificate has expired or is damaged: run `kubectl delete node {node}` and \
+                 give a token"
+            ),
+            Some(other) => format!(
+                "it joined as node {other} and is now called {node}: keep the name with \
+                 --node-name {other}, or give a token to join as a new node"
+            ),
+        };
+        Error::said(WHAT, why)
+    }
+
+    /// Returns the host and port of the server.
+    fn address(&self) -> Result<(String, u16), Error> {
+        let parsed = self.server.strip_prefix("https://").and_then(|rest| {
+            let rest = rest.trim_end_matches('/');
+            let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
+                Some((host, port)) => (host, port.parse().ok()?),
+                None => (rest, 443),
+            };
+            let host = host.trim_matches(['[', ']']);
+            ServerName::try_from(host)
+                .is_ok()
+                .then(|| (host.to_owned(), port))
+        });
+        parsed.ok_or_else(|| {
+            let why = format!(
+                "the server `{}` is not a URL such as https://HOST:6443",
+                self.server
+            );
+            Error::said(WHAT, why)
+        })
     }
 
     /// A handshake that ends well only with the cluster of the token. Returns its authority's certificate, as PEM.
@@ -193,18 +253,16 @@ impl Join {
     /// # Errors
     /// When the server is of another cluster, or does not answer within a minute.
     pub async fn greet(&self, env: &Env, token: &JoinToken) -> Result<String, Error> {
-        let address = self
-            .server
-            .trim_start_matches("https://")
-            .trim_end_matches('/');
-        let host = address
-            .rsplit_once(':')
-            .map_or(address, |(host, _)| host)
-            .trim_matches(['[', ']']);
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| Error::new(WHAT, e))?;
+        let (host, port) = self.address()?;
+        let name = ServerName::try_from(host.clone()).map_err(|e| Error::new(WHAT, e))?;
         let (config, seen) = token.client_config(env).map_err(|e| Error::new(WHAT, e))?;
         let greet = async {
-            let stream = TcpStream::connect(address).await?;
+            let stream = TcpStream::connect((&*host, port)).await.map_err(|e| {
+                std::io::Error::new(
+                    e.kind(),
+                    format!("cannot connect to {host} port {port}: {e}"),
+                )
+            })?;
             TlsConnector::from(Arc::new(config))
                 .connect(name, stream)
                 .await
@@ -224,7 +282,7 @@ impl Join {
     /// # Errors
     /// When the server's URL or the authority cannot be read.
     pub fn bearer(&self, authority_pem: &str, token: &JoinToken) -> Result<Client, Error> {
-        client(&kubeconfig_with_token(
+        one_off_client(&kubeconfig_with_token(
             "join",
             &self.server,
             authority_pem,
@@ -240,7 +298,10 @@ impl Join {
         template: &Template,
         signer: &str,
     ) -> Result<Credentials, Error> {
-        let (request, key) = Credentials::request(template).map_err(|e| Error::new(WHAT, e))?;
+        // An approved request holds the node's name for its key, so a retry must use the same.
+        let pending = self.file(&format!("request-{file}"));
+        let request = Credentials::request_in(&pending, template);
+        let (request, key) = request.map_err(|e| Error::new(WHAT, e))?;
         let usages = [
             "digital signature",
             if file == "node" {
@@ -301,8 +362,17 @@ impl Join {
         credentials
             .save(&self.file(file))
             .map_err(|e| Error::new(WHAT, e))?;
+        std::fs::remove_file(&pending).map_err(|e| Error::new(WHAT, e))?;
         Ok(credentials)
     }
+}
+
+fn is_due(env: &Env, kept: &Credentials) -> bool {
+    !kept.validity().is_ok_and(|v| env.wall() < v.renew_at())
+}
+
+fn is_expired(env: &Env, kept: &Credentials) -> bool {
+    !kept.validity().is_ok_and(|v| env.wall() < v.until)
 }
 
 fn is_answered(request: Option<&CertificateSigningRequest>) -> bool {
@@ -328,7 +398,21 @@ fn refused(e: kube::Error) -> Error {
 }
 
 /// A client for what a kubeconfig says.
-fn client(kubeconfig: &str) -> Result<Client, Error> {
-    let config = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(WHAT, e))?;
+fn client(env: &Env, kubeconfig: &str) -> Result<Client, Error> {
+    crate::connect(env, config(kubeconfig)?).map_err(|e| Error::new(WHAT, e))
+}
+
+/// Returns a client for the few requests of a join, which needs no [`Env`].
+fn one_off_client(kubeconfig: &str) -> Result<Client, Error> {
+    let mut config = config(kubeconfig)?;
+    (config.default_retry, config.read_timeout) = (false, Some(PATIENCE));
     Client::try_from(config).map_err(|e| Error::new(WHAT, e))
 }
+
+fn config(kubeconfig: &str) -> Result<kube::Config, Error> {
+    let file = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(WHAT, e))?;
+    kube::Config::try_from(file).map_err(|e| Error::new(WHAT, e))
+}
+
+#[cfg(test)]
+mod tests;

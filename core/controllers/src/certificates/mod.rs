@@ -1,7 +1,9 @@
 //! Certificates for machines that join: requests are approved when the asker may have what he asks for, signed by the
-//! cluster's authority, and cleaned up.
+//! cluster's authority, and cleaned up. Serving certificates are signed by the authority for nodes,
+//! which clients of the API do not trust.
 
 mod approving;
+mod claims;
 mod cleaning;
 mod rules;
 mod signing;

@@ -91,10 +91,14 @@ impl Signing {
         check(&spec.signer_name, &asks, usages)?;
         let wanted = spec.expiration_seconds.and_then(|s| u64::try_from(s).ok());
         let life = wanted.map_or(self.longest, |s| {
-            Duration::from_secs(s).clamp(SHORTEST, self.longest)
+            Duration::from_secs(s).max(SHORTEST).min(self.longest)
         });
         let usages: Vec<&str> = usages.iter().map(String::as_str).collect();
-        let signed = self.authority.sign(&cx.env, &asks, &usages, life);
+        let sign = |authority: &Authority| authority.sign(&cx.env, &asks, &usages, life);
+        let signed = match spec.signer_name.as_str() {
+            NODE_SERVING => self.authority.for_nodes().and_then(|nodes| sign(&nodes)),
+            _ => sign(&self.authority),
+        };
         signed.map_err(|e| e.to_string())
     }
 }

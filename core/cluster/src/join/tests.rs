@@ -1,0 +1,184 @@
+use super::*;
+use crate::ControlPlane;
+use k8s_openapi::api::{core::v1::Node, rbac::v1::ClusterRoleBinding};
+use kube::api::{DeleteParams, Patch, PatchParams};
+use luthier_apiserver::Identity;
+use luthier_pki::Authority;
+use serde_json::json;
+use tempfile::TempDir;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+struct Cluster {
+    env: Env,
+    plane: ControlPlane,
+    authority: Arc<Authority>,
+    folder: TempDir,
+}
+
+impl Cluster {
+    async fn start() -> Self {
+        let env = Env::simulated(1);
+        let authority = Arc::new(Authority::create(&env, "test").unwrap());
+        let builder = ControlPlane::builder(env.clone()).with_authority(authority.clone());
+        let plane = builder.start().await.unwrap();
+        let nodeclient = "system:certificates.k8s.io:certificatesigningrequests:nodeclient";
+        for role in ["system:node-bootstrapper", nodeclient] {
+            let binding = json!({
+                "metadata": {"generateName": "join-"},
+                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+                "subjects": [{"kind": "Group", "name": "system:bootstrappers"}],
+            });
+            let binding: ClusterRoleBinding = serde_json::from_value(binding).unwrap();
+            Api::all(plane.admin())
+                .create(&PostParams::default(), &binding)
+                .await
+                .unwrap();
+        }
+        Self {
+            env,
+            plane,
+            authority,
+            folder: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    fn machine(&self, folder: &str, node: &str) -> Join {
+        let folder = self.folder.path().join(folder);
+        std::fs::create_dir_all(&folder).unwrap();
+        Join::new(
+            "https://api.invalid:6443",
+            node,
+            vec![[192, 0, 2, 1].into()],
+            folder,
+        )
+    }
+
+    async fn join(&self, machine: &Join) -> Result<Credentials, String> {
+        let token = Identity::new("system:bootstrap:abcdef").group("system:bootstrappers");
+        let client = self.plane.api().client(token);
+        machine
+            .known(&self.env, &client)
+            .await
+            .map_err(|e| e.to_string())
+    }
+
+    fn node(&self, name: &str) -> Client {
+        let node = Identity::new(format!("system:node:{name}")).group("system:nodes");
+        self.plane.api().client(node)
+    }
+
+    async fn register(&self, name: &str, address: &str) {
+        let (nodes, params) = (
+            Api::<Node>::all(self.node(name)),
+            PatchParams::apply("test"),
+        );
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
+        nodes
+            .patch(name, &params, &Patch::Apply(node))
+            .await
+            .unwrap();
+        let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}});
+        nodes
+            .patch_status(name, &params, &Patch::Merge(status))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn join_token_gets_a_taken_name_only_after_its_node_is_deleted() {
+    let cluster = Cluster::start().await;
+    let (first, second) = (cluster.machine("a", "n1"), cluster.machine("b", "n1"));
+    cluster.join(&first).await.unwrap();
+    let before_registration = cluster.join(&second).await.unwrap_err();
+    assert!(
+        before_registration.contains("kubectl delete csr"),
+        "{before_registration}"
+    );
+    cluster.register("n1", "192.0.2.1").await;
+    let afterwards = cluster.join(&second).await.unwrap_err();
+    assert!(
+        afterwards.contains("kubectl delete node n1"),
+        "{afterwards}"
+    );
+    let nodes = Api::<Node>::all(cluster.plane.admin());
+    nodes.delete("n1", &DeleteParams::default()).await.unwrap();
+    cluster.join(&second).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_two_machines_that_join_at_once_gets_the_name() {
+    let cluster = Cluster::start().await;
+    let (first, second) = (cluster.machine("a", "n1"), cluster.machine("b", "n1"));
+    let (first, second) = tokio::join!(cluster.join(&first), cluster.join(&second));
+    assert_ne!(first.is_ok(), second.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_join_is_repeated_with_the_same_key() {
+    let cluster = Cluster::start().await;
+    let machine = cluster.machine("a", "n1");
+    // a directory in its place keeps the certificate from being saved
+    std::fs::create_dir(machine.file("node")).unwrap();
+    cluster.join(&machine).await.unwrap_err();
+    std::fs::remove_dir(machine.file("node")).unwrap();
+    cluster.join(&machine).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn serving_certificate_follows_the_address_and_is_not_from_the_clusters_authority() {
+    let cluster = Cluster::start().await;
+    let (mut machine, client) = (cluster.machine("a", "n1"), cluster.node("n1"));
+    cluster.register("n1", "192.0.2.1").await;
+    let first = machine.serving(&cluster.env, &client).await.unwrap();
+    assert_eq!(machine.serving(&cluster.env, &client).await.unwrap(), first);
+
+    cluster.register("n1", "192.0.2.2").await;
+    machine.addresses = vec![[192, 0, 2, 2].into()];
+    let moved = machine.serving(&cluster.env, &client).await.unwrap();
+    let is_trusted_by = |authority: &Authority| {
+        use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
+        let leaf = CertificateDer::from_pem_slice(moved.chain_pem.as_bytes()).unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_nanos(cluster.env.wall().0));
+        let verifier = luthier_pki::server_verifier(authority.certificate_pem()).unwrap();
+        let name = "192.0.2.2".try_into().unwrap();
+        verifier
+            .verify_server_cert(&leaf, &[], &name, &[], now)
+            .is_ok()
+    };
+    assert!(is_trusted_by(&cluster.authority.for_nodes().unwrap()));
+    assert!(!is_trusted_by(&cluster.authority));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_starts_without_a_token_until_its_certificate_expires() {
+    let (env, folder) = (Env::simulated(1), tempfile::tempdir().unwrap());
+    let authority = Authority::create(&env, "test").unwrap();
+    let named = |node| Join::new("https://api.invalid", node, vec![], folder.path());
+    std::fs::write(
+        folder.path().join("authority.pem"),
+        authority.certificate_pem(),
+    )
+    .unwrap();
+    let issued = authority.issue(&env, &Template::kubelet_client("n1"));
+    issued.unwrap().save(&named("n1").file("node")).unwrap();
+
+    env.sleep(DAY * 300).await;
+    named("n1").run(&env).await.unwrap();
+    let renamed = named("n2").run(&env).await.unwrap_err().to_string();
+    assert!(renamed.contains("--node-name n1"), "{renamed}");
+    env.sleep(DAY * 66).await;
+    let expired = named("n1").run(&env).await.unwrap_err().to_string();
+    assert!(expired.contains("expired"), "{expired}");
+}
+
+#[test]
+fn server_url_needs_a_scheme_and_defaults_to_port_443() {
+    let address = |server: &str| Join::new(server, "n", vec![], "").address().ok();
+    assert_eq!(address("https://api:6443/"), Some(("api".into(), 6443)));
+    assert_eq!(address("https://[::1]"), Some(("::1".into(), 443)));
+    for invalid in ["192.0.2.1:6443", "http://api:80", "https://a:1,https://b:1"] {
+        assert_eq!(address(invalid), None, "{invalid}");
+    }
+}
