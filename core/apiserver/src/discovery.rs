@@ -11,6 +11,7 @@ use crate::{
     wire::protobuf,
 };
 use http::{HeaderName, HeaderValue, Method, header};
+use luthier_env::Impact;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 
@@ -52,16 +53,17 @@ pub(crate) async fn answer(server: &Arc<Server>, request: &Request, method: &Met
     let read = matches!(*method, Method::GET | Method::HEAD);
     match parts[..] {
         [] => document(server, request, root(&table)),
-        ["healthz" | "livez" | "readyz"] if !path.ends_with('/') => {
-            health(server, request, parts[0]).await
+        ["healthz" | "livez" | "readyz"] | ["healthz" | "livez" | "readyz", _]
+            if !path.ends_with('/') =>
+        {
+            health(server, request, &parts).await
         }
-        ["healthz" | "livez" | "readyz", "ping"] => Answer::text(200, "ok"),
         ["version"] if !read => Answer::status(Status::method_not_allowed()),
         ["version"] => document(server, request, version()),
         ["metrics"] => Answer::new(
             200,
             "text/plain; version=0.0.4; charset=utf-8",
-            Body::full(server.metrics()),
+            Body::full(server.metrics() + &server.env.health().to_string()),
         ),
         ["openapi", ..] if read => openapi::answer(server, request),
         ["api"] => discover(server, request, true, || {
@@ -128,15 +130,31 @@ fn document(server: &Server, request: &Request, json: Value) -> Answer {
 }
 
 /// A server that is cut off from its store lives, but is not ready: load balancers go by that.
-async fn health(server: &Server, request: &Request, name: &str) -> Answer {
-    if name == "readyz" && !matches!(server.env.timeout(READY, server.fresh()).await, Ok(Ok(_))) {
-        let checks = "[+]ping ok\n[-]etcd failed: reason withheld";
-        return Answer::text(500, format!("{checks}\n{name} check failed\n"));
+async fn health(server: &Server, request: &Request, parts: &[&str]) -> Answer {
+    let store = server.env.check("etcd", "the store", Impact::Unready);
+    let store = store.with_grace(Duration::ZERO);
+    if matches!(
+        parts,
+        ["healthz" | "readyz"] | ["healthz" | "readyz", "etcd"]
+    ) {
+        match server.env.timeout(READY, server.fresh()).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(status)) => store.failed(status),
+            Err(_) => store.failed(format_args!("no response within {READY:?}")),
+        }
     }
-    if !request.query.is_on("verbose") && request.query.get("verbose").is_none() {
-        return Answer::text(200, "ok");
+    let excluded = request
+        .query
+        .all("exclude")
+        .map(|name| format!("exclude={name}"));
+    let verbose = request.query.get("verbose").map(|_| "verbose".to_owned());
+    let query = Vec::from_iter(excluded.chain(verbose)).join("&");
+    // The default roles grant the paths below an endpoint to monitoring, not to everybody.
+    let path = format!("/{}", parts.join("/"));
+    match server.env.health().respond(&path, &query, true) {
+        Some((code, text)) => Answer::text(code, text),
+        None => Answer::text(404, "404 page not found\n"),
     }
-    Answer::text(200, format!("[+]ping ok\n{name} check passed\n"))
 }
 
 fn version() -> Value {

@@ -73,6 +73,11 @@ impl Sealer {
         self
     }
 
+    /// Returns the id of the key that seals, which every sealed value shows.
+    pub fn key_id(&self) -> &str {
+        &self.keys[0].0
+    }
+
     /// What the store is given for `text` under `name`, the object's key there.
     pub fn seal(&self, name: &[u8], text: &[u8]) -> Bytes {
         let (id, key) = &self.keys[0];

@@ -1,0 +1,27 @@
+//! Checks of a store that is read again, and may have been restored or wiped meanwhile.
+
+use super::View;
+use luthier_store::{Error, ErrorKind, KeyValue, Result, Revision};
+
+/// Every cluster has this object, and it cannot be deleted.
+const DEFAULT_NAMESPACE: &[u8] = b"/registry/core/namespaces/default";
+
+/// Compares `kvs`, read at `revision`, with the cache. Logs a store that went back.
+///
+/// # Errors
+/// If the store has lost the whole cluster. Following it would make nodes end all their pods.
+pub(super) fn check(cached: &View, kvs: &[KeyValue], revision: Revision) -> Result<()> {
+    let had_cluster = cached.get("", "namespaces", "", "default").is_some();
+    if had_cluster && !kvs.iter().any(|kv| kv.key == DEFAULT_NAMESPACE) {
+        let subject = "(the store has lost all data of this cluster; restore it from a backup)";
+        return Err(Error::new(ErrorKind::Unavailable, "range").with_subject(subject));
+    }
+    if revision.0 < cached.revision() {
+        tracing::warn!(
+            "the store went back from revision {} to {revision}; the cache is rebuilt, and \
+             watchers must list again",
+            cached.revision()
+        );
+    }
+    Ok(())
+}
