@@ -20,6 +20,8 @@
 //!
 //! A machine that runs pods is a [`Kubelet`](kubelet::Kubelet): [`ControlPlane::worker`] makes one in this process, and [`Join`]
 //! gets one elsewhere into the cluster. [`Leading`] runs control loops or scheduler against any API server, alone or elected.
+//! [`connect`] makes a client for a remote API server that notices dead connections, and
+//! [`compact_periodically`] bounds the history of an external etcd.
 //!
 //! # Features
 //! - `simulated`: nodes that run nothing, and `sim`, which runs all of this in virtual time.
@@ -33,16 +35,20 @@
 //! [`serve`](apiserver::ApiServer::serve) the API on a socket. Without a `Sealer` Secrets are in clear in the store. The package
 //! `luthier-cli` shows how a whole cluster is put together.
 
+mod compaction;
 mod control_plane;
 mod error;
 mod explanations;
 mod join;
 mod leading;
+mod remote;
 
+pub use compaction::compact_periodically;
 pub use control_plane::{Builder, ControlPlane};
 pub use error::Error;
 pub use join::{Join, Joined};
 pub use leading::{Leading, Role};
+pub use remote::connect;
 
 pub use luthier_apiserver as apiserver;
 pub use luthier_controllers as controllers;

@@ -1,0 +1,111 @@
+//! Compaction of a store that does not bound its own history, such as an etcd.
+
+use luthier_env::{Env, Impact};
+use luthier_store::{Compare, ErrorKind, Keys, Put, RangeRequest, Result, Revision, Store, Txn};
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+/// kube-apiserver's key, so that its compactor and this one take turns on a shared etcd. The value
+/// is the compacted revision, and the version counts the rounds.
+const KEY: &str = "compact_rev_key";
+
+/// Compacts `store` once every `interval`, up to the revision that it had one interval earlier.
+/// Runs until it is dropped.
+///
+/// # Guarantees
+/// - At least one `interval` of history stays, so paged lists and watches go on.
+/// - Any number of masters may run it. They compete by compare-and-swap, as kube-apiservers do, and
+///   one of them compacts in each interval.
+/// - A failure is logged, and fails the advisory health check `compaction`.
+pub async fn compact_periodically(
+    env: Env,
+    store: Arc<dyn Store>,
+    interval: Duration,
+) -> Infallible {
+    let check = env.check("compaction", "compaction of the store", Impact::Advisory);
+    let check = check.with_grace(Duration::ZERO);
+    let mut round = Round::default();
+    loop {
+        env.sleep(interval).await;
+        match round.run(&*store).await {
+            Ok(()) => check.passed(),
+            Err(error) => check.failed(error),
+        }
+    }
+}
+
+/// What the previous round saw.
+#[derive(Default)]
+struct Round {
+    version: u64,
+    revision: Revision,
+}
+
+impl Round {
+    async fn run(&mut self, store: &dyn Store) -> Result<()> {
+        let target = self.revision;
+        let read = RangeRequest::new(Keys::one(KEY));
+        let claim = Txn::new()
+            .when(Compare::version(KEY, self.version))
+            .then(Put::new(KEY, target.to_string()))
+            .otherwise(read.clone());
+        let has_won = match store.txn(claim).await {
+            Ok(done) => {
+                self.revision = done.revision;
+                self.version = match done.succeeded {
+                    true => self.version + 1,
+                    false => done.first_kv().map_or(0, |kv| kv.version),
+                };
+                done.succeeded
+            }
+            // A full store takes no claim, and needs compaction most.
+            Err(error) if *error.kind() == ErrorKind::NoSpace => {
+                self.revision = store.range(read).await?.revision;
+                true
+            }
+            Err(error) => return Err(error),
+        };
+        // The target is ahead of a store that was restored from a backup.
+        if has_won && Revision(0) < target && target <= self.revision {
+            store.compact(target).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_store::{MemoryStore, StoreExt};
+
+    #[tokio::test(start_paused = true)]
+    async fn two_masters_compact_once_an_interval_and_keep_an_interval_of_history() {
+        let env = Env::simulated(1);
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new(&env));
+        let start = || {
+            let work = compact_periodically(env.clone(), store.clone(), Duration::from_secs(60));
+            env.spawn("compaction", work)
+        };
+        let first = start();
+        env.sleep(Duration::from_millis(20_500)).await;
+        let _second = start();
+        let mut written = vec![];
+        for second in 0..600 {
+            if second == 300 {
+                first.abort();
+            }
+            written.push(store.put("k", "v").await.unwrap());
+            env.sleep(Duration::from_secs(1)).await;
+            let compacted = store.status().await.unwrap().compacted;
+            let ago = |seconds| written.iter().rev().nth(seconds).copied();
+            assert!(
+                ago(58).is_none_or(|kept| compacted <= kept),
+                "at {second} s"
+            );
+            assert!(
+                ago(200).is_none_or(|gone| compacted > gone),
+                "at {second} s"
+            );
+        }
+        assert!(store.get(KEY).await.unwrap().unwrap().version <= 10);
+    }
+}

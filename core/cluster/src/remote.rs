@@ -1,0 +1,224 @@
+//! A client for an API server on another machine.
+
+use http::{Request, Response, StatusCode, header::RETRY_AFTER};
+use hyper_util::{
+    client::legacy::{self, connect::HttpConnector},
+    rt::{TokioExecutor, TokioTimer},
+};
+use kube::{
+    Client, Config,
+    client::{Body, ConfigExt},
+};
+use luthier_core::error_chain;
+use luthier_env::{Check, Env, Impact};
+use std::{sync::Arc, time::Duration};
+use tower::{BoxError, ServiceBuilder, service_fn};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A connection ends when data or keep-alive probes stay unacknowledged for this long.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(25);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// API servers end a request after 60 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
+const MAX_RETRIES: u32 = 5;
+const MAX_RETRY_AFTER_SECONDS: u64 = 10;
+
+/// Returns a client for the API server of `config`. Call it inside a tokio runtime.
+///
+/// # Guarantees
+/// These hold beyond those of `kube::Client::try_from`:
+/// - TCP keep-alives end a connection 25 s after its peer vanished. With a `proxy_url`, kube's own
+///   connector is used, which has none.
+/// - A request fails after 65 s. Of a watch, a followed log or an upgrade only the headers count.
+/// - A request is repeated, up to 5 times, only after a response with `Retry-After`. A write is
+///   repeated only after 429, because after 503 or 504 it may have been applied.
+/// - Transport errors name the server and their cause. They and 401 fail the health check
+///   `api-connection` if they go on.
+///
+/// # Errors
+/// If the URL has no scheme or host, or the certificates or credentials cannot be used.
+pub fn connect(env: &Env, mut config: Config) -> Result<Client, kube::Error> {
+    let server = config.cluster_url.to_string();
+    let server = server.trim_end_matches('/').to_owned();
+    if config.cluster_url.scheme().is_none() || config.cluster_url.host().is_none() {
+        let why = format!("`{server}` is not a URL such as https://host:6443");
+        return Err(kube::Error::Service(why.into()));
+    }
+    config.default_retry = false;
+    let namespace = config.default_namespace.clone();
+    let transport = match config.proxy_url {
+        Some(_) => Client::try_from(config)?,
+        None => with_keepalives(&config)?,
+    };
+    let remote = Arc::new(Remote::new(env, server, transport));
+    let send = service_fn(move |request| remote.clone().send(request));
+    Ok(Client::new(send, namespace))
+}
+
+fn with_keepalives(config: &Config) -> Result<Client, kube::Error> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    tcp.set_keepalive(Some(KEEPALIVE_IDLE));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    let probes = (DEAD_PEER_TIMEOUT - KEEPALIVE_IDLE).as_secs() / KEEPALIVE_INTERVAL.as_secs();
+    tcp.set_keepalive_retries(Some(probes as u32));
+    #[cfg(target_os = "linux")]
+    tcp.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
+    let http = legacy::Builder::new(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        .build::<_, Body>(config.rustls_https_connector_with_connector(tcp)?);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(BoxError::from)
+        .service(http);
+    Ok(Client::new(service, &config.default_namespace))
+}
+
+struct Remote {
+    env: Env,
+    server: String,
+    transport: Client,
+    check: Check,
+}
+
+impl Remote {
+    fn new(env: &Env, server: String, transport: Client) -> Self {
+        let subject = format!("the API server at {server}");
+        Self {
+            env: env.clone(),
+            check: env.check("api-connection", subject, Impact::Unhealthy),
+            server,
+            transport,
+        }
+    }
+
+    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let (head, mut body) = request.into_parts();
+        let mut retries = 0;
+        loop {
+            let copy = body.try_clone();
+            let response = self
+                .attempt(Request::from_parts(head.clone(), body))
+                .await?;
+            let (Some(copy), Some(delay)) = (copy, retry_delay(&head.method, &response)) else {
+                return Ok(response);
+            };
+            if retries == MAX_RETRIES {
+                return Ok(response);
+            }
+            (body, retries) = (copy, retries + 1);
+            self.env.sleep(delay).await;
+        }
+    }
+
+    async fn attempt(&self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let mut parameters = request.uri().query().unwrap_or_default().split('&');
+        let is_stream = parameters.any(|p| matches!(p, "watch=true" | "watch=1" | "follow=true"));
+        let exchange = async {
+            let response = self.transport.send(request).await?;
+            if is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                return Ok(response);
+            }
+            let (head, body) = response.into_parts();
+            Ok(Response::from_parts(
+                head,
+                body.collect_bytes().await?.into(),
+            ))
+        };
+        let cause = match self.env.timeout(REQUEST_TIMEOUT, exchange).await {
+            Ok(Ok(response)) => {
+                match response.status() {
+                    StatusCode::UNAUTHORIZED => self.check.failed("it rejects our credentials"),
+                    _ => self.check.passed(),
+                }
+                return Ok(response);
+            }
+            Ok(Err(kube::Error::Service(error))) => error_chain(&*error),
+            Ok(Err(error)) => error_chain(&error),
+            Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
+        };
+        self.check.failed(&cause);
+        Err(format!("{}: {cause}", self.server).into())
+    }
+}
+
+/// Returns how long to wait before the request is sent again, if it may be.
+fn retry_delay(method: &http::Method, response: &Response<Body>) -> Option<Duration> {
+    let status = response.status();
+    let is_harmless =
+        status == StatusCode::TOO_MANY_REQUESTS || method.is_safe() && status.is_server_error();
+    let seconds = response
+        .headers()
+        .get(RETRY_AFTER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
+    (is_harmless && seconds <= MAX_RETRY_AFTER_SECONDS).then(|| Duration::from_secs(seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    fn request(method: &str) -> Request<Body> {
+        Request::builder()
+            .method(method)
+            .uri("/api")
+            .body(b"{}".to_vec().into())
+            .unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_is_repeated_only_after_429() {
+        let env = Env::simulated(1);
+        for (method, code, expected) in [
+            ("POST", 504, 1),
+            ("PATCH", 503, 1),
+            ("POST", 429, 6),
+            ("GET", 504, 6),
+            ("GET", 200, 1),
+        ] {
+            let sent = Arc::new(AtomicU32::new(0));
+            let count = sent.clone();
+            let server = service_fn(move |_| {
+                count.fetch_add(1, Relaxed);
+                let response = Response::builder().status(code).header(RETRY_AFTER, "1");
+                std::future::ready(response.body(Body::empty()))
+            });
+            let remote = Arc::new(Remote::new(&env, String::new(), Client::new(server, "a")));
+            let response = remote.send(request(method)).await.unwrap();
+            assert_eq!(response.status(), code);
+            assert_eq!(sent.load(Relaxed), expected, "{method} {code}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_server_fails_the_request_and_the_check_with_its_address() {
+        let env = Env::simulated(1);
+        let server = service_fn(|_| std::future::pending::<Result<Response<Body>, BoxError>>());
+        let remote = Arc::new(Remote::new(
+            &env,
+            "https://a:1".into(),
+            Client::new(server, "a"),
+        ));
+        for _ in 0..2 {
+            let error = remote.clone().send(request("PUT")).await.unwrap_err();
+            assert_eq!(error.to_string(), "https://a:1: no response within 65s");
+        }
+        assert!(
+            env.health()
+                .failure("api-connection")
+                .unwrap()
+                .contains("https://a:1")
+        );
+    }
+}
