@@ -2,6 +2,7 @@
 
 mod store;
 
+pub(crate) use crate::kubeconfig::Kubeconfig;
 pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Restore, Snapshot};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -12,7 +13,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 #[command(
     name = "luthier",
     version,
-    after_help = "Without a command: `luthier up`, a cluster of one node in this terminal."
+    after_help = "Without a command: `luthier up`, a cluster of one node in this terminal.\nLUTHIER_LOG sets what is logged, such as `info` or `luthier_kube=debug`; the default is warnings."
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -99,28 +100,29 @@ pub(crate) struct Server {
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub(crate) https_listen_port: u16,
     /// A further name or address in the server's certificate; may be given several times
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = host)]
     pub(crate) tls_san: Vec<String>,
-    /// Where the state is kept: `raft` survives anything but the disk, `memory` nothing
-    #[arg(long, value_enum, default_value_t = StoreKind::Raft, conflicts_with = "datastore_endpoint")]
-    pub(crate) store: StoreKind,
+    /// Where the state is kept: `raft` (the default) survives anything but the disk, `memory` nothing
+    #[arg(long, value_enum, conflicts_with = "datastore_endpoint")]
+    pub(crate) store: Option<StoreKind>,
     #[command(flatten)]
     pub(crate) quota: Quota,
     #[command(flatten)]
     pub(crate) masters: Masters,
     #[command(flatten)]
     pub(crate) datastore: Datastore,
-    /// Addresses of services; one CIDR a family, separated by commas
-    #[arg(
-        long,
-        value_name = "CIDR",
-        default_value = "10.43.0.0/16",
-        value_delimiter = ','
-    )]
+    /// Addresses of services; one CIDR a family, separated by commas. Recorded; a new cluster has 10.43.0.0/16
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) service_cidr: Vec<String>,
-    /// Ports of services on every node
-    #[arg(long, value_name = "FROM-TO", default_value = "30000-32767")]
-    pub(crate) service_node_port_range: String,
+    /// Ports of services on every node. Recorded; a new cluster has 30000-32767
+    #[arg(long, value_name = "FROM-TO")]
+    pub(crate) service_node_port_range: Option<String>,
+    /// Record this start's value of these settings, instead of refusing one that differs; separated by commas
+    #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
+    pub(crate) change_setting: Vec<crate::settings::Setting>,
+    /// How often an external etcd is compacted; 0 leaves that to others
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+    pub(crate) etcd_compaction_interval: Duration,
     /// Write the administrator's kubeconfig there too
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
@@ -181,7 +183,7 @@ pub(crate) struct Masters {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Datastore {
-    /// Keep the state in an etcd instead: its members as https://host:port, separated by commas
+    /// Keep the state in an etcd instead: its members as https://host:port, separated by commas. Remembered
     #[arg(
         long,
         value_name = "URLS",
@@ -210,16 +212,11 @@ pub(crate) struct Datastore {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoopOptions {
-    /// Addresses of pods; one CIDR a family, separated by commas
-    #[arg(
-        long,
-        value_name = "CIDR",
-        default_value = "10.42.0.0/16",
-        value_delimiter = ','
-    )]
+    /// Addresses of pods; one CIDR a family, separated by commas. Recorded; a new cluster has 10.42.0.0/16
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<String>,
     /// How long a node may be silent before it counts as lost
-    #[arg(long, value_name = "TIME", default_value = "40s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "50s", value_parser = positive_duration)]
     pub(crate) node_monitor_grace_period: Duration,
 }
 
@@ -240,6 +237,15 @@ pub(crate) struct Node {
     /// What runs containers. By default `oci` as root, beside host programs, and `process` otherwise
     #[arg(long, value_enum)]
     pub(crate) runtime: Option<RuntimeKind>,
+    /// Whether pods may run programs of this machine, as `image: host:/path`
+    #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) host_programs: bool,
+    /// The most pods that this node admits
+    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) max_pods: u32,
+    /// Sysctls that pods may set beyond the safe ones, separated by commas; a trailing `*` matches a prefix
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) allowed_unsafe_sysctls: Vec<String>,
     #[command(flatten)]
     pub(crate) network: crate::network::NetworkArgs,
     #[command(flatten)]
@@ -253,6 +259,9 @@ pub(crate) struct Agent {
     /// A master, as https://host:port
     #[arg(short, long, value_name = "URL", env = "LUTHIER_URL")]
     pub(crate) server: String,
+    /// Serve /metrics, /livez, /readyz and /healthz there, over plain HTTP and to anyone
+    #[arg(long, value_name = "IP:PORT")]
+    pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
     #[command(flatten)]
     pub(crate) token: JoinToken,
     #[command(flatten)]
@@ -276,18 +285,6 @@ pub(crate) struct JoinToken {
     /// A file that holds the token
     #[arg(long, value_name = "FILE", env = "LUTHIER_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-}
-
-#[derive(Args, Clone, Debug)]
-pub(crate) struct Kubeconfig {
-    /// The kubeconfig that says which API server, and as whom
-    #[arg(
-        long,
-        value_name = "FILE",
-        env = "KUBECONFIG",
-        default_value = "./luthier-data/kubeconfig"
-    )]
-    pub(crate) kubeconfig: PathBuf,
 }
 
 #[derive(Args, Debug)]
@@ -328,7 +325,7 @@ pub(crate) struct Scheduler {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Part {
-    /// Serve /metrics and /healthz there, over plain HTTP and to anyone
+    /// Serve /metrics, /livez, /readyz and /healthz there, over plain HTTP and to anyone
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
     /// How long a leader may be silent before another takes over
@@ -467,32 +464,26 @@ fn duration(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
-    let (mut rest, mut sum) = (text, Duration::ZERO);
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| !c.is_ascii_digit())
-            .filter(|n| *n > 0)
-            .ok_or_else(wrong)?;
-        let number: u32 = rest[..digits].parse().map_err(|_| wrong())?;
-        let end = rest[digits..]
-            .find(|c: char| c.is_ascii_digit())
-            .map_or(rest.len(), |n| n + digits);
-        let unit = match &rest[digits..end] {
-            "ms" => Duration::from_millis(1),
-            "s" => Duration::from_secs(1),
-            "m" => Duration::from_secs(60),
-            "h" => Duration::from_secs(3600),
-            "d" => Duration::from_secs(86_400),
-            _ => return Err(wrong()),
-        };
-        sum += unit.checked_mul(number).ok_or_else(wrong)?;
-        rest = &rest[end..];
-    }
-    if text.is_empty() {
-        Err(wrong())
-    } else {
-        Ok(sum)
-    }
+    let (days, rest) = match text.split_once('d') {
+        Some((days, "")) => (days, "0"),
+        Some(parts) => parts,
+        None => ("0", text),
+    };
+    let days = Duration::from_secs(86_400) * days.parse().map_err(|_| wrong())?;
+    let rest = luthier_apimachinery::duration::parse(rest).map_err(|_| wrong())?;
+    Ok(days + Duration::try_from(rest).map_err(|_| wrong())?)
+}
+
+fn positive_duration(text: &str) -> Result<Duration, String> {
+    let time = Some(duration(text)?).filter(|time| !time.is_zero());
+    time.ok_or_else(|| "expected a time above zero".to_owned())
+}
+
+/// Accepts an IP address, a DNS name, or a wildcard such as `*.example.com`.
+fn host(text: &str) -> Result<String, String> {
+    let name = rustls::pki_types::ServerName::try_from(text.strip_prefix("*.").unwrap_or(text));
+    name.map(|_| text.to_owned())
+        .map_err(|_| "expected a DNS name or an IP address".to_owned())
 }
 
 #[cfg(test)]
@@ -503,6 +494,25 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn unusable_flag_values_are_rejected() {
+        let parse = |flag| Cli::try_parse_from(["luthier", "server", flag]);
+        for flag in [
+            "--tls-san=a b",
+            "--node-monitor-grace-period=0",
+            "--max-pods=0",
+        ] {
+            assert!(parse(flag).is_err(), "{flag}");
+        }
+        for flag in [
+            "--tls-san=*.a.example",
+            "--tls-san=::1",
+            "--host-programs=false",
+        ] {
+            assert!(parse(flag).is_ok(), "{flag}");
+        }
     }
 
     #[test]

@@ -1,18 +1,158 @@
-//! A cluster whose state is in an etcd elsewhere.
+//! The datastore of a master: the choice that its data directory remembers, and the connection to
+//! an external etcd.
 
-use crate::{Outcome, args::Datastore, data_dir::explain};
+use crate::{
+    Outcome,
+    args::{Datastore, Server, StoreKind},
+    data_dir::{CLUSTER, DataDir, explain, write_whole},
+    settings::{self, Setting},
+};
 use luthier::{
     env::Env,
     pki::{self, Credentials},
+    store::Store,
 };
 use luthier_store_etcd::{ClientOptions, EtcdStore};
-use std::{fs, path::Path, sync::Arc};
+use serde::{Deserialize, Serialize};
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-/// Finds the etcd that the arguments name, and gets in.
-pub(crate) async fn connect(env: &Env, args: &Datastore) -> Outcome<EtcdStore> {
-    let mut options = ClientOptions::new(args.datastore_endpoint.iter().map(|e| e.trim()));
-    if let Some(authority) = &args.datastore_cafile {
-        let ours = match (&args.datastore_certfile, &args.datastore_keyfile) {
+/// The file in the data directory that holds the [`Choice`].
+const FILE: &str = "datastore";
+const REMEDY: &str = "pass --change-setting datastore";
+
+/// Where a master keeps the cluster's state.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(crate) enum Choice {
+    Memory,
+    Raft,
+    Etcd(Etcd),
+}
+
+/// The flags of an external etcd, but for the user, whose password is not written down.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
+pub(crate) struct Etcd {
+    pub(crate) endpoints: Vec<String>,
+    cafile: Option<PathBuf>,
+    certfile: Option<PathBuf>,
+    keyfile: Option<PathBuf>,
+}
+
+impl Choice {
+    /// Returns what the data directory `dir` remembers.
+    pub(crate) fn recorded(dir: &Path) -> Outcome<Option<Self>> {
+        let file = dir.join(FILE);
+        match fs::read(&file) {
+            Ok(json) => serde_json::from_slice(&json)
+                .map_err(|e| format!("{} is damaged, or of a newer release: {e}", file.display())),
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(explain(&file, &e)),
+        }
+    }
+
+    /// Returns the datastore of this start: what the flags name, or else what is remembered.
+    /// Refuses a choice that would leave the cluster's state behind.
+    pub(crate) fn of(args: &Server, data: &DataDir) -> Outcome<Self> {
+        let joins = args.masters.server.is_some();
+        let asked = match (Etcd::of(&args.datastore)?, args.store) {
+            (Some(etcd), _) => Some(Self::Etcd(etcd)),
+            (None, Some(StoreKind::Memory)) => Some(Self::Memory),
+            (None, Some(StoreKind::Raft)) => Some(Self::Raft),
+            (None, None) => (joins || args.masters.cluster_init).then_some(Self::Raft),
+        };
+        if args.change_setting.contains(&Setting::Datastore) {
+            return Ok(asked.unwrap_or(Self::Raft));
+        }
+        let refuse = |old: &str| {
+            Err(format!(
+                "this master keeps its state in {old}, and the flags name another datastore. Leave \
+                 them out; or to switch without copying any data, {REMEDY}"
+            ))
+        };
+        match (Self::recorded(&data.join(""))?, asked) {
+            (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
+            // Members move; `check_content` and the keys show whether it is the same cluster.
+            (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
+            (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
+            (Some(Self::Raft), Some(Self::Memory | Self::Etcd(_))) if data.has_store() => {
+                refuse(&data.join("store").to_string_lossy())
+            }
+            // An earlier release ran a master here, and never opened a store of its own.
+            (None, None)
+                if data.join("kubeconfig").exists()
+                    && !data.has_store()
+                    && !data.join(CLUSTER).exists() =>
+            {
+                Err(
+                    "this master has kept its state in another datastore: pass its \
+                     --datastore-endpoint, or --store raft to begin an empty cluster"
+                        .to_owned(),
+                )
+            }
+            (_, asked) => Ok(asked.unwrap_or(Self::Raft)),
+        }
+    }
+
+    /// Refuses an empty etcd where this master has had a cluster in one.
+    pub(crate) async fn check_content(
+        &self,
+        args: &Server,
+        data: &DataDir,
+        store: &dyn Store,
+    ) -> Outcome {
+        if let Self::Etcd(new) = self
+            && !args.change_setting.contains(&Setting::Datastore)
+            && let Some(Self::Etcd(old)) = Self::recorded(&data.join(""))?
+            && !settings::has_cluster(store).await?
+        {
+            return Err(format!(
+                "{new} holds no cluster, but this master has kept one in {old}. Correct \
+                 --datastore-endpoint or restore the etcd; or to begin an empty cluster, {REMEDY}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Remembers the choice. Call it once the store holds a cluster.
+    pub(crate) fn record(&self, data: &DataDir) -> Outcome {
+        let json = serde_json::to_string(self).map_err(|e| e.to_string())?;
+        write_whole(&data.join(FILE), &(json + "\n"))
+    }
+}
+
+impl Etcd {
+    fn of(args: &Datastore) -> Outcome<Option<Self>> {
+        let absolute = |path: &Option<PathBuf>| {
+            let absolute = |path| std::path::absolute(path).map_err(|e| explain(path, &e));
+            path.as_deref().map(absolute).transpose()
+        };
+        let endpoints = args.datastore_endpoint.iter().map(|e| e.trim().to_owned());
+        let etcd = Self {
+            endpoints: endpoints.collect(),
+            cafile: absolute(&args.datastore_cafile)?,
+            certfile: absolute(&args.datastore_certfile)?,
+            keyfile: absolute(&args.datastore_keyfile)?,
+        };
+        Ok((!etcd.endpoints.is_empty()).then_some(etcd))
+    }
+}
+
+impl std::fmt::Display for Etcd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the etcd at {}", self.endpoints.join(","))
+    }
+}
+
+/// Connects to `etcd`, as `user` if that is given as `name:password`.
+pub(crate) async fn connect(env: &Env, etcd: &Etcd, user: Option<&str>) -> Outcome<EtcdStore> {
+    let mut options = ClientOptions::new(&etcd.endpoints);
+    if let Some(authority) = &etcd.cafile {
+        let ours = match (&etcd.certfile, &etcd.keyfile) {
             (Some(certificate), Some(key)) => {
                 Some(credentials("--datastore-certfile", certificate, key)?)
             }
@@ -21,14 +161,10 @@ pub(crate) async fn connect(env: &Env, args: &Datastore) -> Outcome<EtcdStore> {
         let tls = pki::client_config(env, &read(authority)?, ours.as_ref());
         let tls = tls.map_err(|e| format!("--datastore-cafile: {}: {e}", authority.display()))?;
         options = options.with_tls(Arc::new(tls));
-    } else if args
-        .datastore_endpoint
-        .iter()
-        .any(|e| e.trim().starts_with("https"))
-    {
+    } else if etcd.endpoints.iter().any(|e| e.starts_with("https")) {
         return Err("--datastore-endpoint: https needs --datastore-cafile".to_owned());
     }
-    if let Some(user) = &args.datastore_user {
+    if let Some(user) = user {
         let (name, password) = user
             .split_once(':')
             .ok_or("--datastore-user is no name:password")?;
@@ -46,4 +182,67 @@ pub(crate) fn credentials(flag: &str, certificate: &Path, key: &Path) -> Outcome
 
 pub(crate) fn read(path: &Path) -> Outcome<String> {
     fs::read_to_string(path).map_err(|e| explain(path, &e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Cli;
+    use clap::Parser;
+    use luthier::store::MemoryStore;
+
+    const ETCD: &str = "--datastore-endpoint http://a:2379";
+
+    fn server(flags: &str) -> Server {
+        Cli::parse_from(
+            ["luthier", "up"]
+                .into_iter()
+                .chain(flags.split_whitespace()),
+        )
+        .up()
+        .server
+    }
+
+    #[tokio::test]
+    async fn etcd_is_remembered_and_another_or_an_empty_datastore_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let choose = |flags| Choice::of(&server(flags), &data);
+        let etcd = choose(ETCD).unwrap();
+        etcd.record(&data).unwrap();
+        assert_eq!(choose("").unwrap(), etcd);
+        for flags in ["--store raft", "--store memory", "--cluster-init"] {
+            assert!(
+                choose(flags).unwrap_err().contains("http://a:2379"),
+                "{flags}"
+            );
+        }
+        assert_eq!(choose("--change-setting datastore"), Ok(Choice::Raft));
+        let empty = MemoryStore::new(&Env::real());
+        let refusal = etcd
+            .check_content(&server(""), &data, &empty)
+            .await
+            .unwrap_err();
+        assert!(refusal.contains("holds no cluster"));
+    }
+
+    #[test]
+    fn own_store_is_not_left_for_another_datastore() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let choose = |flags| Choice::of(&server(flags), &data);
+        fs::write(data.join("kubeconfig"), "").unwrap();
+        assert!(
+            choose("").is_err(),
+            "an earlier release used another datastore"
+        );
+        fs::create_dir(data.join("store")).unwrap();
+        fs::write(data.join("store/identity"), "").unwrap();
+        assert!(
+            choose(ETCD).is_ok(),
+            "an earlier release may have used either"
+        );
+        choose("").unwrap().record(&data).unwrap();
+        assert!(choose(ETCD).is_err() && choose("--store memory").is_err());
+    }
 }

@@ -9,6 +9,8 @@ mod datastore;
 mod down;
 mod etcd;
 mod image;
+mod keys;
+mod kubeconfig;
 mod machine;
 mod master;
 mod member;
@@ -18,6 +20,7 @@ mod parts;
 mod peers;
 mod progress;
 mod registry;
+mod settings;
 mod snapshot;
 mod storage;
 mod token;
@@ -26,20 +29,23 @@ mod worker;
 
 use args::{Cli, Command};
 use clap::Parser;
-use std::process::ExitCode;
+use std::{io::IsTerminal, process::ExitCode};
 
 /// Why a command ended, in words for the one who typed it.
 type Outcome<T = ()> = Result<T, String>;
 
-/// Unless `LUTHIER_LOG` says otherwise. A client whose certificate is refused is told little of why.
-const LOGGED: &str = "error,luthier_store_etcd::server=warn,luthier_net=warn,luthier::network=warn";
+/// The log filter, unless `LUTHIER_LOG` is set. A target is a prefix, so `luthier` covers all our
+/// crates. kube's client logs each failed request, which the health checks report rate-limited.
+const LOGGED: &str = "error,luthier=warn,luthier_env::health=info,kube_client::client=off";
 
 fn main() -> ExitCode {
     // Pods are held by this program too, started anew as a shim for each.
     luthier_runtime_oci::run_if_asked();
     let cli = Cli::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     tracing_subscriber::fmt()
+        .with_ansi(std::io::stderr().is_terminal() && !no_color)
         .with_env_filter(filter.unwrap_or_else(|_| LOGGED.into()))
         .with_writer(std::io::stderr)
         .init();

@@ -2,12 +2,13 @@
 
 use crate::{
     Outcome,
-    args::{LoopOptions, Quota, Server, StoreKind},
+    args::{LoopOptions, Quota, Server},
     data_dir::{CLUSTER, DataDir, recorded_cluster, write_whole},
-    datastore, parts, peers,
+    datastore::{self, Choice},
+    keys, kubeconfig, parts, peers,
+    settings::{self, Setting, Settings, published},
     worker::Identity,
 };
-use ipnet::IpNet;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::{
     Api,
@@ -24,12 +25,10 @@ use luthier::{
 use luthier_store_raft::{Network, Options, RaftStore};
 use serde_json::json;
 use std::{
-    fs::OpenOptions,
-    io::{ErrorKind, Write},
+    convert::Infallible,
+    io::ErrorKind,
     net::{IpAddr, SocketAddr},
-    ops::RangeInclusive,
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -49,6 +48,8 @@ pub(crate) struct Master {
     /// Where it is reached from this machine.
     pub(crate) address: SocketAddr,
     pub(crate) kubeconfig: PathBuf,
+    pub(crate) settings: Settings,
+    compaction: Option<Task<Infallible>>,
     stop: Cancel,
     serving: Task<()>,
     raft: Option<Arc<RaftStore>>,
@@ -56,58 +57,70 @@ pub(crate) struct Master {
 
 impl Master {
     pub(crate) async fn start(env: &Env, args: &Server, data: &DataDir) -> Outcome<Self> {
-        let services = cidrs("--service-cidr", &args.service_cidr)?;
-        let ports = ports(&args.service_node_port_range)?;
+        let mut request = settings::Request::of(args)?;
+        let choice = Choice::of(args, data)?;
         let local_storage = !args
             .disable
             .contains(&crate::storage::Component::LocalStorage);
-        let controllers = controllers(&args.loops)?.with_local_storage(local_storage);
+        let controllers = controllers(&args.loops).with_local_storage(local_storage);
         let (_, profiles) = parts::scheduler_config(args.scheduler_config.as_deref())?;
         let pod_groups = args.enable_pod_groups;
         let listener = listen(args.bind_address, args.https_listen_port).await?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let join = peers::join(env, &args.masters, data).await?;
-        let pki = Directory::open(env.clone(), data.join("pki")).map_err(|e| e.to_string())?;
+        let folder = data.join("pki");
+        request.missing_keys = keys::missing(&folder);
+        let has_members = data.has_store() && peers::address(&data.join("")).is_some();
+        request.has_peers = has_members || !join.is_empty() || matches!(choice, Choice::Etcd(_));
+        let keeps_keys = !args.change_setting.contains(&Setting::Keys);
+        if has_members && keeps_keys && !request.missing_keys.is_empty() {
+            // With new keys the store would wait for ever for members that reject it.
+            return Err(keys::refusal(&folder, &request.missing_keys));
+        }
+        let generated = keys::Generated::in_folder(&folder);
+        let pki = Directory::open(env.clone(), &folder).map_err(|e| e.to_string())?;
         let node = Identity::of(&args.node);
         let mut peer_port = peers::Port::new(env, args, data, &pki, &node);
         let (name, node_ip) = (node.name, node.address);
 
-        let elsewhere = !args.datastore.datastore_endpoint.is_empty();
-        let raft = match args.store {
-            _ if elsewhere => None,
-            StoreKind::Memory if args.quota.quota_backend_bytes > 0 => {
+        let raft = match choice {
+            Choice::Memory | Choice::Etcd(_) if args.quota.quota_backend_bytes > 0 => {
                 return Err("--quota-backend-bytes needs --store raft".to_owned());
             }
-            StoreKind::Memory => None,
-            StoreKind::Raft => {
+            Choice::Memory | Choice::Etcd(_) => None,
+            Choice::Raft => {
                 let network = peer_port.at_start(&args.masters, join).await?;
                 let limits = limits(&args.quota, network.is_some());
                 let options = Options::default().with_limits(limits);
                 Some(open_store(env, data, options, network).await?)
             }
         };
-        let store: Arc<dyn Store> = match &raft {
-            Some(raft) => raft.clone(),
-            None if elsewhere => Arc::new(datastore::connect(env, &args.datastore).await?),
-            None => Arc::new(MemoryStore::new(env)),
+        let store: Arc<dyn Store> = match (&raft, &choice) {
+            (Some(raft), _) => raft.clone(),
+            (None, Choice::Etcd(etcd)) => {
+                let user = args.datastore.datastore_user.as_deref();
+                Arc::new(datastore::connect(env, etcd, user).await?)
+            }
+            (None, _) => Arc::new(MemoryStore::new(env)),
         };
+        choice.check_content(args, data, &*store).await?;
+        let settings = request.agree(env, &*store, &pki, &folder).await?;
+        generated.keep();
 
-        let tls = tls(env, &pki, &names(args, &name, node_ip, &services))?;
+        let tls = tls(env, &pki, &names(args, &name, node_ip, &settings))?;
         let dialer = dialer(env, &pki)?;
         let authenticator = Authenticator::new(pki.token_key().clone())
             .with_issuer("https://kubernetes.default.svc.cluster.local");
         let sealer = Sealer::new(env.clone(), pki.sealing_key());
-        let service_range = services
-            .first()
-            .copied()
-            .ok_or("--service-cidr needs a network")?;
+        let (service_range, ports) = (settings.services[0], settings.node_ports.clone());
+        let controllers = controllers.with_cluster_cidrs(settings.pods.clone());
         let (not_ready, unreachable) = (
             args.default_not_ready_toleration_seconds,
             args.default_unreachable_toleration_seconds,
         );
         let advertised = SocketAddr::new(advertise_address(args, node_ip), port);
         let mut builder = ControlPlane::builder(env.clone())
-            .with_store(store)
+            .with_store(store.clone())
             .with_scheduler(profiles.with_pod_groups(pod_groups))
             .with_api(move |mut api| {
                 if pod_groups {
@@ -133,6 +146,23 @@ impl Master {
             builder = builder.without_scheduler();
         }
         let cluster = builder.start().await.map_err(|e| e.to_string())?;
+        if let Err(why) = choice.record(data) {
+            tracing::warn!("the datastore is not remembered for the next start: {why}");
+        }
+        let interval = args.etcd_compaction_interval;
+        let compaction = (matches!(choice, Choice::Etcd(_)) && !interval.is_zero()).then(|| {
+            env.spawn(
+                "compaction",
+                luthier::compact_periodically(env.clone(), store, interval),
+            )
+        });
+        if let Err(error) = published::publish(cluster.admin(), &settings).await {
+            tracing::warn!("agents cannot read the cluster's settings: {error}");
+        }
+        if args.change_setting.contains(&Setting::ServiceCidr) {
+            let retired = published::retire_service_range(cluster.admin(), &settings).await;
+            retired.map_err(|e| format!("cannot change the service range: {e}"))?;
+        }
         let stop = Cancel::new();
         if let Some(raft) = raft.clone() {
             peer_port
@@ -151,10 +181,11 @@ impl Master {
             args.bind_address
         };
         let address = SocketAddr::new(local, port);
-        let kubeconfig = data.join("kubeconfig");
-        write_kubeconfig(&pki, address, &kubeconfig)?;
+        let mut kubeconfig = data.join("kubeconfig");
+        kubeconfig::write_admin(&pki, address, &kubeconfig)?;
         if let Some(copy) = &args.write_kubeconfig {
-            write_kubeconfig(&pki, address, copy)?;
+            kubeconfig::write_admin(&pki, address, copy)?;
+            kubeconfig = std::path::absolute(copy).unwrap_or_else(|_| copy.clone());
         }
         let_nodes_join(&cluster).await?;
         Ok(Self {
@@ -162,6 +193,8 @@ impl Master {
             pki,
             address,
             kubeconfig,
+            settings,
+            compaction,
             stop,
             serving,
             raft,
@@ -178,6 +211,7 @@ impl Master {
 
     /// Ends the loops, then answers what is under way, then closes the store.
     pub(crate) async fn stop(self) {
+        self.compaction.iter().for_each(Task::abort);
         self.cluster.api().withdraw().await;
         let report = self.cluster.stop().await;
         if !report.stragglers.is_empty() {
@@ -274,7 +308,7 @@ fn advertise_address(args: &Server, node_ip: IpAddr) -> IpAddr {
 }
 
 /// Every name under which someone may call this server.
-fn names(args: &Server, node: &str, node_ip: IpAddr, services: &[IpNet]) -> Vec<String> {
+fn names(args: &Server, node: &str, node_ip: IpAddr, settings: &Settings) -> Vec<String> {
     let mut names: Vec<String> = ["localhost", "127.0.0.1", "::1", node]
         .map(str::to_owned)
         .to_vec();
@@ -285,12 +319,9 @@ fn names(args: &Server, node: &str, node_ip: IpAddr, services: &[IpNet]) -> Vec<
         "kubernetes.default.svc.cluster.local",
     ];
     names.extend(service.map(str::to_owned));
-    names.extend(
-        services
-            .iter()
-            .filter_map(|net| net.hosts().next())
-            .map(|ip| ip.to_string()),
-    );
+    names.push(format!("kubernetes.default.svc.{}", settings.domain));
+    let ranges = settings.services.iter();
+    names.extend(ranges.map(|range| settings::first_address(*range).to_string()));
     names.push(node_ip.to_string());
     if !args.bind_address.is_unspecified() {
         names.push(args.bind_address.to_string());
@@ -320,29 +351,6 @@ fn dialer(env: &Env, pki: &Directory) -> Outcome<TlsDialer> {
         Ok::<_, pki::Error>(config)
     };
     client().map(TlsDialer::new).map_err(|e| e.to_string())
-}
-
-/// The administrator's way in, readable by its owner alone.
-fn write_kubeconfig(pki: &Directory, server: SocketAddr, path: &Path) -> Outcome {
-    let admin = pki.credentials(
-        "admin",
-        &Template::client("luthier-admin").with_group("system:masters"),
-    );
-    let admin = admin.map_err(|e| e.to_string())?;
-    let text = pki::kubeconfig(
-        "luthier",
-        &format!("https://{server}"),
-        pki.authority().certificate_pem(),
-        &admin,
-    );
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(path);
-    file.and_then(|mut f| f.write_all(text.as_bytes()))
-        .map_err(|e| crate::data_dir::explain(path, &e))
 }
 
 /// What nodes need beside what every Kubernetes cluster begins with: to ask for their certificates, and to read where services lead.
@@ -389,30 +397,8 @@ async fn let_nodes_join(cluster: &ControlPlane) -> Outcome {
     Ok(())
 }
 
-/// The options of the control loops.
-pub(crate) fn controllers(loops: &LoopOptions) -> Outcome<luthier::controllers::Options> {
-    Ok(luthier::controllers::Options::default()
+/// Returns the options of the control loops, without the cluster's ranges.
+pub(crate) fn controllers(loops: &LoopOptions) -> luthier::controllers::Options {
+    luthier::controllers::Options::default()
         .with_node_monitor_grace_period(loops.node_monitor_grace_period)
-        .with_cluster_cidrs(cidrs("--cluster-cidr", &loops.cluster_cidr)?))
-}
-
-fn cidrs(flag: &str, texts: &[String]) -> Outcome<Vec<IpNet>> {
-    let read = |text: &String| {
-        text.trim()
-            .parse::<IpNet>()
-            .map_err(|_| format!("{flag}: `{text}` is no network such as 10.42.0.0/16"))
-    };
-    texts.iter().map(read).collect()
-}
-
-fn ports(text: &str) -> Outcome<RangeInclusive<u16>> {
-    let parts = text
-        .split_once('-')
-        .and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
-    match parts {
-        Some((from, to)) if 0 < from && from <= to => Ok(from..=to),
-        _ => Err(format!(
-            "--service-node-port-range: `{text}` is no range such as 30000-32767"
-        )),
-    }
 }

@@ -129,9 +129,7 @@ fn find<'a>(all: &'a [ConfigMap], id: &str) -> Outcome<&'a ConfigMap> {
 /// Puts what all masters share where the holder of a new token finds it, sealed with a key that only the token has.
 async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     let (env, dir) = (Env::real(), &data.data_dir);
-    let api = Kubeconfig {
-        kubeconfig: dir.join("kubeconfig"),
-    };
+    let api = Kubeconfig::at(dir.join("kubeconfig"));
     // without an answer, the list of masters tells whether it listens all the same
     admin_socket::request_peers(dir).await.transpose()?;
     let (_, all) = masters(&api).await?;
@@ -192,7 +190,7 @@ where
 
 /// Where others reach the API that a kubeconfig of this machine names.
 fn client_address(api: &Kubeconfig, own: IpAddr) -> Outcome<String> {
-    let file = kube::config::Kubeconfig::read_from(&api.kubeconfig).map_err(|e| e.to_string())?;
+    let file = api.read()?;
     let mut servers = file.clusters.into_iter().filter_map(|c| c.cluster?.server);
     let server = servers.next().ok_or("the kubeconfig names no server")?;
     let local = server

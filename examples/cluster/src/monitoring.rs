@@ -1,9 +1,7 @@
-//! `/metrics` and `/healthz` of a part that runs without an API server beside it.
+//! `/metrics` and the health endpoints of a part that runs without an API server beside it.
 
 use crate::Outcome;
-use hyper::{
-    Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn,
-};
+use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use luthier::env::Env;
 use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
@@ -22,14 +20,17 @@ pub(crate) async fn serve(
 ) -> Outcome {
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(|e| format!("cannot serve metrics on {address}: {e}"))?;
-    let metrics = Arc::new(metrics);
+    let (metrics, health) = (Arc::new(metrics), env.health().clone());
     let service = service_fn(move |request: Request<_>| {
-        let (status, text) = match request.uri().path() {
-            "/metrics" => (StatusCode::OK, metrics()),
-            "/healthz" => (StatusCode::OK, "ok".to_owned()),
-            _ => (
-                StatusCode::NOT_FOUND,
-                "there are /metrics and /healthz\n".to_owned(),
+        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
+        // Such a part takes no requests, so it is ready exactly when it is healthy.
+        let path = if path == "/readyz" { "/healthz" } else { path };
+        let (status, text) = match health.respond(path, query, false) {
+            Some(response) => response,
+            None if path == "/metrics" => (200, format!("{}{health}", metrics())),
+            None => (
+                404,
+                "there are /metrics, /livez, /readyz and /healthz\n".to_owned(),
             ),
         };
         let response = Response::builder().status(status);

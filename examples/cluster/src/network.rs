@@ -6,6 +6,7 @@ use crate::{
     Outcome,
     data_dir::{DataDir, explain},
     progress::Progress,
+    settings::Settings,
     worker::{Access, Identity},
 };
 use clap::{Args, ValueEnum};
@@ -44,9 +45,9 @@ pub(crate) struct NetworkArgs {
     /// The address of the cluster's DNS; the tenth of the service range if not given
     #[arg(long, value_name = "IP", value_parser = dns_address)]
     cluster_dns: Option<IpAddr>,
-    /// The domain of the cluster's names
-    #[arg(long, value_name = "NAME", default_value = "cluster.local", value_parser = domain)]
-    cluster_domain: String,
+    /// The domain of the cluster's names. Recorded; a new cluster has cluster.local
+    #[arg(long, value_name = "NAME", value_parser = domain)]
+    pub(crate) cluster_domain: Option<String>,
     /// The name servers for names outside the cluster; those of /etc/resolv.conf if not given
     #[arg(long, value_name = "FILE", value_parser = readable)]
     resolv_conf: Option<PathBuf>,
@@ -79,7 +80,7 @@ fn readable(text: &str) -> Outcome<PathBuf> {
     std::path::absolute(text).map_err(|e| e.to_string())
 }
 
-/// The ranges that a master has from its flags. An agent learns them from the API.
+/// The ranges that a master has from its settings. An agent learns them from the API.
 #[derive(Debug, Default)]
 pub(crate) struct KnownRanges {
     services: Vec<IpNet>,
@@ -87,12 +88,10 @@ pub(crate) struct KnownRanges {
 }
 
 impl KnownRanges {
-    /// Takes the values of `--service-cidr` and `--cluster-cidr`, which the master has validated.
-    pub(crate) fn of(services: &[String], pods: &[String]) -> Self {
-        let parse = |texts: &[String]| texts.iter().filter_map(|t| t.trim().parse().ok()).collect();
+    pub(crate) fn of(settings: &Settings) -> Self {
         Self {
-            services: parse(services),
-            pods: parse(pods),
+            services: settings.services.clone(),
+            pods: settings.pods.clone(),
         }
     }
 
@@ -118,6 +117,7 @@ pub(crate) struct Context<'a> {
 #[derive(Debug)]
 pub(crate) struct Network {
     args: NetworkArgs,
+    domain: String,
     pods: Option<PodNetwork>,
     api: Option<SocketAddr>,
     stop: Cancel,
@@ -165,7 +165,7 @@ impl Network {
             runner.add(ranges, Options::default());
             let routes = Routes::new(cx.informers, name, Arc::new(HostGateway::new(env, pods.id)));
             runner.add(routes, Options::default());
-            let zone = Zone::new(&cx.args.cluster_domain).map_err(|e| e.to_string())?;
+            let zone = Zone::new(&cx.access.domain).map_err(|e| e.to_string())?;
             runner.add(
                 DnsRecords::new(cx.informers, zone.clone()),
                 Options::default(),
@@ -182,6 +182,7 @@ impl Network {
         let stop = Cancel::new();
         Ok(Self {
             args: cx.args.clone(),
+            domain: cx.access.domain.clone(),
             pods,
             api: cx.access.api,
             loops: env.spawn("network", runner.run(stop.clone())),
@@ -199,7 +200,7 @@ impl Network {
         if let Some(path) = &self.args.resolv_conf {
             kubelet = kubelet.resolv_conf(path);
         }
-        let domain = &self.args.cluster_domain;
+        let domain = &self.domain;
         match (&self.pods, self.api) {
             (Some(pods), _) => kubelet
                 .network(Arc::new(pods.ptp.clone()))

@@ -3,49 +3,118 @@
 use crate::{
     Outcome,
     args::{Controllers, Kubeconfig, Part, Scheduler},
+    keys,
     machine::{self, asked_to_end},
     master, monitoring,
+    settings::{self, DEFAULT_CLUSTER_CIDR, Setting, published},
+    token,
 };
-use kube::{Client, config::Kubeconfig as File};
+use kube::Client;
 use luthier::{
     Leading, Role,
-    core::Metrics,
-    env::Env,
+    core::{self, Metrics, Observer},
+    env::{Check, Env, Impact},
     kube::{Informers, ObjectKey},
-    pki::Directory,
+    pki::Authority,
     sched_kube::{Configuration, Profiles},
 };
-use std::path::Path;
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 pub(crate) async fn controllers(args: Controllers) -> Outcome {
     let env = Env::real();
-    let mut options = master::controllers(&args.loops)?.with_controllers(args.controllers);
-    let mut authority = None;
-    if let Some(dir) = args.signing_data_dir {
-        let pki = Directory::open(env.clone(), dir.join("pki"))
-            .map_err(|e| format!("--signing-data-dir: {e}"))?;
-        options = options.with_root_ca(pki.authority().certificate_pem());
-        authority = Some(pki.authority().clone());
+    let mut options = master::controllers(&args.loops).with_controllers(args.controllers);
+    options
+        .validate()
+        .map_err(|e| format!("--controllers: {e}"))?;
+    let given = settings::canonical_cidrs("--cluster-cidr", &args.loops.cluster_cidr)?;
+    let dir = args.signing_data_dir.as_deref();
+    let authority = dir.map(signing_authority).transpose()?;
+    let (client, is_ours) = connect(&env, &args.api).await?;
+    let recorded = published::read(&client).await;
+    let recorded = recorded.map_err(|e| format!("cannot read the cluster's settings: {e}"))?;
+    let pods = match (given, recorded.get(&Setting::ClusterCidr.name())) {
+        (Some(given), Some(recorded)) if given != *recorded => {
+            return Err(format!(
+                "--cluster-cidr is {given}, but the cluster has recorded {recorded}: leave the \
+                 flag out"
+            ));
+        }
+        // Another API server's nodes get pod networks only when that is asked for.
+        (given, recorded) => given
+            .or(recorded.cloned())
+            .or(is_ours.then(|| DEFAULT_CLUSTER_CIDR.to_owned())),
+    };
+    let pods = pods.iter().flat_map(|pods| pods.split(','));
+    options = options.with_cluster_cidrs(settings::cidrs("--cluster-cidr", pods)?);
+    if let (Some(dir), Some(authority)) = (dir, &authority) {
+        let recorded = recorded.get(keys::AUTHORITY);
+        if recorded.is_some_and(|hash| *hash != authority.public_key_hash()) {
+            let dir = dir.display();
+            return Err(format!(
+                "--signing-data-dir: {dir} has the authority of another cluster"
+            ));
+        }
+        options = options.with_root_ca(authority.certificate_pem());
+    } else if let Ok(pem) = token::authority(&args.api) {
+        // As kube-controller-manager does without --root-ca-file.
+        options = options.with_root_ca(pem);
     }
     let role = Role::Controllers(options, authority);
     let lease = ObjectKey::new("kube-system", role.name());
-    run(env, role, Some(lease), &args.api, &args.part).await
+    run(env, role, Some(lease), client, &args.part).await
+}
+
+/// Reads the authority of a master's data directory. It never generates one.
+fn signing_authority(dir: &Path) -> Outcome<Arc<Authority>> {
+    let file = dir.join("pki").join(keys::AUTHORITY);
+    let wrong = |why: &dyn std::fmt::Display| {
+        let file = file.display();
+        format!("--signing-data-dir: {file}: {why}; expected the data directory of a master")
+    };
+    let pem = std::fs::read_to_string(&file).map_err(|e| wrong(&e))?;
+    let authority = Authority::from_pem(&pem, &pem).map_err(|e| wrong(&e))?;
+    Ok(Arc::new(authority))
+}
+
+/// Returns a client whose server answers, and whether that server is Luthier's.
+async fn connect(env: &Env, api: &Kubeconfig) -> Outcome<(Client, bool)> {
+    let client = api.client(env)?;
+    let version = client.apiserver_version().await;
+    let version = version.map_err(|e| format!("the API does not answer: {e}"))?;
+    Ok((client, version.compiler == "rustc"))
+}
+
+/// Fails the health check `authorization` while RBAC denies the reconciles of some key. Unlike
+/// other failures of a reconcile, that is a fault of this process's user and not of one object.
+fn report_denials(env: Env) -> Observer {
+    let denied = Mutex::<BTreeMap<String, Check>>::default();
+    Arc::new(move |reconciled| {
+        let mut denied = denied.lock().unwrap_or_else(PoisonError::into_inner);
+        let subject = || format!("{} {:?}", reconciled.name, reconciled.key);
+        match reconciled.outcome {
+            core::Outcome::Error(why) if why.contains(" is forbidden: User \"") => {
+                let new = || env.check("authorization", subject(), Impact::Unhealthy);
+                denied.entry(subject()).or_insert_with(new).failed(why);
+            }
+            _ if denied.is_empty() => {}
+            _ => drop(denied.remove(&subject())),
+        }
+    })
 }
 
 pub(crate) async fn scheduler(mut args: Scheduler) -> Outcome {
     let (configuration, profiles) = scheduler_config(args.config.as_deref())?;
     if let Some(path) = configuration.kubeconfig() {
-        args.api.kubeconfig = path.into();
+        args.api = Kubeconfig::at(path);
     }
     let role = Role::Scheduler(profiles.with_pod_groups(args.enable_pod_groups));
-    run(
-        Env::real(),
-        role,
-        configuration.lease(),
-        &args.api,
-        &args.part,
-    )
-    .await
+    let env = Env::real();
+    let (client, _) = connect(&env, &args.api).await?;
+    run(env, role, configuration.lease(), client, &args.part).await
 }
 
 /// What a KubeSchedulerConfiguration says; the default without one.
@@ -70,14 +139,9 @@ async fn run(
     env: Env,
     role: Role,
     lease: Option<ObjectKey>,
-    api: &Kubeconfig,
+    client: Client,
     args: &Part,
 ) -> Outcome {
-    let client = client(api)?;
-    client
-        .apiserver_version()
-        .await
-        .map_err(|e| format!("the API does not answer: {e}"))?;
     if matches!(&role, Role::Scheduler(profiles) if profiles.pod_groups()) {
         let served = client
             .list_api_group_resources("scheduling.k8s.io/v1alpha2")
@@ -96,7 +160,9 @@ async fn run(
         monitoring::serve(&env, address, text).await?;
     }
     let informers = Informers::new(env.clone(), client.clone());
-    let mut part = Leading::new(env.clone(), role, client, informers).with_metrics(metrics);
+    let mut part = Leading::new(env.clone(), role, client, informers)
+        .with_metrics(metrics)
+        .with_observer(Some(report_denials(env.clone())));
     let mut doing = "runs without an election".to_owned();
     if let Some(lease) = lease {
         doing = format!("stands for election by the Lease {lease}");
@@ -112,7 +178,5 @@ async fn run(
 
 /// A client for what a kubeconfig says.
 pub(crate) fn client(api: &Kubeconfig) -> Outcome<Client> {
-    let said = |e: &dyn std::fmt::Display| format!("{}: {e}", api.kubeconfig.display());
-    let file = File::read_from(&api.kubeconfig).map_err(|e| said(&e))?;
-    Client::try_from(file).map_err(|e| said(&e))
+    api.client(&Env::real())
 }

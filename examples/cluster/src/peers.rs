@@ -45,6 +45,12 @@ pub(crate) fn keys_for(id: &str) -> String {
 /// Gets what all masters share, if this one is to join them and has not. Returns the addresses of their stores.
 pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<Vec<String>> {
     let Some(server) = &args.server else {
+        if args.token.token.is_some() || args.token.token_file.is_some() {
+            tracing::warn!(
+                "a token has no effect without --server: `luthier token create` makes the tokens \
+                 of this cluster"
+            );
+        }
         return Ok(vec![]);
     };
     let (token, folder) = (agent::token(&args.token), data.join("pki"));
@@ -80,7 +86,7 @@ pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<V
 }
 
 /// Refuses a folder whose keys are not those of the token's cluster.
-fn check_authority(folder: &Path, token: &JoinToken) -> Outcome {
+pub(crate) fn check_authority(folder: &Path, token: &JoinToken) -> Outcome {
     let Ok(own) = fs::read_to_string(folder.join("authority.pem")) else {
         return Ok(());
     };

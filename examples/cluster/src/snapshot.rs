@@ -4,6 +4,7 @@ use crate::{
     Outcome, admin_socket,
     args::{Restore, Snapshot},
     data_dir::{CLUSTER, DataDir, explain},
+    datastore::Choice,
     member,
 };
 use futures::{StreamExt, stream};
@@ -37,6 +38,13 @@ pub(crate) async fn run(command: Snapshot) -> Outcome {
 
 async fn save(dir: &Path, file: &Path) -> Outcome {
     let env = Env::real();
+    if let Some(Choice::Etcd(etcd)) = Choice::recorded(dir)? {
+        return Err(format!(
+            "{} keeps its state in {etcd}: save that with `etcdctl snapshot save`, and keep a copy \
+             of the folder pki",
+            dir.display()
+        ));
+    }
     let stopped;
     let mut parts = if DataDir::user(dir).is_some() {
         admin_socket::snapshot(&env, dir).await?
@@ -103,13 +111,14 @@ async fn restore(args: &Restore) -> Outcome {
     let moved =
         std::fs::rename(&half, &store).and_then(|()| File::open(&args.data.data_dir)?.sync_all());
     moved.map_err(|e| explain(&store, &e))?;
+    Choice::Raft.record(&data)?;
     println!(
         "{} is the only member of a new cluster: {summary}",
         args.data.data_dir.display()
     );
     if of_a_master && !keys.exists() {
         println!(
-            "Before a master starts there, copy the old cluster's keys to {}: Secrets cannot be read without them.",
+            "Before a master starts there, copy the old cluster's keys to {}: it does not start without them.",
             keys.display()
         );
     }

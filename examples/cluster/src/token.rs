@@ -9,7 +9,6 @@ use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{
     Api,
     api::{DeleteParams, ListParams, PostParams},
-    config::Kubeconfig as File,
 };
 use luthier::{env::Env, kube::time, pki::JoinToken};
 use serde_json::json;
@@ -76,9 +75,9 @@ pub(crate) async fn make(
 }
 
 /// The certificate of the cluster's authority, from the kubeconfig.
-fn authority(api: &Kubeconfig) -> Outcome<String> {
-    let said = |why: &str| format!("{}: {why}", api.kubeconfig.display());
-    let file = File::read_from(&api.kubeconfig).map_err(|e| said(&e.to_string()))?;
+pub(crate) fn authority(api: &Kubeconfig) -> Outcome<String> {
+    let said = |why: &str| api.blame(why);
+    let file = api.read()?;
     let context = file
         .contexts
         .iter()

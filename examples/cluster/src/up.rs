@@ -122,7 +122,8 @@ async fn start(
         "127.0.0.1".to_owned(),
     ];
     let template = Template::kubelet_server(&identity.name, names);
-    let serving = master.pki.identity("kubelet-serving", &template);
+    let serving = master.pki.for_nodes();
+    let serving = serving.and_then(|pki| pki.identity("kubelet-serving", &template));
     let user = luthier::apiserver::Identity::new(format!("system:node:{}", identity.name))
         .group("system:nodes");
     let access = Access {
@@ -130,9 +131,14 @@ async fn start(
         authority_pem: master.pki.authority().certificate_pem().to_owned(),
         serving: serving.map_err(|e| e.to_string())?,
         api: Some(master.address),
-        ranges: KnownRanges::of(&args.service_cidr, &args.loops.cluster_cidr),
+        ranges: KnownRanges::of(&master.settings),
+        domain: master.settings.domain.clone(),
     };
-    let worker = match Worker::start(env, &args.node, &identity, access, data, &progress).await {
+    let worker = luthier::env::select! {
+        () = asked.cancelled() => return Ok((master, None)),
+        worker = Worker::start(env, &args.node, &identity, access, data, &progress) => worker,
+    };
+    let worker = match worker {
         Ok(worker) => worker,
         Err(e) => {
             master.stop().await;

@@ -55,6 +55,8 @@ pub(crate) struct Access {
     /// Where pods without a service network find the API.
     pub(crate) api: Option<SocketAddr>,
     pub(crate) ranges: KnownRanges,
+    /// The domain of the cluster's names.
+    pub(crate) domain: String,
 }
 
 #[derive(Debug)]
@@ -74,6 +76,13 @@ impl Worker {
         progress: &Progress,
     ) -> Outcome<Self> {
         let (labels, taints) = (labels(&args.node_label)?, taints(&args.node_taint)?);
+        if std::net::UdpSocket::bind((identity.address, 0)).is_err() {
+            tracing::warn!(
+                "--node-ip {} is not an address of this machine: logs, exec and node ports work \
+                 only if it is forwarded here",
+                identity.address
+            );
+        }
         let registries = args.registry.load(data)?;
         let informers = Informers::new(env.clone(), access.client.clone());
         let storage = LocalStorage::start(env, &args.storage, &identity.name, &informers, data)?;
@@ -89,7 +98,7 @@ impl Worker {
         });
         let network = network.await?;
         let kubelet = async {
-            let runtime = runtime(env, args.runtime, registries, &network, data, progress).await?;
+            let runtime = runtime(env, args, registries, &network, data, progress).await?;
             let any: IpAddr = if identity.address.is_ipv4() {
                 [0, 0, 0, 0].into()
             } else {
@@ -106,6 +115,8 @@ impl Worker {
                 .root_dir(data.join("agent"))
                 .labels(labels)
                 .taints(taints)
+                .max_pods(args.max_pods)
+                .allowed_unsafe_sysctls(args.allowed_unsafe_sysctls.clone())
                 .serve(listener, tls);
             let builder = network.configure(builder);
             builder.start().await.map_err(|e| e.to_string())
@@ -141,16 +152,18 @@ impl Worker {
 
 async fn runtime(
     env: &Env,
-    kind: Option<RuntimeKind>,
+    args: &Node,
     registries: Registries,
     network: &Network,
     data: &DataDir,
     progress: &Progress,
 ) -> Outcome<Arc<dyn ContainerRuntime>> {
     let root = nix::unistd::geteuid().is_root();
-    let process = ProcessOptions::new(data.run_dir()?).with_pod_network(network.attaches_pods());
+    let process = ProcessOptions::new(data.run_dir()?)
+        .with_pod_network(network.attaches_pods())
+        .with_deny_host_programs(!args.host_programs);
     let failed = |e: luthier_runtime::Error| format!("containers cannot be run: {e}");
-    let kind = kind.unwrap_or(if root {
+    let kind = args.runtime.unwrap_or(if root {
         RuntimeKind::Oci
     } else {
         RuntimeKind::Process

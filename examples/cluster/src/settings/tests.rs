@@ -1,0 +1,193 @@
+use super::*;
+use crate::args::Cli;
+use clap::Parser;
+use luthier::store::MemoryStore;
+use tempfile::TempDir;
+
+const SECRET: &str = "/registry/core/secrets/default/a";
+
+struct Cluster {
+    env: Env,
+    store: MemoryStore,
+    folders: TempDir,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let env = Env::real();
+        let (store, folders) = (MemoryStore::new(&env), tempfile::tempdir().unwrap());
+        Self {
+            env,
+            store,
+            folders,
+        }
+    }
+
+    /// Returns a cluster as a release without a record left it, with the keys of the master `a`.
+    async fn of_earlier_release(api_address: &str) -> Self {
+        let cluster = Self::new();
+        cluster.put("/registry/core/namespaces/default", "{}").await;
+        let service = format!(r#"{{"spec":{{"clusterIP":"{api_address}"}}}}"#);
+        cluster
+            .put("/registry/core/services/default/kubernetes", &service)
+            .await;
+        let pki = Directory::open(cluster.env.clone(), cluster.folders.path().join("a")).unwrap();
+        let sealed =
+            Sealer::new(cluster.env.clone(), pki.sealing_key()).seal(SECRET.as_bytes(), b"{}");
+        cluster.store.put(SECRET, sealed).await.unwrap();
+        cluster
+    }
+
+    async fn put(&self, key: &'static str, value: &str) {
+        self.store.put(key, value.to_owned()).await.unwrap();
+    }
+
+    /// Starts the master whose keys are in the folder `master`.
+    async fn start(&self, master: &str, flags: &str) -> Outcome<Settings> {
+        let args = Cli::parse_from(
+            ["luthier", "up"]
+                .into_iter()
+                .chain(flags.split_whitespace()),
+        );
+        let folder = self.folders.path().join(master);
+        let mut request = Request::of(&args.up().server)?;
+        (request.missing_keys, request.has_peers) = (keys::missing(&folder), true);
+        let generated = keys::Generated::in_folder(&folder);
+        let pki = Directory::open(self.env.clone(), &folder).unwrap();
+        let settings = request.agree(&self.env, &self.store, &pki, &folder).await?;
+        generated.keep();
+        self.put("/registry/core/namespaces/default", "{}").await;
+        Ok(settings)
+    }
+}
+
+#[tokio::test]
+async fn recorded_flag_is_adopted_if_unset_refused_if_different_and_changed_on_request() {
+    for (name, first, second) in [
+        ("service-cidr", "10.77.0.0/27", "10.78.0.0/24"),
+        ("service-node-port-range", "20000-20019", "30000-32767"),
+        ("cluster-cidr", "10.1.0.0/16", "10.2.0.0/16,fd00::/56"),
+        ("cluster-domain", "a.example", "cluster.local"),
+    ] {
+        let cluster = Cluster::new();
+        let start = async |flags: &str| cluster.start("a", flags).await.map(|s| format!("{s:?}"));
+        let begun = start(&format!("--{name} {first}")).await.unwrap();
+        assert_eq!(start("").await.unwrap(), begun);
+        let refusal = start(&format!("--{name} {second}")).await.unwrap_err();
+        let remedy = format!("--change-setting {name}");
+        assert!(
+            refusal.contains(first) && refusal.contains(&remedy),
+            "{refusal}"
+        );
+        assert!(start(&remedy).await.unwrap_err().contains("needs"));
+        let changed = start(&format!("--{name} {second} {remedy}")).await.unwrap();
+        assert_ne!(changed, begun);
+        assert_eq!(start("").await.unwrap(), changed);
+    }
+}
+
+#[tokio::test]
+async fn master_with_any_other_key_is_refused_and_leaves_no_generated_key() {
+    for file in ["authority.pem", "token-key.pem", "sealing-key.pem"] {
+        let cluster = Cluster::new();
+        cluster.start("a", "").await.unwrap();
+        assert!(
+            cluster
+                .start("b", "")
+                .await
+                .unwrap_err()
+                .contains("keys are not in")
+        );
+        assert!(!cluster.folders.path().join("b").exists());
+        let folder = cluster.folders.path().join("a");
+        std::fs::remove_file(folder.join(file)).unwrap();
+        assert!(
+            cluster
+                .start("a", "")
+                .await
+                .unwrap_err()
+                .contains(&format!("({file})"))
+        );
+        assert_eq!(keys::missing(&folder), [file]);
+    }
+}
+
+#[tokio::test]
+async fn cluster_without_a_record_opens_only_with_its_own_keys() {
+    let cluster = Cluster::of_earlier_release("10.43.0.1").await;
+    Directory::open(cluster.env.clone(), cluster.folders.path().join("foreign")).unwrap();
+    for master in ["empty", "foreign"] {
+        assert!(
+            cluster
+                .start(master, "")
+                .await
+                .unwrap_err()
+                .contains("keys are not in")
+        );
+    }
+    cluster.start("a", "").await.unwrap();
+    assert!(
+        cluster
+            .start("a", "--service-cidr 10.50.0.0/16")
+            .await
+            .is_err()
+    );
+}
+
+#[tokio::test]
+async fn master_without_flags_does_not_record_defaults_over_an_earlier_clusters_ranges() {
+    let cluster = Cluster::of_earlier_release("10.50.0.1").await;
+    cluster.start("a", "").await.unwrap();
+    let flags = "--service-cidr 10.50.0.0/16 --service-node-port-range 20000-20019";
+    cluster.start("a", flags).await.unwrap();
+    let adopted = cluster.start("a", "").await.unwrap();
+    assert_eq!(adopted.services[0].to_string(), "10.50.0.0/16");
+    assert_eq!(adopted.node_ports, 20000..=20019);
+}
+
+#[tokio::test]
+async fn change_of_keys_sets_secrets_aside_and_the_old_keys_bring_them_back() {
+    let cluster = Cluster::of_earlier_release("10.43.0.1").await;
+    cluster.start("b", "--change-setting keys").await.unwrap();
+    assert!(cluster.store.get(SECRET).await.unwrap().is_none());
+    assert!(cluster.start("a", "").await.is_err());
+    cluster.start("a", "--change-setting keys").await.unwrap();
+    assert!(cluster.store.get(SECRET).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn new_cluster_with_unusable_ranges_is_refused_and_records_nothing() {
+    let cluster = Cluster::new();
+    for (range, why) in [
+        ("10.43.0.0/16", "overlaps"),
+        ("10.0.0.0/8", "overlaps"),
+        ("10.1.0.0/28", "smaller"),
+    ] {
+        let refusal = cluster
+            .start("a", &format!("--cluster-cidr {range}"))
+            .await
+            .unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    cluster.start("a", "").await.unwrap();
+}
+
+#[tokio::test]
+async fn record_of_version_1_is_read_and_a_newer_one_is_refused() {
+    let cluster = Cluster::new();
+    cluster
+        .put(
+            KEY,
+            r#"{"version":1,"settings":{"cluster-domain":"a.example"}}"#,
+        )
+        .await;
+    assert_eq!(cluster.start("a", "").await.unwrap().domain, "a.example");
+    cluster.put(KEY, r#"{"version":2,"settings":{}}"#).await;
+    assert!(
+        cluster
+            .start("a", "")
+            .await
+            .unwrap_err()
+            .contains("newer release")
+    );
+}
