@@ -3,7 +3,7 @@
 //! `cargo run -p luthier-sched --example cheapest` runs it through the contract that every scheduler is held to, and lets it place some pods.
 
 use luthier_sched::{
-    Cure, Decision, Explanation, NodeId, NodeInfo, PodInfo, Reason, Rejection, Resources,
+    Decision, Explanation, NodeId, NodeInfo, PodInfo, Reason, Rejection, Resolution, Resources,
     Scheduler, Snapshot, Verdict, testing,
 };
 use std::{cmp::Reverse, sync::Arc};
@@ -12,7 +12,7 @@ use std::{cmp::Reverse, sync::Arc};
 #[derive(Debug)]
 struct Cheapest;
 
-const FULL: Reason = Reason::fixed("node(s) had no room", Cure::Preemption);
+const FULL: Reason = Reason::fixed("node(s) had no room", Resolution::Preemption);
 
 fn fits(pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> bool {
     let wanted = [

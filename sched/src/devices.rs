@@ -11,11 +11,11 @@
 //! for name in ["a", "b"] {
 //!     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(1_000, 1 << 30)));
 //! }
-//! let slice = DeviceSlice::new("gpu.example.com", "b", Reach::Node("b".into()), [Device::new("gpu-0")]);
+//! let slice = DeviceSlice::new("gpu.example.com", "b", NodeSelection::Node("b".into()), [Device::new("gpu-0")]);
 //! cluster.set_device_slice("b-gpus", Some(slice));
 //! cluster.set_device_class("any", Some(vec![]));
 //! let id = ClaimRef::new(&"".into(), &"one-gpu".into(), &"1".into());
-//! let request = DeviceRequest::exactly(Subrequest::new("gpu", "any", Count::Exactly(1)));
+//! let request = DeviceRequest::exactly(Subrequest::new("gpu", "any", DeviceCount::Exactly(1)));
 //! cluster.set_device_claim(DeviceClaim::new(id.clone(), [request]));
 //!
 //! let pod = Arc::new(PodInfo::new("train").with_device_claim(PodClaim::Shared("one-gpu".into())));
@@ -29,6 +29,8 @@
 use crate::{ClaimRef, NodeSelector, NodeTerm, PodInfo, PodUid};
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
+#[allow(deprecated)]
+pub use crate::compat::devices::{Count, Reach};
 pub use crate::snapshot::devices::Devices;
 
 /// One device, as its driver describes it.
@@ -41,7 +43,7 @@ pub struct Device {
     pub attributes: BTreeMap<Arc<str>, Attribute>,
     /// By `domain/name`, as written (`80Gi`). Only selectors read it.
     pub capacity: BTreeMap<Arc<str>, Arc<str>>,
-    /// It is given to no claim, and a request for [all](Count::All) that selects it cannot be met.
+    /// It is given to no claim, and a request for [all](DeviceCount::All) that selects it cannot be met.
     pub withheld: bool,
 }
 
@@ -71,7 +73,7 @@ pub enum Attribute {
 /// Which nodes can use the devices of a slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Reach {
+pub enum NodeSelection {
     /// The node of this name.
     Node(Arc<str>),
     /// Those that match.
@@ -93,7 +95,7 @@ pub struct DeviceSlice {
     /// How many slices this generation of the pool has.
     pub slices: usize,
     /// Where its devices can be used.
-    pub reach: Reach,
+    pub reach: NodeSelection,
     /// In the order in which they are tried.
     pub devices: Vec<Device>,
 }
@@ -103,7 +105,7 @@ impl DeviceSlice {
     pub fn new(
         driver: impl Into<Arc<str>>,
         pool: impl Into<Arc<str>>,
-        reach: Reach,
+        reach: NodeSelection,
         devices: impl IntoIterator<Item = Device>,
     ) -> Self {
         Self {
@@ -141,7 +143,7 @@ pub type Selectors = Vec<Arc<dyn DeviceSelector>>;
 /// How many devices are asked for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Count {
+pub enum DeviceCount {
     /// So many, from 1.
     Exactly(usize),
     /// All that the node reaches and the selectors choose: at least one, and all free.
@@ -159,14 +161,14 @@ pub struct Subrequest {
     /// Asked after those of the class.
     pub selectors: Selectors,
     /// How many.
-    pub count: Count,
+    pub count: DeviceCount,
     /// It may have devices that are in use, and keeps them from nobody.
     pub admin_access: bool,
 }
 
 impl Subrequest {
     /// Any devices of a class.
-    pub fn new(name: impl Into<Arc<str>>, class: impl Into<Arc<str>>, count: Count) -> Self {
+    pub fn new(name: impl Into<Arc<str>>, class: impl Into<Arc<str>>, count: DeviceCount) -> Self {
         Self {
             name: name.into(),
             class: class.into(),

@@ -1,4 +1,4 @@
-use crate::{Cure, NodeId, PodInfo, Reason, Requirement, Taint};
+use crate::{NodeId, PodInfo, Reason, Requirement, Resolution, Taint};
 use std::{borrow::Cow, fmt, sync::Arc};
 
 /// What speaks for and against each node.
@@ -31,7 +31,7 @@ pub enum Verdict {
         /// At least one.
         reasons: Vec<Cow<'static, str>>,
         /// What a scheduler could do.
-        cure: Cure,
+        cure: Resolution,
         /// What would get the pod past this plugin, as far as the plugin can tell. Where there are several, it takes them all.
         remedies: Vec<Remedy>,
     },

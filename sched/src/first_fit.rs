@@ -1,6 +1,6 @@
 use crate::{
-    Cure, Decision, Explanation, NodeId, NodeSet, PodInfo, Reason, Rejection, Scheduler, Snapshot,
-    Verdict,
+    Decision, Explanation, NodeId, NodeSet, PodInfo, Reason, Rejection, Resolution, Scheduler,
+    Snapshot, Verdict,
 };
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub struct FirstFit;
 
 const NAME: &str = "FirstFit";
-const FULL: Reason = Reason::fixed("node(s) had no room", Cure::Preemption);
+const FULL: Reason = Reason::fixed("node(s) had no room", Resolution::Preemption);
 
 fn fits(pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> bool {
     let i = node.index();

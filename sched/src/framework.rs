@@ -1,6 +1,6 @@
 use crate::{
-    Answer, Cure, Decision, Event, Explanation, NodeId, NodeSet, PodInfo, PodUid, Reason,
-    Rejection, Scheduler, Snapshot, Ticket,
+    Decision, Event, Explanation, ExtenderResponse, NodeId, NodeSet, PodInfo, PodUid, Reason,
+    Rejection, Resolution, Scheduler, Snapshot, Ticket,
 };
 use kept::{Kept, Memory, Plugins};
 use std::{borrow::Borrow, sync::Arc};
@@ -17,23 +17,23 @@ mod report;
 mod scalar;
 mod tried;
 
-pub use activity::Activity;
+pub use activity::PluginActivity;
 pub use choice::TieBreak;
-pub use extension::{FilterPlugin, Prepared, Scope, ScorePlugin};
-pub use preemption::Room;
-pub use scalar::{NodeFilter, ReasonId, Scalar};
+pub use extension::{FilterPlugin, PreFilterResult, Scope, ScorePlugin};
+pub use preemption::PreemptionCandidate;
+pub use scalar::{NodeFilter, PerNodeFilter, ReasonId};
 
 /// A [`Scheduler`] made of plugins: filters in their order, then the node with the most points.
 ///
 /// Among nodes with equally many points the pod's uid decides, so that pods spread and a repeated question gets the same answer.
 ///
-/// By default it rates every node that fits; [`with_sample`](Self::with_sample) makes it content with fewer.
+/// By default it rates every node that fits; [`with_percentage_of_nodes_to_score`](Self::with_percentage_of_nodes_to_score) makes it content with fewer.
 #[derive(Debug)]
 pub struct Framework {
     /// In percent. 0: by the size of the cluster.
     sample: usize,
     ties: TieBreak,
-    activity: Activity,
+    activity: PluginActivity,
     questions: asking::Questions,
     reported: Option<report::Reported>,
     /// How many nodes are tried for preemption: so many percent, and no fewer than this. `None`: nobody has to make room.
@@ -58,7 +58,7 @@ impl Default for Framework {
         Self {
             sample: 100,
             ties: TieBreak::default(),
-            activity: Activity::default(),
+            activity: PluginActivity::default(),
             questions: asking::Questions::default(),
             reported: None,
             tried: Some((10, 100)),
@@ -93,7 +93,7 @@ impl Framework {
 
     /// Rates only so many percent of the nodes, but no fewer than a hundred. 0 leaves it to the size of the cluster, as kube-scheduler does: 500 of
     /// 5,000. More than 100 is all.
-    pub fn with_sample(mut self, percent: u32) -> Self {
+    pub fn with_percentage_of_nodes_to_score(mut self, percent: u32) -> Self {
         self.sample = percent as usize;
         self
     }
@@ -117,7 +117,7 @@ impl Framework {
     }
 
     /// Works everything out anew for each pod. The answers are the same; it takes longer, and less memory.
-    pub fn without_memory(mut self) -> Self {
+    pub fn without_caches(mut self) -> Self {
         self.memory = None;
         self.attempts = None;
         self.shortcuts = false;
@@ -125,7 +125,7 @@ impl Framework {
     }
 
     /// How many nodes are rated in a cluster of so many.
-    pub fn rated_of(&self, nodes: usize) -> usize {
+    pub fn num_nodes_to_score(&self, nodes: usize) -> usize {
         choice::enough(nodes, self.sample)
     }
 
@@ -209,7 +209,7 @@ impl Framework {
         crowded.follow(cluster);
         for node in nodes.iter() {
             cluster
-                .rivals(pod, node)
+                .competing_nominees(pod, node)
                 .for_each(|rival| crowded.place(rival, node));
         }
         crowded
@@ -253,7 +253,7 @@ impl Framework {
             }
         }
         let nodes = self.feasible(pod, cluster)?;
-        let count = self.rated_of(cluster.nodes().len());
+        let count = self.num_nodes_to_score(cluster.nodes().len());
         choice::sample(pod, &nodes, count, &mut self.ids);
         if let [only] = self.ids[..] {
             return Ok(only);
@@ -283,10 +283,10 @@ impl Framework {
         let mut active = Vec::with_capacity(rest.len());
         for plugin in rest.iter_mut() {
             active.push(match plugin.prepare(pod, cluster) {
-                Prepared::Skip => false,
-                Prepared::Filter => true,
-                Prepared::Only(_) => return None,
-                Prepared::Refuse(text) => {
+                PreFilterResult::Skip => false,
+                PreFilterResult::Filter => true,
+                PreFilterResult::Only(_) => return None,
+                PreFilterResult::Refuse(text) => {
                     why.refuse_pod(plugin.name(), text);
                     return Some(Err(why));
                 }
@@ -318,7 +318,7 @@ impl Framework {
         if each.is_empty() && kept.relative.is_empty() {
             return kept.best(pod, cluster, &nodes, self.ties).map(Ok);
         }
-        let count = self.rated_of(cluster.nodes().len());
+        let count = self.num_nodes_to_score(cluster.nodes().len());
         choice::sample(pod, &nodes, count, &mut self.ids);
         self.totals.clear();
         let known = self.ids.iter().map(|id| kept.points[id.index()]);
@@ -368,14 +368,14 @@ fn prepare(
     let mut active = Vec::with_capacity(filters.len());
     for plugin in filters {
         let prepared = plugin.prepare(pod, cluster);
-        active.push(prepared != Prepared::Skip);
+        active.push(prepared != PreFilterResult::Skip);
         match prepared {
-            Prepared::Filter | Prepared::Skip => {}
-            Prepared::Only(these) => {
+            PreFilterResult::Filter | PreFilterResult::Skip => {}
+            PreFilterResult::Only(these) => {
                 nodes.intersect(&these);
                 narrowed.push(plugin.name());
             }
-            Prepared::Refuse(text) => {
+            PreFilterResult::Refuse(text) => {
                 why.refuse_pod(plugin.name(), text);
                 return None;
             }
@@ -409,7 +409,7 @@ fn run(
 fn outside_of(plugins: &[&str]) -> Reason {
     Reason {
         text: format!("node(s) didn't satisfy plugin(s) [{}]", plugins.join(" ")).into(),
-        cure: Cure::None,
+        cure: Resolution::None,
     }
 }
 
@@ -420,13 +420,15 @@ impl Scheduler for Framework {
                 return self.ask(pod.clone(), cluster);
             }
             let mut why = Rejection::of(cluster.nodes().len());
-            why.refuse_pod(Self::OUTSIDE, "these pods must be placed one by one");
+            why.refuse_pod(Self::EXTENDER, "these pods must be placed one by one");
             return Decision::Wait(why);
         }
         if let [pod] = pods {
             return match self.place_one(pod, cluster) {
                 Ok(node) => Decision::Bind(node),
-                Err(why) => Decision::by_room(self.make_room(pod, cluster, &why).as_ref(), why),
+                Err(why) => {
+                    Decision::by_room(self.select_candidate(pod, cluster, &why).as_ref(), why)
+                }
             };
         }
         let mut trial = std::mem::take(&mut self.trial);
@@ -448,7 +450,7 @@ impl Scheduler for Framework {
         tried.map_or_else(Decision::Wait, |()| Decision::Group(places))
     }
 
-    fn resume(&mut self, ticket: Ticket, answer: Answer, cluster: &Snapshot) -> Decision {
+    fn resume(&mut self, ticket: Ticket, answer: ExtenderResponse, cluster: &Snapshot) -> Decision {
         self.answered(ticket, answer, cluster)
     }
 
@@ -456,7 +458,7 @@ impl Scheduler for Framework {
         self.report(pod, why, cluster)
     }
 
-    fn activity(&self) -> Activity {
+    fn activity(&self) -> PluginActivity {
         self.activity.clone()
     }
 
@@ -481,7 +483,7 @@ impl Scheduler for Framework {
         let refused = |name| why.plugins().any(|p| p == name);
         let mut blamed = self.filters.iter().filter(|f| refused(f.name())).peekable();
         // With nobody to blame there was no node at all, or the refusal is another scheduler's
-        blamed.peek().is_none() || refused(Self::OUTSIDE) || blamed.any(|f| f.may_help(pod, event))
+        blamed.peek().is_none() || refused(Self::EXTENDER) || blamed.any(|f| f.may_help(pod, event))
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {

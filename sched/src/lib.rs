@@ -16,7 +16,7 @@
 //! #[derive(Debug)]
 //! struct AvoidSmall;
 //! impl NodeFilter for AvoidSmall {
-//!     const REASONS: &'static [Reason] = &[Reason::fixed("node(s) were small", Cure::None)];
+//!     const REASONS: &'static [Reason] = &[Reason::fixed("node(s) were small", Resolution::None)];
 //!     type View<'a> = &'a Snapshot;
 //!     fn name(&self) -> &'static str { "AvoidSmall" }
 //!     fn view<'a>(&self, _pod: &'a PodInfo, cluster: &'a Snapshot) -> &'a Snapshot { cluster }
@@ -25,7 +25,7 @@
 //!     }
 //! }
 //!
-//! let mut scheduler = Framework::default().filter(Scalar::new(AvoidSmall));
+//! let mut scheduler = Framework::default().filter(PerNodeFilter::new(AvoidSmall));
 //! let pod = Arc::new(PodInfo::new("web-0").with_requests(Resources::new(500, 1 << 28)));
 //! let Decision::Bind(node) = scheduler.schedule(&[pod.clone()], &cluster) else { panic!("it fits") };
 //! assert_eq!(cluster.name(node), "large");
@@ -48,7 +48,7 @@
 //!
 //! # Invariants
 //! - The same scheduler, given the same calls, gives the same answers.
-//! - A cache inside a plugin is keyed by [`Snapshot::stamp`], which no two states of a cluster share, forks included.
+//! - A cache inside a plugin is keyed by [`Snapshot::version`], which no two states of a cluster share, forks included.
 //! - Times and units: cpu in thousandths of a core, memory and storage in bytes, priorities as in Kubernetes (higher first).
 //!
 //! # Speed and memory
@@ -59,6 +59,7 @@
 //! `examples/cheapest.rs` is a scheduler of one's own in a hundred lines, `examples/plugin` a rule of one's own among those of Kubernetes.
 //! With the feature `testing` there is a contract that any [`Scheduler`] can be held to: `luthier_sched::testing`.
 
+mod compat;
 pub mod devices;
 mod explanation;
 mod first_fit;
@@ -82,25 +83,35 @@ mod storage;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+#[allow(deprecated)]
+pub use compat::{
+    Access, Activity, Amounts, Answer, Budget, Cure, Effect, Hypothesis, Labels, Pending, PodTerm,
+    Pool, PreferredNode, PreferredPods, Prepared, Provision, Room, Scalar, Spread, Stamp, Standing,
+};
 pub use explanation::{Explanation, Remedy, Verdict};
 pub use first_fit::FirstFit;
 pub use framework::{
-    Activity, FilterPlugin, Framework, NodeFilter, Prepared, ReasonId, Room, Scalar, Scope,
-    ScorePlugin, TieBreak,
+    FilterPlugin, Framework, NodeFilter, PerNodeFilter, PluginActivity, PreFilterResult,
+    PreemptionCandidate, ReasonId, Scope, ScorePlugin, TieBreak,
 };
 pub use interner::Interner;
 pub use label_map::LabelMap;
-pub use node::{Effect, NodeId, NodeInfo, Taint};
+pub use node::{NodeId, NodeInfo, Taint, TaintEffect};
 pub use node_set::NodeSet;
-pub use peers::{Budget, PodSelector, PodTerm, PreferredPods, Spread};
+pub use peers::{
+    AffinityTerm, DisruptionBudget, PodSelector, SpreadConstraint, WeightedAffinityTerm,
+};
 pub use pod::{HostPort, PodInfo, PodUid, Protocol, Toleration, TolerationOperator};
-pub use queue::{Attempt, Backoff, Pending, Queue, Standing};
-pub use rejection::{Cure, Reason, Rejection};
+pub use queue::{Attempt, Backoff, PendingCounts, Queue, QueueState};
+pub use rejection::{Reason, Rejection, Resolution};
 pub use resources::Resources;
-pub use scheduler::{Answer, Decision, Event, Scheduler, Ticket};
-pub use selector::{NodeSelector, NodeTerm, Operator, PreferredNode, Requirement};
-pub use simulation::{Hypothesis, Simulation, simulate};
-pub use snapshot::{Amounts, Change, ColumnKey, Labels, Provision, Snapshot, Stamp, Storage};
+pub use scheduler::{Decision, Event, ExtenderResponse, Scheduler, Ticket};
+pub use selector::{NodeSelector, NodeTerm, Operator, PreferredNodeTerm, Requirement};
+pub use simulation::{SimulatedChange, Simulation, simulate};
+pub use snapshot::{
+    Change, ClaimBinding, ColumnKey, NodeLabelIndex, ResourceColumns, Snapshot, SnapshotVersion,
+    Storage,
+};
 pub use storage::{
-    Access, Attachment, Claim, ClaimRef, Disk, PodVolume, Pool, StorageClass, Volume,
+    AccessMode, Attachment, Claim, ClaimRef, Disk, PodVolume, StorageCapacity, StorageClass, Volume,
 };

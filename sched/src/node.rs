@@ -98,12 +98,12 @@ pub struct Taint {
     /// May be empty.
     pub value: Arc<str>,
     /// What happens to pods that do not tolerate it.
-    pub effect: Effect,
+    pub effect: TaintEffect,
 }
 
 impl Taint {
     /// A taint.
-    pub fn new(key: impl Into<Arc<str>>, value: impl Into<Arc<str>>, effect: Effect) -> Self {
+    pub fn new(key: impl Into<Arc<str>>, value: impl Into<Arc<str>>, effect: TaintEffect) -> Self {
         Self {
             key: key.into(),
             value: value.into(),
@@ -115,7 +115,7 @@ impl Taint {
 /// What a taint does.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Effect {
+pub enum TaintEffect {
     /// No new pods.
     NoSchedule,
     /// New pods only when there is no better node.

@@ -52,7 +52,7 @@ impl PodSelector {
 /// Other pods, and how near is near: on the same node, in the same zone, wherever a label of the nodes has one value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub struct PodTerm {
+pub struct AffinityTerm {
     /// Which pods.
     pub pods: PodSelector,
     /// In which namespaces, by name.
@@ -63,7 +63,7 @@ pub struct PodTerm {
     pub topology: Arc<str>,
 }
 
-impl PodTerm {
+impl AffinityTerm {
     /// Pods of one namespace.
     pub fn new(
         topology: impl Into<Arc<str>>,
@@ -82,16 +82,16 @@ impl PodTerm {
 /// A wish to be near other pods, or away from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct PreferredPods {
+pub struct WeightedAffinityTerm {
     /// From 1 to 100 to be near, from -1 to -100 to be away.
     pub weight: i64,
     /// Which pods.
-    pub term: PodTerm,
+    pub term: AffinityTerm,
 }
 
-impl PreferredPods {
+impl WeightedAffinityTerm {
     /// A wish.
-    pub fn new(weight: i64, term: PodTerm) -> Self {
+    pub fn new(weight: i64, term: AffinityTerm) -> Self {
         Self { weight, term }
     }
 }
@@ -99,7 +99,7 @@ impl PreferredPods {
 /// Asks that pods of a kind be spread evenly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Spread {
+pub struct SpreadConstraint {
     /// How many more there may be in one place than in that with the fewest.
     pub max_skew: i64,
     /// The label of nodes whose values are the places.
@@ -116,7 +116,7 @@ pub struct Spread {
     pub heed_taints: bool,
 }
 
-impl Spread {
+impl SpreadConstraint {
     /// Must not differ by more than `max_skew`.
     pub fn new(max_skew: i64, topology: impl Into<Arc<str>>, pods: PodSelector) -> Self {
         Self {
@@ -137,13 +137,13 @@ impl Spread {
     }
 
     /// Sets the number of places that there should be.
-    pub fn with_min_places(mut self, places: usize) -> Self {
+    pub fn with_min_domains(mut self, places: usize) -> Self {
         self.min_places = places;
         self
     }
 
     /// Sets which nodes are places.
-    pub fn with_heed(mut self, selector: bool, taints: bool) -> Self {
+    pub fn with_node_inclusion(mut self, selector: bool, taints: bool) -> Self {
         self.heed_selector = selector;
         self.heed_taints = taints;
         self
@@ -153,7 +153,7 @@ impl Spread {
 /// How many pods of a kind may be ended by others than their owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Budget {
+pub struct DisruptionBudget {
     /// Of which namespace.
     pub namespace: Arc<str>,
     /// Which pods. With no requirement at all it means none.
@@ -164,7 +164,7 @@ pub struct Budget {
     pub ending: Vec<Arc<str>>,
 }
 
-impl Budget {
+impl DisruptionBudget {
     /// A budget.
     pub fn new(namespace: impl Into<Arc<str>>, pods: PodSelector, allowed: i64) -> Self {
         Self {
@@ -176,7 +176,7 @@ impl Budget {
     }
 
     /// Sets who is ending already.
-    pub fn with_ending(mut self, names: impl IntoIterator<Item = Arc<str>>) -> Self {
+    pub fn with_disrupted_pods(mut self, names: impl IntoIterator<Item = Arc<str>>) -> Self {
         self.ending = names.into_iter().collect();
         self
     }

@@ -25,6 +25,8 @@ mod volumes;
 
 use crate::Framework;
 
+#[allow(deprecated)]
+pub use crate::compat::plugins::Strategy;
 pub use declared_features::NodeDeclaredFeatures;
 pub use dynamic_resources::DynamicResources;
 pub use image_locality::ImageLocality;
@@ -34,7 +36,7 @@ pub use node_ports::NodePorts;
 pub use node_unschedulable::NodeUnschedulable;
 pub use pod_affinity::InterPodAffinity;
 pub use resources_balanced::BalancedAllocation;
-pub use resources_fit::{NodeResourcesFit, Strategy};
+pub use resources_fit::{NodeResourcesFit, ScoringStrategy};
 pub use taint_toleration::TaintToleration;
 pub use topology_spread::PodTopologySpread;
 pub use volumes::{NodeVolumeLimits, VolumeBinding, VolumeRestrictions, VolumeZone};

@@ -1,6 +1,6 @@
 use crate::{
-    Effect, LabelMap, NodeSelector, PodSelector, PodTerm, PodVolume, PreferredNode, PreferredPods,
-    Resources, Spread, Taint,
+    AffinityTerm, LabelMap, NodeSelector, PodSelector, PodVolume, PreferredNodeTerm, Resources,
+    SpreadConstraint, Taint, TaintEffect, WeightedAffinityTerm,
 };
 use luthier_env::Wall;
 use std::{net::IpAddr, sync::Arc};
@@ -32,15 +32,15 @@ pub struct PodInfo {
     /// Which nodes it may run on. `None`: all.
     pub selector: Option<NodeSelector>,
     /// Which nodes it would rather run on.
-    pub preferred: Vec<PreferredNode>,
+    pub preferred: Vec<PreferredNodeTerm>,
     /// Pods that must be near it.
-    pub near: Vec<PodTerm>,
+    pub near: Vec<AffinityTerm>,
     /// Pods that must not be near it, whichever of them comes first.
-    pub apart: Vec<PodTerm>,
+    pub apart: Vec<AffinityTerm>,
     /// Pods that it would rather have near it, or away.
-    pub company: Vec<PreferredPods>,
+    pub company: Vec<WeightedAffinityTerm>,
     /// How it is to be spread with others.
-    pub spread: Vec<Spread>,
+    pub spread: Vec<SpreadConstraint>,
     /// Those that do the same work, which schedulers may spread by themselves when `spread` says nothing. Empty: none.
     pub peers: PodSelector,
     /// It is ending, and is no longer counted where pods are spread.
@@ -139,31 +139,31 @@ impl PodInfo {
     }
 
     /// Adds a preference.
-    pub fn with_preferred(mut self, preferred: PreferredNode) -> Self {
+    pub fn with_preferred(mut self, preferred: PreferredNodeTerm) -> Self {
         self.preferred.push(preferred);
         self
     }
 
     /// Adds pods that must be near it.
-    pub fn with_near(mut self, term: PodTerm) -> Self {
+    pub fn with_affinity(mut self, term: AffinityTerm) -> Self {
         self.near.push(term);
         self
     }
 
     /// Adds pods that must not be near it.
-    pub fn with_apart(mut self, term: PodTerm) -> Self {
+    pub fn with_anti_affinity(mut self, term: AffinityTerm) -> Self {
         self.apart.push(term);
         self
     }
 
     /// Adds a wish about other pods.
-    pub fn with_company(mut self, wish: PreferredPods) -> Self {
+    pub fn with_preferred_affinity(mut self, wish: WeightedAffinityTerm) -> Self {
         self.company.push(wish);
         self
     }
 
     /// Adds how it is to be spread.
-    pub fn with_spread(mut self, spread: Spread) -> Self {
+    pub fn with_spread(mut self, spread: SpreadConstraint) -> Self {
         self.spread.push(spread);
         self
     }
@@ -175,19 +175,19 @@ impl PodInfo {
     }
 
     /// Says whether it is ending.
-    pub fn with_ending(mut self, ending: bool) -> Self {
+    pub fn with_terminating(mut self, ending: bool) -> Self {
         self.ending = ending;
         self
     }
 
     /// Says that it is ending to make room for another.
-    pub fn with_giving_way(mut self, giving_way: bool) -> Self {
+    pub fn with_preempted(mut self, giving_way: bool) -> Self {
         self.giving_way = giving_way;
         self
     }
 
     /// Says whether it never ends others to make room.
-    pub fn with_patience(mut self, patient: bool) -> Self {
+    pub fn with_never_preempt(mut self, patient: bool) -> Self {
         self.patient = patient;
         self
     }
@@ -205,7 +205,7 @@ impl PodInfo {
     }
 
     /// Whether the two want the same of a node as such, whatever other nodes there are and whoever they are themselves.
-    pub fn asks_like(&self, other: &Self) -> bool {
+    pub fn is_equivalent_to(&self, other: &Self) -> bool {
         self.requests == other.requests
             && self.floor == other.floor
             && self.containers == other.containers
@@ -219,7 +219,7 @@ impl PodInfo {
     }
 
     /// Whether it says anything about other pods.
-    pub fn is_choosy(&self) -> bool {
+    pub fn has_pod_affinity(&self) -> bool {
         !(self.near.is_empty() && self.apart.is_empty() && self.company.is_empty())
     }
 
@@ -283,7 +283,7 @@ pub struct Toleration {
     /// Of the taint.
     pub value: Arc<str>,
     /// `None`: every effect.
-    pub effect: Option<Effect>,
+    pub effect: Option<TaintEffect>,
 }
 
 /// How a toleration compares its value with a taint's.
@@ -318,7 +318,7 @@ impl Toleration {
     }
 
     /// Restricts it to one effect.
-    pub fn with_effect(mut self, effect: Effect) -> Self {
+    pub fn with_effect(mut self, effect: TaintEffect) -> Self {
         self.effect = Some(effect);
         self
     }

@@ -48,7 +48,7 @@ impl Default for Backoff {
 /// How many pods are in each part of a [`Queue`], without those that are being placed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Pending {
+pub struct PendingCounts {
     /// Waiting for their turn.
     pub active: usize,
     /// Resting after a refusal or a failure.
@@ -77,7 +77,7 @@ struct Entry {
     attempts: u32,
     refusals: u32,
     failures: u32,
-    standing: Standing,
+    standing: QueueState,
     /// By what it is found where it stands.
     rank: Rank,
     /// While it is being placed: how many events there had been, and what the pod was like.
@@ -87,7 +87,7 @@ struct Entry {
 /// Where a pod stands.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Standing {
+pub enum QueueState {
     /// To be placed as soon as its turn comes.
     Active,
     /// Rests until then; earlier if nobody else is waiting.
@@ -139,14 +139,14 @@ impl Queue {
                 attempts: 0,
                 refusals: 0,
                 failures: 0,
-                standing: Standing::Waiting,
+                standing: QueueState::Waiting,
                 left: None,
             };
             self.pods.insert(uid.clone(), entry);
             let standing = if gated {
-                Standing::Gated
+                QueueState::Gated
             } else {
-                Standing::Active
+                QueueState::Active
             };
             return self.stand(&uid, standing);
         };
@@ -155,15 +155,15 @@ impl Queue {
         }
         let old = std::mem::replace(&mut entry.pod, pod);
         let next = match entry.standing {
-            Standing::Gated if entry.pod.gates.is_empty() => {
+            QueueState::Gated if entry.pod.gates.is_empty() => {
                 entry.added = now;
                 self.after_rest(now, &uid)
             }
-            Standing::Waiting => {
+            QueueState::Waiting => {
                 let change = Event::Changed { old };
                 match judge.may_help(&entry.pod, &entry.why, &change) {
                     true => self.after_rest(now, &uid),
-                    false => Standing::Waiting,
+                    false => QueueState::Waiting,
                 }
             }
             same => same,
@@ -189,7 +189,7 @@ impl Queue {
     pub fn take(&mut self, uid: &PodUid) -> Option<Attempt> {
         let seen = self.missed + self.events.len() as u64;
         let entry = self.pods.get_mut(uid)?;
-        if matches!(entry.standing, Standing::Gated | Standing::Leaving) {
+        if matches!(entry.standing, QueueState::Gated | QueueState::Leaving) {
             return None;
         }
         entry.attempts += 1;
@@ -198,9 +198,9 @@ impl Queue {
             pod: entry.pod.clone(),
             number: entry.attempts,
             added: entry.added,
-            early: matches!(entry.standing, Standing::Resting(_)),
+            early: matches!(entry.standing, QueueState::Resting(_)),
         };
-        self.stand(uid, Standing::Leaving);
+        self.stand(uid, QueueState::Leaving);
         Some(attempt)
     }
 
@@ -228,7 +228,7 @@ impl Queue {
             || (old != entry.pod && helps(&Event::Changed { old }));
         let next = match hope {
             true => self.after_rest(now, pod),
-            false => Standing::Waiting,
+            false => QueueState::Waiting,
         };
         self.stand(pod, next);
     }
@@ -264,17 +264,17 @@ impl Queue {
         if let Some(entry) = self.pods.get_mut(pod)
             && matches!(
                 entry.standing,
-                Standing::Waiting | Standing::Resting(_) | Standing::Active
+                QueueState::Waiting | QueueState::Resting(_) | QueueState::Active
             )
         {
             entry.since = entry.added;
-            self.stand(pod, Standing::Active);
+            self.stand(pod, QueueState::Active);
         }
     }
 
     fn rest_in_full(&mut self, now: Mono, pod: &PodUid) {
         let next = match self.after_rest(now, pod) {
-            Standing::Resting(until) => Standing::Failed(until),
+            QueueState::Resting(until) => QueueState::Failed(until),
             other => other,
         };
         self.stand(pod, next);
@@ -299,7 +299,7 @@ impl Queue {
     }
 
     /// Lets those go on whose rest is over.
-    pub fn rested(&mut self, now: Mono) {
+    pub fn flush_backoff(&mut self, now: Mono) {
         let over = |until: &Mono| *until < whole_second(now);
         let resting = self.resting.iter().take_while(|(until, _)| over(until));
         let failed = self.failed.iter().take_while(|(until, _)| over(until));
@@ -308,12 +308,12 @@ impl Queue {
             .map(|(_, (_, _, uid))| uid.clone())
             .collect();
         for uid in uids {
-            self.stand(&uid, Standing::Active);
+            self.stand(&uid, QueueState::Active);
         }
     }
 
     /// Tries those again who have waited for an event for five minutes, should one have been overlooked.
-    pub fn forgotten(&mut self, now: Mono) {
+    pub fn flush_unschedulable(&mut self, now: Mono) {
         let long_ago = |uid: &&PodUid| {
             let entry = self.pods.get(*uid);
             entry.is_some_and(|e| now - e.since > PATIENCE)
@@ -329,24 +329,24 @@ impl Queue {
         }
     }
 
-    /// When [`rested`](Self::rested) has something to do next.
-    pub fn next_rested(&self) -> Option<Mono> {
+    /// When [`flush_backoff`](Self::flush_backoff) has something to do next.
+    pub fn next_backoff_expiry(&self) -> Option<Mono> {
         let first = [self.resting.first(), self.failed.first()];
         let until = first.into_iter().flatten().map(|(until, _)| *until).min()?;
         Some(until + Duration::from_secs(1))
     }
 
     /// Where a pod stands, and why it was refused last.
-    pub fn standing(&self, pod: &PodUid) -> Option<(Standing, &Rejection)> {
+    pub fn state(&self, pod: &PodUid) -> Option<(QueueState, &Rejection)> {
         self.pods.get(pod).map(|e| (e.standing, &e.why))
     }
 
     /// How many pods stand where.
-    pub fn pending(&self) -> Pending {
+    pub fn pending(&self) -> PendingCounts {
         let (active, unschedulable) = (self.active.len(), self.waiting.len());
         let backoff = self.resting.len() + self.failed.len();
         let gated = self.pods.len() - active - backoff - unschedulable - self.leaving.len();
-        Pending {
+        PendingCounts {
             active,
             backoff,
             unschedulable,
@@ -355,21 +355,21 @@ impl Queue {
     }
 
     /// Every pod, by uid.
-    pub fn iter(&self) -> impl Iterator<Item = (&Arc<PodInfo>, Standing)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Arc<PodInfo>, QueueState)> {
         self.pods.values().map(|e| (&e.pod, e.standing))
     }
 
     /// Resting if it must, else active.
-    fn after_rest(&self, now: Mono, pod: &PodUid) -> Standing {
+    fn after_rest(&self, now: Mono, pod: &PodUid) -> QueueState {
         let Some(entry) = self.pods.get(pod) else {
-            return Standing::Active;
+            return QueueState::Active;
         };
         let count = match entry.failures {
             0 => entry.refusals,
             failures => failures,
         };
         if count == 0 {
-            return Standing::Active;
+            return QueueState::Active;
         }
         let rest = self
             .backoff
@@ -377,14 +377,14 @@ impl Queue {
             .saturating_mul(2_u32.saturating_pow(count - 1));
         let until = whole_second(entry.since + rest.min(self.backoff.max));
         if until < whole_second(now) {
-            Standing::Active
+            QueueState::Active
         } else {
-            Standing::Resting(until)
+            QueueState::Resting(until)
         }
     }
 
     /// Moves a pod from where it stands to where it stands next.
-    fn stand(&mut self, uid: &PodUid, next: Standing) {
+    fn stand(&mut self, uid: &PodUid, next: QueueState) {
         let Some(mut entry) = self.pods.remove(uid) else {
             return;
         };
@@ -393,12 +393,12 @@ impl Queue {
         entry.standing = next;
         let rank = entry.rank.clone();
         match next {
-            Standing::Active => drop(self.active.insert(rank)),
-            Standing::Resting(until) => drop(self.resting.insert((until, rank))),
-            Standing::Failed(until) => drop(self.failed.insert((until, rank))),
-            Standing::Waiting => drop(self.waiting.insert(uid.clone())),
-            Standing::Gated => {}
-            Standing::Leaving => {
+            QueueState::Active => drop(self.active.insert(rank)),
+            QueueState::Resting(until) => drop(self.resting.insert((until, rank))),
+            QueueState::Failed(until) => drop(self.failed.insert((until, rank))),
+            QueueState::Waiting => drop(self.waiting.insert(uid.clone())),
+            QueueState::Gated => {}
+            QueueState::Leaving => {
                 let seen = entry.left.as_ref().map_or(0, |(seen, _)| *seen);
                 self.leaving.insert((seen, uid.clone()));
             }
@@ -410,12 +410,12 @@ impl Queue {
     fn leave(&mut self, entry: &Entry) {
         let uid = &entry.pod.uid;
         match entry.standing {
-            Standing::Active => drop(self.active.remove(&entry.rank)),
-            Standing::Resting(until) => drop(self.resting.remove(&(until, entry.rank.clone()))),
-            Standing::Failed(until) => drop(self.failed.remove(&(until, entry.rank.clone()))),
-            Standing::Waiting => drop(self.waiting.remove(uid)),
-            Standing::Gated => {}
-            Standing::Leaving => {
+            QueueState::Active => drop(self.active.remove(&entry.rank)),
+            QueueState::Resting(until) => drop(self.resting.remove(&(until, entry.rank.clone()))),
+            QueueState::Failed(until) => drop(self.failed.remove(&(until, entry.rank.clone()))),
+            QueueState::Waiting => drop(self.waiting.remove(uid)),
+            QueueState::Gated => {}
+            QueueState::Leaving => {
                 let seen = entry.left.as_ref().map_or(0, |(seen, _)| *seen);
                 self.leaving.remove(&(seen, uid.clone()));
                 // Events that nobody who is being placed needs any more
@@ -438,7 +438,7 @@ fn whole_second(t: Mono) -> Mono {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Cure, FirstFit, NodeInfo, NodeSet, Reason};
+    use crate::{FirstFit, NodeInfo, NodeSet, Reason, Resolution};
 
     fn at(ms: u64) -> Mono {
         Mono(Duration::from_millis(ms))
@@ -450,7 +450,7 @@ mod tests {
 
     fn full() -> Rejection {
         let mut why = Rejection::of(1);
-        let reason = Reason::fixed("full", Cure::Preemption);
+        let reason = Reason::fixed("full", Resolution::Preemption);
         why.refuse("Test", &reason, &NodeSet::first(1));
         why
     }
@@ -478,7 +478,7 @@ mod tests {
         for rest in [1, 2, 4, 8, 10, 10] {
             assert_eq!(next(&mut q).as_deref(), Some("p"));
             q.refused(at(now), &uid, full(), &FirstFit);
-            assert_eq!(q.standing(&uid).unwrap().0, Standing::Waiting);
+            assert_eq!(q.state(&uid).unwrap().0, QueueState::Waiting);
             assert_eq!(next(&mut q), None);
             q.event(
                 at(now),
@@ -486,10 +486,10 @@ mod tests {
                 &FirstFit,
             );
             let until = whole_second(at(now + rest * 1000));
-            assert_eq!(q.standing(&uid).unwrap().0, Standing::Resting(until));
+            assert_eq!(q.state(&uid).unwrap().0, QueueState::Resting(until));
             now = until.0.as_millis() as u64 + 1100;
-            q.rested(at(now));
-            assert_eq!(q.standing(&uid).unwrap().0, Standing::Active);
+            q.flush_backoff(at(now));
+            assert_eq!(q.state(&uid).unwrap().0, QueueState::Active);
         }
     }
 
@@ -505,8 +505,8 @@ mod tests {
         );
         q.refused(at(2), &attempt.pod.uid, full(), &FirstFit);
         assert!(matches!(
-            q.standing(&attempt.pod.uid).unwrap().0,
-            Standing::Resting(_)
+            q.state(&attempt.pod.uid).unwrap().0,
+            QueueState::Resting(_)
         ));
         assert!(q.events.is_empty());
     }

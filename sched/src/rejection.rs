@@ -8,18 +8,18 @@ pub struct Reason {
     /// Reads well after a number of nodes: "node(s) were unschedulable".
     pub text: Cow<'static, str>,
     /// What would help.
-    pub cure: Cure,
+    pub cure: Resolution,
 }
 
 impl Reason {
     /// A reason whose text is made at run time.
-    pub fn new(text: impl Into<Cow<'static, str>>, cure: Cure) -> Self {
+    pub fn new(text: impl Into<Cow<'static, str>>, cure: Resolution) -> Self {
         let text = text.into();
         Self { text, cure }
     }
 
     /// A reason whose text is known when the program is compiled.
-    pub const fn fixed(text: &'static str, cure: Cure) -> Self {
+    pub const fn fixed(text: &'static str, cure: Resolution) -> Self {
         Self {
             text: Cow::Borrowed(text),
             cure,
@@ -30,7 +30,7 @@ impl Reason {
 /// What would make a node fit that does not.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Cure {
+pub enum Resolution {
     /// Ending pods that are there.
     Preemption,
     /// Nothing that a scheduler can do.
@@ -115,12 +115,12 @@ impl Rejection {
     }
 
     /// Nodes on which ending pods may make room.
-    pub fn curable(&self) -> NodeSet {
+    pub fn resolvable_nodes(&self) -> NodeSet {
         let mut nodes = NodeSet::default();
         let (curable, hopeless): (Vec<_>, Vec<_>) = self
             .refusals
             .iter()
-            .partition(|r| r.reason.cure == Cure::Preemption);
+            .partition(|r| r.reason.cure == Resolution::Preemption);
         curable.iter().for_each(|r| nodes.union(&r.nodes));
         hopeless.iter().for_each(|r| nodes.subtract(&r.nodes));
         nodes
@@ -129,7 +129,7 @@ impl Rejection {
     /// Whether `pod`, refused so, waits for preempted pods to end on the node that was nominated for it.
     pub fn awaits_victims(&self, pod: &PodInfo, cluster: &Snapshot) -> bool {
         let node = pod.nominated.as_ref().and_then(|name| cluster.node(name));
-        let node = node.filter(|node| self.curable().contains(*node));
+        let node = node.filter(|node| self.resolvable_nodes().contains(*node));
         let mut there = node.into_iter().flat_map(|node| cluster.pods(node));
         there.any(|p| p.giving_way && p.priority < pod.priority)
     }

@@ -1,5 +1,6 @@
 use crate::{
-    Activity, Claim, Explanation, NodeId, NodeInfo, PodInfo, PodUid, Rejection, Room, Snapshot,
+    Claim, Explanation, NodeId, NodeInfo, PluginActivity, PodInfo, PodUid, PreemptionCandidate,
+    Rejection, Snapshot,
 };
 use std::{fmt, sync::Arc};
 
@@ -18,7 +19,12 @@ pub trait Scheduler: fmt::Debug + Send + 'static {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision;
 
     /// Goes on after [`Decision::Ask`]. The cluster may have changed meanwhile. Schedulers that never ask need not have it.
-    fn resume(&mut self, _ticket: Ticket, _answer: Answer, _cluster: &Snapshot) -> Decision {
+    fn resume(
+        &mut self,
+        _ticket: Ticket,
+        _answer: ExtenderResponse,
+        _cluster: &Snapshot,
+    ) -> Decision {
         Decision::Wait(Rejection::default())
     }
 
@@ -43,8 +49,8 @@ pub trait Scheduler: fmt::Debug + Send + 'static {
     }
 
     /// Shows which plugin is at work, so that one that panics or hangs can be named. By default it shows none.
-    fn activity(&self) -> Activity {
-        Activity::default()
+    fn activity(&self) -> PluginActivity {
+        PluginActivity::default()
     }
 
     /// What speaks for and against each node, in the order of their ids. Costs far more than a decision: for people and for tests.
@@ -77,18 +83,18 @@ pub enum Decision {
         /// The nodes that would do.
         candidates: Vec<NodeId>,
     },
-    /// Something outside must agree to a preemption first; [`Answer::Rooms`] comes by [`Scheduler::resume`].
+    /// Something outside must agree to a preemption first; [`ExtenderResponse::Rooms`] comes by [`Scheduler::resume`].
     AskToPreempt {
         /// To be handed back.
         ticket: Ticket,
         /// Where room could be made, and at whose cost.
-        rooms: Vec<Room>,
+        rooms: Vec<PreemptionCandidate>,
     },
 }
 
 impl Decision {
     /// For a pod that fits nowhere as it is: preempt if there is `room`, else wait.
-    pub(crate) fn by_room(room: Option<&Room>, why: Rejection) -> Self {
+    pub(crate) fn by_room(room: Option<&PreemptionCandidate>, why: Rejection) -> Self {
         match room {
             Some(room) => Self::Preempt {
                 node: room.node,
@@ -107,7 +113,7 @@ pub struct Ticket(pub u64);
 /// What the outside said to [`Decision::Ask`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub enum Answer {
+pub enum ExtenderResponse {
     /// These nodes are left, with points to add to each one's own.
     Nodes(Vec<(NodeId, i64)>),
     /// None of the candidates will do, and why, node by node.
@@ -115,7 +121,7 @@ pub enum Answer {
     /// The pod is not to be placed now, on any node, and why.
     Refused(String),
     /// These ways to make room are left; their victims may have been changed.
-    Rooms(Vec<Room>),
+    Rooms(Vec<PreemptionCandidate>),
 }
 
 /// A change in the cluster that may let a waiting pod run.

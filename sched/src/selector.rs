@@ -183,14 +183,14 @@ pub enum Operator {
 /// Nodes that a pod would rather run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct PreferredNode {
+pub struct PreferredNodeTerm {
     /// From 1 to 100.
     pub weight: i64,
     /// Which nodes.
     pub term: NodeTerm,
 }
 
-impl PreferredNode {
+impl PreferredNodeTerm {
     /// A preference.
     pub fn new(weight: i64, term: NodeTerm) -> Self {
         Self { weight, term }

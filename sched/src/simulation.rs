@@ -8,7 +8,7 @@ use std::{
 /// Something that could happen to a cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Hypothesis {
+pub enum SimulatedChange {
     /// These pods are to be placed.
     Pods(Vec<Arc<PodInfo>>),
     /// A node comes, or says something else about itself: another size, other labels, a taint.
@@ -51,30 +51,30 @@ pub struct Simulation {
 ///     let cpu = if name == "large" { 1_500 } else { 300 };
 ///     cluster.place(&PodInfo::new(name).with_requests(Resources::new(cpu, 0)).into(), a);
 /// }
-/// let got = simulate(&mut plugins::kubernetes(), &cluster, [Hypothesis::Drained("a".into())]);
+/// let got = simulate(&mut plugins::kubernetes(), &cluster, [SimulatedChange::Drained("a".into())]);
 /// assert!(got.placed.iter().all(|(_, node)| node == "b") && got.pending.is_empty());
 /// assert_eq!(cluster.pods(a).len(), 2); // nothing was touched
 /// ```
 pub fn simulate(
     scheduler: &mut dyn Scheduler,
     cluster: &Snapshot,
-    changes: impl IntoIterator<Item = Hypothesis>,
+    changes: impl IntoIterator<Item = SimulatedChange>,
 ) -> Simulation {
     let mut trial = cluster.fork();
     let mut result = Simulation::default();
     let mut homeless = vec![];
     for change in changes {
         match change {
-            Hypothesis::Pods(pods) => homeless.extend(pods),
-            Hypothesis::Node(node) => {
+            SimulatedChange::Pods(pods) => homeless.extend(pods),
+            SimulatedChange::Node(node) => {
                 trial.set_node(node);
             }
-            Hypothesis::Drained(name) => {
+            SimulatedChange::Drained(name) => {
                 if let Some(node) = trial.node(&name) {
                     drain(node, &mut trial, &mut homeless, &mut result.ended);
                 }
             }
-            Hypothesis::Ended(pod) => {
+            SimulatedChange::Ended(pod) => {
                 let on = |node| trial.pods(node).iter().find(|p| p.uid == pod).cloned();
                 let found = trial.nodes().iter().find_map(|n| Some((n, on(n)?)));
                 if let Some((node, ended)) = found {
@@ -204,7 +204,7 @@ mod tests {
         }
         let b = cluster.node("b").unwrap();
         cluster.place(&pod("there", 300, 0), b);
-        let changes = [Hypothesis::Drained("a".into())];
+        let changes = [SimulatedChange::Drained("a".into())];
         let got = simulate(&mut plugins::kubernetes(), &cluster, changes);
         assert_eq!(names(&got.placed), ["x b"]);
         assert_eq!(got.pending[0].0.name, "y".into());
@@ -217,13 +217,13 @@ mod tests {
         let mut cluster = cluster(&["a"]);
         let a = cluster.node("a").unwrap();
         cluster.place(&pod("idle", 800, 0), a);
-        let urgent = Hypothesis::Pods(vec![pod("urgent", 900, 9)]);
+        let urgent = SimulatedChange::Pods(vec![pod("urgent", 900, 9)]);
         let got = simulate(&mut plugins::kubernetes(), &cluster, [urgent.clone()]);
         assert_eq!(names(&got.placed), ["urgent a"]);
         assert_eq!(names(&got.preempted), ["idle a"]);
         assert_eq!(got.pending[0].0.name, "idle".into());
         let new = NodeInfo::new("b").with_allocatable(Resources::new(1_000, 1 << 30));
-        let more = [Hypothesis::Node(new.into()), urgent];
+        let more = [SimulatedChange::Node(new.into()), urgent];
         let got = simulate(&mut plugins::kubernetes(), &cluster, more);
         assert_eq!(names(&got.placed), ["urgent b"]);
         assert!(got.preempted.is_empty() && got.pending.is_empty());

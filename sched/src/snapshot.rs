@@ -1,5 +1,6 @@
 use crate::{
-    Budget, HostPort, LabelMap, NodeId, NodeInfo, NodeSet, PodInfo, PodUid, Resources, Taint,
+    DisruptionBudget, HostPort, LabelMap, NodeId, NodeInfo, NodeSet, PodInfo, PodUid, Resources,
+    Taint,
 };
 use columns::Column;
 use std::{collections::BTreeMap, fmt, sync::Arc};
@@ -16,11 +17,11 @@ mod taints;
 
 pub use columns::ColumnKey;
 use history::History;
-pub use history::{Change, Stamp};
-pub use labels::Labels;
+pub use history::{Change, SnapshotVersion};
+pub use labels::NodeLabelIndex;
 pub(crate) use pods::LabelBloom;
 use pods::NodePods;
-pub use storage::{Provision, Storage};
+pub use storage::{ClaimBinding, Storage};
 use taints::Taints;
 
 /// A cluster as a scheduler sees it: nodes, and the pods on them, in columns with a place for each [`NodeId`].
@@ -38,7 +39,7 @@ pub struct Snapshot {
 /// How much of one resource each node has, and how much of it its pods have asked for.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Amounts {
+pub struct ResourceColumns {
     /// For pods, by [`NodeId`].
     pub allocatable: Vec<i64>,
     /// By the pods that are there, by [`NodeId`].
@@ -69,15 +70,15 @@ struct State {
     namespaces: Arc<BTreeMap<Arc<str>, LabelMap>>,
     /// Pods for which room is being made, and where.
     nominated: Arc<nominations::Nominations>,
-    budgets: Arc<BTreeMap<Arc<str>, Budget>>,
-    cpu: Arc<Amounts>,
-    memory: Arc<Amounts>,
-    ephemeral_storage: Arc<Amounts>,
-    pod_counts: Arc<Amounts>,
-    others: BTreeMap<Arc<str>, Arc<Amounts>>,
+    budgets: Arc<BTreeMap<Arc<str>, DisruptionBudget>>,
+    cpu: Arc<ResourceColumns>,
+    memory: Arc<ResourceColumns>,
+    ephemeral_storage: Arc<ResourceColumns>,
+    pod_counts: Arc<ResourceColumns>,
+    others: BTreeMap<Arc<str>, Arc<ResourceColumns>>,
     /// Like `requested` of cpu and memory, with [`PodInfo::floor`].
     floors: Arc<(Vec<i64>, Vec<i64>)>,
-    labels: Arc<Labels>,
+    labels: Arc<NodeLabelIndex>,
     taints: Arc<Taints>,
     ports: Arc<Ports>,
     images: Arc<Images>,
@@ -134,7 +135,7 @@ impl Snapshot {
     }
 
     /// The nodes with pods that say something about other pods.
-    pub fn choosy(&self) -> &NodeSet {
+    pub fn nodes_with_pod_affinity(&self) -> &NodeSet {
         &self.state.choosy
     }
 
@@ -155,7 +156,7 @@ impl Snapshot {
     }
 
     /// Sets how many pods of a kind may be ended now, under a name of the caller's, or forgets it.
-    pub fn set_budget(&mut self, name: impl Into<Arc<str>>, budget: Option<Budget>) {
+    pub fn set_budget(&mut self, name: impl Into<Arc<str>>, budget: Option<DisruptionBudget>) {
         self.changed(Change::Budgets);
         let all = Arc::make_mut(&mut self.state.budgets);
         match budget {
@@ -165,32 +166,32 @@ impl Snapshot {
     }
 
     /// In the order of their names.
-    pub fn budgets(&self) -> impl Iterator<Item = &Budget> + Clone {
+    pub fn budgets(&self) -> impl Iterator<Item = &DisruptionBudget> + Clone {
         self.state.budgets.values()
     }
 
     /// Thousandths of cores.
-    pub fn cpu(&self) -> &Amounts {
+    pub fn cpu(&self) -> &ResourceColumns {
         &self.state.cpu
     }
 
     /// Bytes of memory.
-    pub fn memory(&self) -> &Amounts {
+    pub fn memory(&self) -> &ResourceColumns {
         &self.state.memory
     }
 
     /// Bytes of ephemeral storage.
-    pub fn ephemeral_storage(&self) -> &Amounts {
+    pub fn ephemeral_storage(&self) -> &ResourceColumns {
         &self.state.ephemeral_storage
     }
 
     /// Numbers of pods.
-    pub fn pod_counts(&self) -> &Amounts {
+    pub fn pod_counts(&self) -> &ResourceColumns {
         &self.state.pod_counts
     }
 
     /// Any other resource. `None`: no node ever had it.
-    pub fn other(&self, resource: &str) -> Option<&Amounts> {
+    pub fn other(&self, resource: &str) -> Option<&ResourceColumns> {
         self.state.others.get(resource).map(|a| &**a)
     }
 
@@ -200,7 +201,7 @@ impl Snapshot {
     }
 
     /// Nodes by label.
-    pub fn labels(&self) -> &Labels {
+    pub fn labels(&self) -> &NodeLabelIndex {
         &self.state.labels
     }
 
@@ -311,7 +312,7 @@ impl Snapshot {
         let version = self.history.version();
         let s = &mut self.state;
         Arc::make_mut(&mut s.pods_versions)[node.index()] = version;
-        if pod.is_choosy() {
+        if pod.has_pod_affinity() {
             s.choosy.insert(node);
         }
         if !pod.volumes.is_empty() {
@@ -339,7 +340,7 @@ impl Snapshot {
         if !pod.volumes.is_empty() {
             Arc::make_mut(&mut s.storage).leave_claims(&pod, node);
         }
-        if pod.is_choosy() && !s.pods[node.index()].iter().any(|p| p.is_choosy()) {
+        if pod.has_pod_affinity() && !s.pods[node.index()].iter().any(|p| p.has_pod_affinity()) {
             s.choosy.remove(node);
         }
         for port in &pod.ports {
@@ -486,10 +487,10 @@ impl State {
         }
     }
 
-    fn other(&mut self, name: &Arc<str>) -> &mut Arc<Amounts> {
+    fn other(&mut self, name: &Arc<str>) -> &mut Arc<ResourceColumns> {
         let len = self.names.len();
         self.others.entry(name.clone()).or_insert_with(|| {
-            Arc::new(Amounts {
+            Arc::new(ResourceColumns {
                 allocatable: vec![0; len],
                 requested: vec![0; len],
             })

@@ -53,7 +53,7 @@ impl Disk {
 /// Who may use a volume at once, and how.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Access {
+pub enum AccessMode {
     /// One node writes.
     OneNode,
     /// One pod writes.
@@ -79,7 +79,7 @@ pub struct Claim {
     /// Bytes, if it says how many.
     pub size: Option<i64>,
     /// Everything that it wants to be possible.
-    pub access: Vec<Access>,
+    pub access: Vec<AccessMode>,
     /// It wants a device, not a file system.
     pub block: bool,
     /// What else it wants of the volume, by the name of such a list. Empty: nothing.
@@ -129,7 +129,7 @@ impl Claim {
     }
 
     /// Adds something that must be possible.
-    pub fn with_access(mut self, access: Access) -> Self {
+    pub fn with_access(mut self, access: AccessMode) -> Self {
         self.access.push(access);
         self
     }
@@ -153,7 +153,7 @@ pub struct Volume {
     /// Bytes.
     pub size: i64,
     /// What is possible.
-    pub access: Vec<Access>,
+    pub access: Vec<AccessMode>,
     /// It is a device, not a file system.
     pub block: bool,
     /// See [`Claim::attributes`].
@@ -190,7 +190,7 @@ impl Volume {
     }
 
     /// Adds something that is possible.
-    pub fn with_access(mut self, access: Access) -> Self {
+    pub fn with_access(mut self, access: AccessMode) -> Self {
         self.access.push(access);
         self
     }
@@ -243,7 +243,7 @@ impl ClaimRef {
     }
 
     /// Whether `claim` is meant.
-    pub fn means(&self, claim: &Claim) -> bool {
+    pub fn refers_to(&self, claim: &Claim) -> bool {
         self.namespace == claim.namespace
             && self.name == claim.name
             && (self.uid.is_empty() || self.uid == claim.uid)
@@ -291,7 +291,7 @@ impl StorageClass {
 /// Room for new volumes of a class, near some nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Pool {
+pub struct StorageCapacity {
     /// Of this class.
     pub class: Arc<str>,
     /// Bytes of the largest volume that still fits. `None`: not known, so none does.
@@ -300,7 +300,7 @@ pub struct Pool {
     pub nodes: Option<NodeSelector>,
 }
 
-impl Pool {
+impl StorageCapacity {
     /// Room for a volume of up to so many bytes, for these nodes.
     pub fn new(class: impl Into<Arc<str>>, largest: i64, nodes: NodeSelector) -> Self {
         Self {

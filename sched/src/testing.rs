@@ -14,7 +14,9 @@ mod clauses;
 use crate::Scheduler;
 use std::{fmt, panic};
 
-pub use clauses::clauses;
+#[allow(deprecated)]
+pub use crate::compat::testing::{Clause, Outcome, clauses};
+pub use clauses::test_cases;
 
 /// Makes a new scheduler each time it is called.
 pub type Fixture<'a> = &'a dyn Fn() -> Box<dyn Scheduler>;
@@ -32,7 +34,7 @@ pub enum Level {
 /// One thing that must hold.
 #[derive(Copy, Clone, Debug)]
 #[non_exhaustive]
-pub struct Clause {
+pub struct TestCase {
     /// What must hold, in words.
     pub name: &'static str,
     /// Which part of the trait it is about.
@@ -44,14 +46,14 @@ pub struct Clause {
 /// How one clause went.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Outcome {
+pub struct TestResult {
     /// Which.
-    pub clause: Clause,
+    pub clause: TestCase,
     /// What did not hold, if something did not.
     pub result: Result<(), String>,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for TestResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
             Ok(()) => write!(f, "holds: {}", self.clause.name),
@@ -61,13 +63,13 @@ impl fmt::Display for Outcome {
 }
 
 /// Runs every clause on schedulers that `make` gives.
-pub fn run(make: Fixture<'_>) -> Vec<Outcome> {
-    let outcome = |clause: Clause| Outcome {
+pub fn run(make: Fixture<'_>) -> Vec<TestResult> {
+    let outcome = |clause: TestCase| TestResult {
         clause,
         result: panic::catch_unwind(panic::AssertUnwindSafe(|| (clause.check)(make)))
             .unwrap_or_else(|_| Err("it panicked".into())),
     };
-    clauses().iter().copied().map(outcome).collect()
+    test_cases().iter().copied().map(outcome).collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use luthier_sched::*;
 pub(crate) struct Cordon;
 
 impl NodeFilter for Cordon {
-    const REASONS: &'static [Reason] = &[Reason::fixed("node(s) were cordoned", Cure::None)];
+    const REASONS: &'static [Reason] = &[Reason::fixed("node(s) were cordoned", Resolution::None)];
     const SCOPE: Scope = Scope::Node;
     type View<'a> = (bool, &'a NodeSet);
 
@@ -14,7 +14,11 @@ impl NodeFilter for Cordon {
     }
 
     fn view<'a>(&self, pod: &'a PodInfo, cluster: &'a Snapshot) -> Self::View<'a> {
-        let taint = Taint::new("node.kubernetes.io/unschedulable", "", Effect::NoSchedule);
+        let taint = Taint::new(
+            "node.kubernetes.io/unschedulable",
+            "",
+            TaintEffect::NoSchedule,
+        );
         (pod.tolerates(&taint), cluster.unschedulable())
     }
 

@@ -6,7 +6,7 @@ mod cordon;
 
 use cordon::Cordon;
 use luthier_sched::{
-    Decision, Framework, NodeInfo, PodInfo, Resources, Scalar, Scheduler, Snapshot, plugins,
+    Decision, Framework, NodeInfo, PerNodeFilter, PodInfo, Resources, Scheduler, Snapshot, plugins,
 };
 use std::{sync::Arc, time::Instant};
 
@@ -54,7 +54,7 @@ fn main() {
     for (pods, odd) in [("one pod in ten differs", 10), ("all pods differ", 1)] {
         let (mut own, mut built_in) = (0f64, 0f64);
         for _ in 0..5 {
-            let cordon = Framework::default().filter(Scalar::new(Cordon));
+            let cordon = Framework::default().filter(PerNodeFilter::new(Cordon));
             own = own.max(speed(rest(cordon), odd));
             let same = Framework::default().filter(plugins::NodeUnschedulable::new());
             built_in = built_in.max(speed(rest(same), odd));

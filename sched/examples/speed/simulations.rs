@@ -1,7 +1,7 @@
 //! How long `simulate` takes for a full cluster.
 
 use crate::{NODES, micros, now, workloads};
-use luthier_sched::{Hypothesis, Interner, NodeId, PodInfo, Snapshot, plugins, simulate};
+use luthier_sched::{Interner, NodeId, PodInfo, SimulatedChange, Snapshot, plugins, simulate};
 use std::sync::Arc;
 
 pub(crate) const PODS: usize = 150_000;
@@ -18,7 +18,7 @@ pub(crate) fn measure() -> [(&'static str, f64); 3] {
         let node = NodeId((n / (PODS / NODES)) as u32);
         cluster.place(&interner.pod(&workloads::of_a_deployment(n)), node);
     }
-    let time = |changes: &[Hypothesis], placed: usize| {
+    let time = |changes: &[SimulatedChange], placed: usize| {
         let mut times = [(); 5].map(|()| {
             let begun = now();
             let result = simulate(&mut plugins::kubernetes(), &cluster, changes.to_vec());
@@ -30,9 +30,9 @@ pub(crate) fn measure() -> [(&'static str, f64); 3] {
     };
     let add = |count, pod: fn(usize) -> PodInfo| {
         let pods = (PODS..PODS + count).map(pod).map(Arc::new);
-        time(&[Hypothesis::Pods(pods.collect())], count)
+        time(&[SimulatedChange::Pods(pods.collect())], count)
     };
-    let drain = ["n1", "n2", "n3"].map(|name| Hypothesis::Drained(name.into()));
+    let drain = ["n1", "n2", "n3"].map(|name| SimulatedChange::Drained(name.into()));
     [
         ("drain 3 nodes", time(&drain, 90)),
         (

@@ -82,7 +82,7 @@ impl Bench {
         }
         Self {
             cluster,
-            scheduler: plugins::kubernetes().with_sample(workload.sample),
+            scheduler: plugins::kubernetes().with_percentage_of_nodes_to_score(workload.sample),
             running: VecDeque::new(),
             preemptions: VecDeque::new(),
             times: Vec::with_capacity(2 * workload.measured),

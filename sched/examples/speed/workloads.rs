@@ -1,9 +1,9 @@
 //! The shapes of scheduler_perf, which kube-scheduler is measured with, and harder ones in which no two pods are alike.
 
 use luthier_sched::{
-    Access, Claim, ClaimRef, Effect, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo,
-    PodSelector, PodTerm, PodVolume, PreferredPods, Requirement, Resources, Snapshot, Spread,
-    Taint, Volume,
+    AccessMode, AffinityTerm, Claim, ClaimRef, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo,
+    PodSelector, PodVolume, Requirement, Resources, Snapshot, SpreadConstraint, Taint, TaintEffect,
+    Volume, WeightedAffinityTerm,
 };
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -36,7 +36,7 @@ pub(crate) struct Workload {
     pub(crate) grace: usize,
     /// What else happens before the pod with that number comes.
     pub(crate) event: fn(&mut Snapshot, usize),
-    /// See `Framework::with_sample`.
+    /// See `Framework::with_percentage_of_nodes_to_score`.
     pub(crate) sample: u32,
 }
 
@@ -177,19 +177,19 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         bar: Some(80_000.0),
         upstream_threshold: Some(35.0),
         upstream_ms: Some(9.0),
-        pod: |n| green(n).with_near(term(ZONE)),
+        pod: |n| green(n).with_affinity(term(ZONE)),
         ..PLAIN
     },
     Workload {
         name: "preferred-affinity",
         upstream_threshold: Some(90.0),
-        pod: |n| green(n).with_company(PreferredPods::new(1, term(HOSTNAME))),
+        pod: |n| green(n).with_preferred_affinity(WeightedAffinityTerm::new(1, term(HOSTNAME))),
         ..PLAIN
     },
     Workload {
         name: "preferred-anti-affinity",
         upstream_threshold: Some(90.0),
-        pod: |n| green(n).with_company(PreferredPods::new(-1, term(HOSTNAME))),
+        pod: |n| green(n).with_preferred_affinity(WeightedAffinityTerm::new(-1, term(HOSTNAME))),
         ..PLAIN
     },
     Workload {
@@ -209,7 +209,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         upstream_threshold: Some(85.0),
         upstream_ms: Some(2.9),
         initial_pod: Some(plain),
-        pod: |n| green(n).with_spread(Spread::new(5, ZONE, greens())),
+        pod: |n| green(n).with_spread(SpreadConstraint::new(5, ZONE, greens())),
         ..PLAIN
     },
     Workload {
@@ -217,7 +217,9 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         bar: Some(75_000.0),
         upstream_threshold: Some(125.0),
         initial_pod: Some(plain),
-        pod: |n| green(n).with_spread(Spread::new(5, ZONE, greens()).with_required(false)),
+        pod: |n| {
+            green(n).with_spread(SpreadConstraint::new(5, ZONE, greens()).with_required(false))
+        },
         ..PLAIN
     },
     Workload {
@@ -225,13 +227,17 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         bar: Some(75_000.0),
         upstream_threshold: Some(68.0),
         node: |n| match n % 5 {
-            0 => node(n).with_taint(Taint::new("foo", "", Effect::NoSchedule)),
+            0 => node(n).with_taint(Taint::new("foo", "", TaintEffect::NoSchedule)),
             _ => node(n),
         },
         initial: 0,
         // Half of the 4,000 that fill the cluster in upstream's run
         running: 2_000,
-        pod: |n| green(n).with_spread(Spread::new(1, HOSTNAME, greens()).with_heed(true, true)),
+        pod: |n| {
+            green(n).with_spread(
+                SpreadConstraint::new(1, HOSTNAME, greens()).with_node_inclusion(true, true),
+            )
+        },
         ..PLAIN
     },
     Workload {
@@ -304,12 +310,12 @@ fn greens() -> PodSelector {
     PodSelector::label("color", "green")
 }
 
-fn term(topology: &str) -> PodTerm {
-    PodTerm::new(topology, "default", greens())
+fn term(topology: &str) -> AffinityTerm {
+    AffinityTerm::new(topology, "default", greens())
 }
 
 fn apart(n: usize) -> PodInfo {
-    green(n).with_apart(term(HOSTNAME))
+    green(n).with_anti_affinity(term(HOSTNAME))
 }
 
 /// A node without room comes, and goes the next time.
@@ -325,7 +331,7 @@ fn bind_claim(cluster: &mut Snapshot, n: usize) {
     let claim = Claim::new("default", &*claim_name)
         .with_class("csi")
         .with_size(1)
-        .with_access(Access::OneNode)
+        .with_access(AccessMode::OneNode)
         .with_volume(&*volume_name, true);
     let volume = Volume::new(&*volume_name, 1)
         .with_class("csi")

@@ -1,4 +1,4 @@
-use super::{FilterPlugin, Prepared, Scope, ScorePlugin};
+use super::{FilterPlugin, PreFilterResult, Scope, ScorePlugin};
 use crate::{Event, NodeId, NodeSet, PodInfo, PodUid, Rejection, Remedy, Snapshot};
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -9,7 +9,7 @@ use std::sync::{
 ///
 /// Clones show the same, on any thread.
 #[derive(Clone, Debug, Default)]
-pub struct Activity(Arc<Plugins>);
+pub struct PluginActivity(Arc<Plugins>);
 
 #[derive(Debug, Default)]
 struct Plugins {
@@ -18,7 +18,7 @@ struct Plugins {
     called: AtomicUsize,
 }
 
-impl Activity {
+impl PluginActivity {
     /// The plugin's name. `None` between calls.
     pub fn plugin(&self) -> Option<&'static str> {
         let index = self.0.called.load(Relaxed).checked_sub(1)?;
@@ -34,7 +34,7 @@ impl Activity {
     }
 }
 
-/// A plugin whose calls show in an [`Activity`].
+/// A plugin whose calls show in an [`PluginActivity`].
 #[derive(Debug)]
 pub(super) struct Traced<P> {
     plugin: P,
@@ -42,13 +42,13 @@ pub(super) struct Traced<P> {
 }
 
 #[derive(Debug)]
-struct Mark(Activity, usize);
+struct Mark(PluginActivity, usize);
 
 impl Mark {
     /// A panic leaves the mark set, for whoever catches it.
     #[inline(always)]
     fn during<T>(&self, call: impl FnOnce() -> T) -> T {
-        let Self(Activity(plugins), position) = self;
+        let Self(PluginActivity(plugins), position) = self;
         plugins.called.store(*position, Relaxed);
         let result = call();
         plugins.called.store(0, Relaxed);
@@ -64,7 +64,7 @@ impl<P: FilterPlugin> FilterPlugin for Traced<P> {
     fn scope(&self) -> Scope {
         self.plugin.scope()
     }
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.mark.during(|| self.plugin.prepare(pod, cluster))
     }
     fn filter(&mut self, p: &PodInfo, c: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {

@@ -1,7 +1,7 @@
 //! Decisions in which something outside has a say, as the extenders of kube-scheduler do.
 
 use super::{Framework, choice};
-use crate::{Answer, Decision, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Ticket};
+use crate::{Decision, ExtenderResponse, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Ticket};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// For which pods the outside is asked, and what it has not answered yet.
@@ -41,12 +41,12 @@ impl Questions {
 
 impl Framework {
     /// The name under which nodes are refused outside.
-    pub const OUTSIDE: &'static str = "Extender";
+    pub const EXTENDER: &'static str = "Extender";
 
     /// Gives something outside the last word on the pods that it `concerns`, by [`Decision::Ask`] and [`Decision::AskToPreempt`].
     ///
     /// Such pods are placed one by one: a group with one of them in it gets [`Decision::Wait`].
-    pub fn asking_for(mut self, concerns: impl Fn(&PodInfo) -> bool + Send + 'static) -> Self {
+    pub fn with_extender(mut self, concerns: impl Fn(&PodInfo) -> bool + Send + 'static) -> Self {
         self.questions.concerns = Some(Box::new(concerns));
         self
     }
@@ -57,7 +57,7 @@ impl Framework {
         let nominated = pod.nominated.as_ref().and_then(|name| cluster.node(name));
         let mut candidates = Vec::from_iter(nominated.filter(|node| unasked.contains(*node)));
         if candidates.is_empty() {
-            let count = self.rated_of(cluster.nodes().len());
+            let count = self.num_nodes_to_score(cluster.nodes().len());
             choice::sample(&pod, &unasked, count, &mut candidates);
         }
         candidates.iter().for_each(|node| unasked.remove(*node));
@@ -69,7 +69,7 @@ impl Framework {
             let ticket = self.questions.file(open);
             return Decision::Ask { ticket, candidates };
         }
-        let mut rooms = self.rooms(&open.pod, cluster, &open.why);
+        let mut rooms = self.preemption_candidates(&open.pod, cluster, &open.why);
         rooms.retain(|room| cluster.nodes().contains(room.node));
         if rooms.is_empty() {
             return Decision::Wait(open.why);
@@ -81,27 +81,27 @@ impl Framework {
     pub(super) fn answered(
         &mut self,
         ticket: Ticket,
-        answer: Answer,
+        answer: ExtenderResponse,
         cluster: &Snapshot,
     ) -> Decision {
         let Some(mut open) = self.questions.open.remove(&ticket) else {
             return Decision::Wait(Rejection::default());
         };
         match answer {
-            Answer::Nodes(nodes) => {
+            ExtenderResponse::Nodes(nodes) => {
                 if let Some(node) = self.best_of(nodes.into_iter().collect(), &mut open, cluster) {
                     return Decision::Bind(node);
                 }
             }
-            Answer::Rejected(why) => open.why.extend(&why),
-            Answer::Refused(text) => {
-                open.why.refuse_pod(Self::OUTSIDE, text);
+            ExtenderResponse::Rejected(why) => open.why.extend(&why),
+            ExtenderResponse::Refused(text) => {
+                open.why.refuse_pod(Self::EXTENDER, text);
                 return Decision::Wait(open.why);
             }
-            Answer::Rooms(mut rooms) => {
+            ExtenderResponse::Rooms(mut rooms) => {
                 rooms
                     .retain(|room| !room.victims.is_empty() && cluster.nodes().contains(room.node));
-                return Decision::by_room(Self::best_rooms(&rooms).next(), open.why);
+                return Decision::by_room(Self::best_candidates(&rooms).next(), open.why);
             }
         }
         // A pod's sample is the same at each attempt, so the other nodes get their turn now
@@ -159,10 +159,11 @@ mod tests {
 
     #[test]
     fn a_node_that_filled_up_during_the_question_is_not_taken() {
-        let (mut cluster, mut scheduler) = (cluster(3), plugins::kubernetes().asking_for(|_| true));
+        let (mut cluster, mut scheduler) =
+            (cluster(3), plugins::kubernetes().with_extender(|_| true));
         let (ticket, nodes) = question(scheduler.schedule(&[pod("p")], &cluster));
         cluster.place(&pod("faster"), nodes[0]);
-        let answer = Answer::Nodes(vec![(nodes[0], 900), (nodes[1], 0), (nodes[2], 10)]);
+        let answer = ExtenderResponse::Nodes(vec![(nodes[0], 900), (nodes[1], 0), (nodes[2], 10)]);
         assert_eq!(
             scheduler.resume(ticket, answer, &cluster),
             Decision::Bind(nodes[2])
@@ -172,9 +173,12 @@ mod tests {
     #[test]
     fn nodes_outside_a_refused_sample_are_asked_about_too() {
         let cluster = cluster(400);
-        let mut scheduler = plugins::kubernetes().with_sample(25).asking_for(|_| true);
+        let mut scheduler = plugins::kubernetes()
+            .with_percentage_of_nodes_to_score(25)
+            .with_extender(|_| true);
         let (ticket, sample) = question(scheduler.schedule(&[pod("p")], &cluster));
-        let (_, others) = question(scheduler.resume(ticket, Answer::Nodes(vec![]), &cluster));
+        let (_, others) =
+            question(scheduler.resume(ticket, ExtenderResponse::Nodes(vec![]), &cluster));
         assert_eq!(sample.len() + others.len(), 400);
         assert!(sample.iter().all(|node| !others.contains(node)));
     }

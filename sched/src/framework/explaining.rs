@@ -1,5 +1,7 @@
 use super::{Framework, prepare, run};
-use crate::{Cure, Explanation, NodeId, NodeSet, PodInfo, Rejection, Remedy, Snapshot, Verdict};
+use crate::{
+    Explanation, NodeId, NodeSet, PodInfo, Rejection, Remedy, Resolution, Snapshot, Verdict,
+};
 use std::{collections::BTreeMap, sync::Arc};
 
 impl Framework {
@@ -89,7 +91,7 @@ impl Framework {
         };
         let own = self.filters.iter().find(|f| f.name() == *plugin);
         remedies.extend(own.into_iter().flat_map(|f| f.remedies(pod, cluster, node)));
-        if *cure == Cure::Preemption
+        if *cure == Resolution::Preemption
             && let Some(room) = self.room_on(pod, node, cluster, active, contested)
         {
             remedies.push(Remedy::End(room.victims));
@@ -106,10 +108,10 @@ fn refusal(why: &Rejection) -> Option<Verdict> {
             .reasons()
             .map(|(_, reason, _)| reason.text.clone())
             .collect(),
-        cure: if why.curable().is_empty() {
-            Cure::None
+        cure: if why.resolvable_nodes().is_empty() {
+            Resolution::None
         } else {
-            Cure::Preemption
+            Resolution::Preemption
         },
         remedies: vec![],
     })

@@ -1,7 +1,7 @@
 use crate::{Event, NodeId, NodeSet, PodInfo, PodUid, Rejection, Remedy, Snapshot};
 use std::{fmt::Debug, sync::Arc};
 
-/// What a plugin's answer for a node depends on, beside what the pod [asks of nodes](PodInfo::asks_like). The less it is, the longer it is kept.
+/// What a plugin's answer for a node depends on, beside what the pod [asks of nodes](PodInfo::is_equivalent_to). The less it is, the longer it is kept.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scope {
@@ -17,7 +17,7 @@ pub enum Scope {
 /// Takes nodes away from a pod.
 ///
 /// One call a pod, over all nodes at once: a plugin reads whole columns, and the cost of the call does not grow with the cluster. For a rule that
-/// looks at one node at a time write a [`NodeFilter`](crate::NodeFilter) and wrap it in [`Scalar`](crate::Scalar).
+/// looks at one node at a time write a [`NodeFilter`](crate::NodeFilter) and wrap it in [`PerNodeFilter`](crate::PerNodeFilter).
 pub trait FilterPlugin: Debug + Send {
     /// As people know it; it stands in every refusal.
     fn name(&self) -> &'static str;
@@ -28,8 +28,8 @@ pub trait FilterPlugin: Debug + Send {
     }
 
     /// Looks at the pod before any node. Called once for each pod, before [`filter`](Self::filter), which may find here what was worked out.
-    fn prepare(&mut self, _pod: &PodInfo, _cluster: &Snapshot) -> Prepared {
-        Prepared::Filter
+    fn prepare(&mut self, _pod: &PodInfo, _cluster: &Snapshot) -> PreFilterResult {
+        PreFilterResult::Filter
     }
 
     /// Takes out of `nodes` those that will not do, and tells `why`. May be called several times after one [`prepare`](Self::prepare), with
@@ -74,7 +74,7 @@ pub trait FilterPlugin: Debug + Send {
 /// What a plugin knows of a pod before it sees a node.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub enum Prepared {
+pub enum PreFilterResult {
     /// It will look at the nodes.
     Filter,
     /// It has nothing to say about this pod.
@@ -92,7 +92,7 @@ impl<P: FilterPlugin + ?Sized> FilterPlugin for Box<P> {
     fn scope(&self) -> Scope {
         (**self).scope()
     }
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         (**self).prepare(pod, cluster)
     }
     fn fits_without(

@@ -5,7 +5,7 @@ use super::{
     choice::{self, TieBreak},
 };
 use crate::{
-    Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Stamp, lru::Lru,
+    Change, FilterPlugin, NodeId, NodeSet, PodInfo, Rejection, Snapshot, SnapshotVersion, lru::Lru,
     node_set::bits,
 };
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct Memory {
 #[derive(Debug)]
 pub(super) struct Kept {
     like: Arc<PodInfo>,
-    at: Stamp,
+    at: SnapshotVersion,
     /// Of the filters that look at a node's pods: whether they have something to say.
     active: Vec<bool>,
     /// The nodes that will do as far as their pods do not matter.
@@ -67,11 +67,11 @@ impl Memory {
         cluster: &Snapshot,
         plugins: &mut Plugins<'_>,
     ) -> Option<Kept> {
-        if let Some(mut kept) = self.kept.take(|k| k.like.asks_like(pod)) {
+        if let Some(mut kept) = self.kept.take(|k| k.like.is_equivalent_to(pod)) {
             if kept.update(cluster, plugins, &mut self.changes) {
                 return Some(kept);
             }
-        } else if self.once.take(|p| p.asks_like(pod)).is_none() {
+        } else if self.once.take(|p| p.is_equivalent_to(pod)).is_none() {
             self.once.put(pod.clone());
             return None;
         }
@@ -107,7 +107,7 @@ impl Kept {
         let slots = cluster.slots();
         let mut kept = Self {
             like: pod.clone(),
-            at: cluster.stamp(),
+            at: cluster.version(),
             active,
             open,
             fits,
@@ -163,7 +163,7 @@ impl Kept {
                 _ => {}
             }
         }
-        self.at = cluster.stamp();
+        self.at = cluster.version();
         touched.intersect(&self.open);
         if touched.is_empty() {
             return true;

@@ -6,12 +6,12 @@ use std::{cmp::Reverse, sync::Arc};
 /// A node on which a pod fits once others have ended.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct Room {
+pub struct PreemptionCandidate {
     /// Where.
     pub node: NodeId,
     /// Who has to end, most important first.
     pub victims: Vec<Arc<PodInfo>>,
-    /// How many of them against a [`Budget`](crate::Budget).
+    /// How many of them against a [`DisruptionBudget`](crate::DisruptionBudget).
     pub violations: usize,
 }
 
@@ -47,7 +47,7 @@ impl Search {
 
 pub(super) type Cost = (usize, i32, i64, usize, Reverse<Wall>);
 
-impl Room {
+impl PreemptionCandidate {
     /// What makes one better than another: fewer budgets broken, then less important, fewer and younger victims.
     fn cost(&self) -> Cost {
         let highest = self.victims.first().map_or(i32::MIN, |v| v.priority);
@@ -66,13 +66,13 @@ impl Room {
 }
 
 impl Framework {
-    /// Where ending pods of lower priority makes room for `pod`, which was refused with `why`: the best of [`rooms`](Self::rooms).
-    pub fn make_room(
+    /// Where ending pods of lower priority makes room for `pod`, which was refused with `why`: the best of [`preemption_candidates`](Self::preemption_candidates).
+    pub fn select_candidate(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
         why: &Rejection,
-    ) -> Option<Room> {
+    ) -> Option<PreemptionCandidate> {
         let search = self.search(pod, cluster, why)?;
         let kept = self.attempts.take_if(|_| search.offhand);
         let Some(mut attempts) = kept else {
@@ -120,19 +120,31 @@ impl Framework {
     }
 
     /// Those among `rooms` than which none is better.
-    pub fn best_rooms(rooms: &[Room]) -> impl Iterator<Item = &Room> {
-        let least = rooms.iter().map(Room::cost).min();
+    pub fn best_candidates(
+        rooms: &[PreemptionCandidate],
+    ) -> impl Iterator<Item = &PreemptionCandidate> {
+        let least = rooms.iter().map(PreemptionCandidate::cost).min();
         rooms.iter().filter(move |room| Some(room.cost()) == least)
     }
 
     /// The nodes on which ending pods of lower priority would make room for `pod`, and whom it would take there.
-    pub fn rooms(&mut self, pod: &PodInfo, cluster: &Snapshot, why: &Rejection) -> Vec<Room> {
+    pub fn preemption_candidates(
+        &mut self,
+        pod: &PodInfo,
+        cluster: &Snapshot,
+        why: &Rejection,
+    ) -> Vec<PreemptionCandidate> {
         let search = self.search(pod, cluster, why);
         search.map_or(vec![], |search| self.try_all(pod, cluster, &search))
     }
 
-    fn try_all(&mut self, pod: &PodInfo, cluster: &Snapshot, search: &Search) -> Vec<Room> {
-        let mut rooms: Vec<Room> = vec![];
+    fn try_all(
+        &mut self,
+        pod: &PodInfo,
+        cluster: &Snapshot,
+        search: &Search,
+    ) -> Vec<PreemptionCandidate> {
+        let mut rooms: Vec<PreemptionCandidate> = vec![];
         for node in search.in_order(&search.nodes) {
             let contested = search.contested.contains(node);
             rooms.extend(self.room_on(pod, node, cluster, &search.active, contested));
@@ -146,7 +158,7 @@ impl Framework {
     /// Where to look. `None`: this pod has nobody make room for it.
     fn search(&mut self, pod: &PodInfo, cluster: &Snapshot, why: &Rejection) -> Option<Search> {
         let (percent, least) = self.tried?;
-        let mut possible = why.curable();
+        let mut possible = why.resolvable_nodes();
         if pod.patient || possible.is_empty() || why.awaits_victims(pod, cluster) {
             return None;
         }
@@ -190,7 +202,7 @@ impl Framework {
         cluster: &Snapshot,
         active: &[bool],
         contested: bool,
-    ) -> Option<Room> {
+    ) -> Option<PreemptionCandidate> {
         let mut gone = lower(pod, node, cluster);
         if gone.is_empty() {
             return None;
@@ -221,7 +233,7 @@ impl Framework {
             }
         }
         victims.sort_by_key(|p| (rank(p), p.uid.clone()));
-        (!victims.is_empty()).then_some(Room {
+        (!victims.is_empty()).then_some(PreemptionCandidate {
             node,
             victims,
             violations,

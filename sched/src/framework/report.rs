@@ -2,14 +2,17 @@
 
 use super::{Framework, preemption::lower};
 use crate::{
-    Cure, FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Snapshot, Stamp,
+    FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Resolution, Snapshot, SnapshotVersion,
     plugins::DynamicResources,
 };
 
 const PLUGIN: &str = "DefaultPreemption";
-const NOT_HELPFUL: Reason = Reason::fixed("Preemption is not helpful for scheduling", Cure::None);
-const NO_VICTIMS: Reason =
-    Reason::fixed("No preemption victims found for incoming pod", Cure::None);
+const NOT_HELPFUL: Reason =
+    Reason::fixed("Preemption is not helpful for scheduling", Resolution::None);
+const NO_VICTIMS: Reason = Reason::fixed(
+    "No preemption victims found for incoming pod",
+    Resolution::None,
+);
 
 /// The last dry run over all nodes. The replicas of a workload come one after the other, and are told the same.
 #[derive(Debug)]
@@ -17,7 +20,7 @@ pub(super) struct Reported {
     /// Without name and uid.
     pod: PodInfo,
     possible: NodeSet,
-    at: Stamp,
+    at: SnapshotVersion,
     text: String,
 }
 
@@ -53,7 +56,7 @@ impl Framework {
         why: &Rejection,
     ) -> Option<String> {
         self.tried?;
-        let mut possible = why.curable();
+        let mut possible = why.resolvable_nodes();
         possible.intersect(cluster.nodes());
         if pod.patient {
             return Some("preemption: not eligible due to preemptionPolicy=Never.".into());
@@ -69,7 +72,7 @@ impl Framework {
             ..pod.clone()
         };
         let same = |last: &&Reported| {
-            last.at == cluster.stamp() && last.pod == like && last.possible == possible
+            last.at == cluster.version() && last.pod == like && last.possible == possible
         };
         let known = self.reported.as_ref().filter(same);
         let text = match known {
@@ -79,7 +82,7 @@ impl Framework {
         let reported = Reported {
             pod: like,
             possible,
-            at: cluster.stamp(),
+            at: cluster.version(),
             text,
         };
         Some(self.reported.insert(reported).text.clone())

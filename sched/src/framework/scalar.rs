@@ -6,7 +6,7 @@ use std::fmt::Debug;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct ReasonId(pub usize);
 
-/// A filter that looks at one node at a time. Wrapped in [`Scalar`] it is a [`FilterPlugin`].
+/// A filter that looks at one node at a time. Wrapped in [`PerNodeFilter`] it is a [`FilterPlugin`].
 ///
 /// What is the same for all nodes is worked out once, in [`view`](Self::view); [`fits`](Self::fits) is then compiled into the loop over the nodes.
 pub trait NodeFilter: Debug + Send {
@@ -39,12 +39,12 @@ pub trait NodeFilter: Debug + Send {
 
 /// Makes a [`FilterPlugin`] of a [`NodeFilter`].
 #[derive(Debug)]
-pub struct Scalar<T> {
+pub struct PerNodeFilter<T> {
     filter: T,
     refused: Vec<NodeSet>,
 }
 
-impl<T: NodeFilter> Scalar<T> {
+impl<T: NodeFilter> PerNodeFilter<T> {
     /// Wraps `filter`.
     pub fn new(filter: T) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl<T: NodeFilter> Scalar<T> {
     }
 }
 
-impl<T: NodeFilter> FilterPlugin for Scalar<T> {
+impl<T: NodeFilter> FilterPlugin for PerNodeFilter<T> {
     fn name(&self) -> &'static str {
         self.filter.name()
     }

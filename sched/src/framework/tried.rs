@@ -1,5 +1,5 @@
-use super::preemption::{Cost, Room};
-use crate::{Change, NodeId, NodeSet, PodInfo, Snapshot, Stamp, lru::Lru};
+use super::preemption::{Cost, PreemptionCandidate};
+use crate::{Change, NodeId, NodeSet, PodInfo, Snapshot, SnapshotVersion, lru::Lru};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// For pods that ask for the same and are as important, whom it takes to make room for one on each node that was tried.
@@ -12,20 +12,20 @@ pub(super) struct Attempts {
 #[derive(Debug)]
 pub(super) struct Tried {
     like: Arc<PodInfo>,
-    at: Stamp,
+    at: SnapshotVersion,
     pub(super) nodes: NodeSet,
     /// Of those of them on which room can be made.
-    pub(super) rooms: BTreeMap<NodeId, (Cost, Room)>,
+    pub(super) rooms: BTreeMap<NodeId, (Cost, PreemptionCandidate)>,
 }
 
 impl Attempts {
     /// What is known for such a pod, up to date.
     pub(super) fn recall(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Tried {
-        let same = |t: &Tried| t.like.priority == pod.priority && t.like.asks_like(pod);
+        let same = |t: &Tried| t.like.priority == pod.priority && t.like.is_equivalent_to(pod);
         let Some(mut tried) = self.kept.take(same) else {
             return Tried {
                 like: Arc::new(pod.clone()),
-                at: cluster.stamp(),
+                at: cluster.version(),
                 nodes: NodeSet::default(),
                 rooms: BTreeMap::new(),
             };
@@ -45,7 +45,7 @@ impl Attempts {
             tried.nodes.clear();
             tried.rooms.clear();
         }
-        tried.at = cluster.stamp();
+        tried.at = cluster.version();
         tried
     }
 

@@ -1,6 +1,6 @@
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, Prepared, Reason, Rejection, Scope,
-    Snapshot,
+    Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution,
+    Scope, Snapshot,
 };
 
 /// Keeps pods that need something of the node's agent on nodes whose agent says that it has it.
@@ -8,7 +8,10 @@ use crate::{
 pub struct NodeDeclaredFeatures;
 
 const NAME: &str = "NodeDeclaredFeatures";
-const REASON: Reason = Reason::fixed("node(s) didn't match Pod's required features", Cure::None);
+const REASON: Reason = Reason::fixed(
+    "node(s) didn't match Pod's required features",
+    Resolution::None,
+);
 
 impl FilterPlugin for NodeDeclaredFeatures {
     fn name(&self) -> &'static str {
@@ -19,10 +22,10 @@ impl FilterPlugin for NodeDeclaredFeatures {
         Scope::Node
     }
 
-    fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> PreFilterResult {
         match pod.features.is_empty() {
-            true => Prepared::Skip,
-            false => Prepared::Filter,
+            true => PreFilterResult::Skip,
+            false => PreFilterResult::Filter,
         }
     }
 

@@ -1,4 +1,4 @@
-use crate::{NodeId, NodeSet, Snapshot, Stamp};
+use crate::{NodeId, NodeSet, Snapshot, SnapshotVersion};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Which nodes share the value of a label.
@@ -88,16 +88,18 @@ impl Domains {
 #[derive(Debug, Default)]
 pub(super) struct Topology {
     kept: BTreeMap<Arc<str>, Arc<Domains>>,
-    when: Option<(Stamp, u64)>,
+    when: Option<(SnapshotVersion, u64)>,
 }
 
 impl Topology {
     pub(super) fn by(&mut self, cluster: &Snapshot, label: &Arc<str>) -> Arc<Domains> {
         let version = cluster.nodes_version();
-        let same = |(s, v): &(Stamp, u64)| *v == version && s.is_kin(&cluster.stamp());
+        let same = |(s, v): &(SnapshotVersion, u64)| {
+            *v == version && s.has_same_origin(&cluster.version())
+        };
         if !self.when.as_ref().is_some_and(same) {
             self.kept.clear();
-            self.when = Some((cluster.stamp(), version));
+            self.when = Some((cluster.version(), version));
         }
         if let Some(known) = self.kept.get(label) {
             return known.clone();

@@ -1,7 +1,7 @@
 use super::normalize::up_to_100;
 use crate::{
-    ClaimRef, Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodUid, Prepared, Reason,
-    Rejection, ScorePlugin, Snapshot,
+    ClaimRef, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult, Reason,
+    Rejection, Resolution, ScorePlugin, Snapshot,
     devices::{Allocation, DeviceClaim, Devices, PodClaim},
 };
 use allocator::{Allocator, Failure};
@@ -15,7 +15,8 @@ mod search;
 pub struct DynamicResources;
 
 const NAME: &str = "DynamicResources";
-const ELSEWHERE: Reason = Reason::fixed("resourceclaim not available on the node", Cure::None);
+const ELSEWHERE: Reason =
+    Reason::fixed("resourceclaim not available on the node", Resolution::None);
 
 /// Limits of resource.k8s.io/v1: of `reservedFor` and of `firstAvailable`.
 const MOST_CONSUMERS: usize = 256;
@@ -112,11 +113,12 @@ impl FilterPlugin for DynamicResources {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         if pod.device_claims.is_empty() {
-            return Prepared::Skip;
+            return PreFilterResult::Skip;
         }
-        Claims::of(pod, cluster.devices()).map_or_else(Prepared::Refuse, |_| Prepared::Filter)
+        Claims::of(pod, cluster.devices())
+            .map_or_else(PreFilterResult::Refuse, |_| PreFilterResult::Filter)
     }
 
     fn filter(
@@ -143,7 +145,7 @@ impl FilterPlugin for DynamicResources {
                 }
             }
             for (text, these) in refused {
-                let cure = Cure::None;
+                let cure = Resolution::None;
                 why.refuse(NAME, &Reason { text, cure }, &these);
                 nodes.subtract(&these);
             }

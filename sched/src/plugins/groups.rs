@@ -3,15 +3,15 @@ use super::{
     levels::Levels,
 };
 use crate::{
-    Change, Effect, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
-    Spread, Stamp, Toleration, lru::Lru, snapshot::LabelBloom,
+    Change, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
+    SnapshotVersion, SpreadConstraint, TaintEffect, Toleration, lru::Lru, snapshot::LabelBloom,
 };
 use std::sync::Arc;
 
 /// Pods that are spread together, counted by node and by place, and kept up to date pod by pod.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
-    at: Option<Stamp>,
+    at: Option<SnapshotVersion>,
     changes: Vec<Change>,
     topology: Topology,
     kept: Lru<Group, 64>,
@@ -115,14 +115,14 @@ impl Groups {
             self.kept.clear();
         }
         self.changes = changes;
-        self.at = Some(cluster.stamp());
+        self.at = Some(cluster.version());
     }
 
     /// By node the `pods` of the namespace of `pod`, and the places that `spread` knows. `known_by`: labels without which a node is no place.
     pub(super) fn of(
         &mut self,
         pod: &PodInfo,
-        (spread, pods): (&Spread, &PodSelector),
+        (spread, pods): (&SpreadConstraint, &PodSelector),
         known_by: &[Arc<str>],
         cluster: &Snapshot,
     ) -> (&[i64], &mut Places) {
@@ -161,7 +161,7 @@ impl Groups {
 }
 
 fn open(pod: &PodInfo, node: &NodeInfo) -> bool {
-    let closes = |t: &&crate::Taint| t.effect != Effect::PreferNoSchedule;
+    let closes = |t: &&crate::Taint| t.effect != TaintEffect::PreferNoSchedule;
     node.taints.iter().filter(closes).all(|t| pod.tolerates(t))
 }
 

@@ -1,7 +1,8 @@
 use super::normalize::up_to_100;
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeSelector, NodeSet, NodeTerm, Operator, PodInfo,
-    PreferredNode, Prepared, Reason, Rejection, Remedy, Scope, ScorePlugin, Snapshot,
+    Event, FilterPlugin, NodeId, NodeSelector, NodeSet, NodeTerm, Operator, PodInfo,
+    PreFilterResult, PreferredNodeTerm, Reason, Rejection, Remedy, Resolution, Scope, ScorePlugin,
+    Snapshot,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -11,7 +12,7 @@ pub struct NodeAffinity {
     selected: NodeSet,
     /// Holds for every pod, beside its own.
     added: Option<NodeSelector>,
-    added_preferred: Vec<PreferredNode>,
+    added_preferred: Vec<PreferredNodeTerm>,
 }
 
 impl NodeAffinity {
@@ -19,7 +20,7 @@ impl NodeAffinity {
     pub fn with_added(
         mut self,
         required: Option<NodeSelector>,
-        preferred: impl IntoIterator<Item = PreferredNode>,
+        preferred: impl IntoIterator<Item = PreferredNodeTerm>,
     ) -> Self {
         self.added = required;
         self.added_preferred.extend(preferred);
@@ -29,12 +30,12 @@ impl NodeAffinity {
 
 const REASON: Reason = Reason::fixed(
     "node(s) didn't match Pod's node affinity/selector",
-    Cure::None,
+    Resolution::None,
 );
 
 const ENFORCED: Reason = Reason::fixed(
     "node(s) didn't match scheduler-enforced node affinity",
-    Cure::None,
+    Resolution::None,
 );
 
 /// The only names that `terms` can match; `None` when one of them says nothing about names.
@@ -60,25 +61,25 @@ impl FilterPlugin for NodeAffinity {
         Scope::Node
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         let Some(selector) = &pod.selector else {
             self.selected = cluster.nodes().clone();
             return match self.added {
-                Some(_) => Prepared::Filter,
-                None => Prepared::Skip,
+                Some(_) => PreFilterResult::Filter,
+                None => PreFilterResult::Skip,
             };
         };
         self.selected = cluster.select(selector);
         let terms = selector.any.as_deref().unwrap_or_default();
         match names(terms) {
-            Some(_) if terms.is_empty() => Prepared::Filter,
+            Some(_) if terms.is_empty() => PreFilterResult::Filter,
             Some(names) if names.is_empty() => {
-                Prepared::Refuse("pod affinity terms conflict".into())
+                PreFilterResult::Refuse("pod affinity terms conflict".into())
             }
             Some(names) => {
-                Prepared::Only(names.iter().filter_map(|name| cluster.node(name)).collect())
+                PreFilterResult::Only(names.iter().filter_map(|name| cluster.node(name)).collect())
             }
-            None => Prepared::Filter,
+            None => PreFilterResult::Filter,
         }
     }
 

@@ -1,12 +1,16 @@
 use crate::{
-    Cure, Event, FilterPlugin, NodeSet, PodInfo, Prepared, Reason, Rejection, Scope, Snapshot,
+    Event, FilterPlugin, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution, Scope,
+    Snapshot,
 };
 
 /// Keeps a pod that names its node on that node.
 #[derive(Debug, Default)]
 pub struct NodeName;
 
-const REASON: Reason = Reason::fixed("node(s) didn't match the requested node name", Cure::None);
+const REASON: Reason = Reason::fixed(
+    "node(s) didn't match the requested node name",
+    Resolution::None,
+);
 
 impl FilterPlugin for NodeName {
     fn name(&self) -> &'static str {
@@ -17,10 +21,10 @@ impl FilterPlugin for NodeName {
         Scope::Node
     }
 
-    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> PreFilterResult {
         match pod.node_name {
-            Some(_) => Prepared::Filter,
-            None => Prepared::Skip,
+            Some(_) => PreFilterResult::Filter,
+            None => PreFilterResult::Skip,
         }
     }
 

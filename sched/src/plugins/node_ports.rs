@@ -1,6 +1,6 @@
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, Prepared, Reason, Rejection, Scope,
-    Snapshot,
+    Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution,
+    Scope, Snapshot,
 };
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ pub struct NodePorts;
 
 const REASON: Reason = Reason::fixed(
     "node(s) didn't have free ports for the requested pod ports",
-    Cure::Preemption,
+    Resolution::Preemption,
 );
 
 fn collide(a: &PodInfo, b: &PodInfo) -> bool {
@@ -27,11 +27,11 @@ impl FilterPlugin for NodePorts {
         Scope::Load
     }
 
-    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> PreFilterResult {
         if pod.ports.is_empty() {
-            Prepared::Skip
+            PreFilterResult::Skip
         } else {
-            Prepared::Filter
+            PreFilterResult::Filter
         }
     }
 

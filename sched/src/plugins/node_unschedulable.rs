@@ -1,6 +1,6 @@
 use crate::{
-    Cure, Effect, Event, FilterPlugin, NodeId, NodeSet, PodInfo, Prepared, Reason, Rejection,
-    Remedy, Scope, Snapshot, Taint,
+    Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Remedy,
+    Resolution, Scope, Snapshot, Taint, TaintEffect,
 };
 
 /// Keeps pods off cordoned nodes, unless they tolerate the taint `node.kubernetes.io/unschedulable`.
@@ -9,14 +9,14 @@ pub struct NodeUnschedulable {
     taint: Taint,
 }
 
-const REASON: Reason = Reason::fixed("node(s) were unschedulable", Cure::None);
+const REASON: Reason = Reason::fixed("node(s) were unschedulable", Resolution::None);
 
 impl NodeUnschedulable {
     /// The plugin.
     pub fn new() -> Self {
         let key = "node.kubernetes.io/unschedulable";
         Self {
-            taint: Taint::new(key, "", Effect::NoSchedule),
+            taint: Taint::new(key, "", TaintEffect::NoSchedule),
         }
     }
 }
@@ -36,11 +36,11 @@ impl FilterPlugin for NodeUnschedulable {
         Scope::Node
     }
 
-    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, _cluster: &Snapshot) -> PreFilterResult {
         if pod.tolerates(&self.taint) {
-            Prepared::Skip
+            PreFilterResult::Skip
         } else {
-            Prepared::Filter
+            PreFilterResult::Filter
         }
     }
 

@@ -5,8 +5,8 @@ use super::{
     terms::{Terms, means},
 };
 use crate::{
-    Change, Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodTerm, Prepared, Reason,
-    Rejection, ScorePlugin, Snapshot, Stamp, lru::Lru, snapshot::LabelBloom,
+    AffinityTerm, Change, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason,
+    Rejection, Resolution, ScorePlugin, Snapshot, SnapshotVersion, lru::Lru, snapshot::LabelBloom,
 };
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub struct InterPodAffinity {
     /// Who has no wishes himself is not bothered with those of others.
     deaf: bool,
     /// Of which state of the cluster the following is.
-    at: Option<Stamp>,
+    at: Option<SnapshotVersion>,
     changes: Vec<Change>,
     topology: Topology,
     /// Whom pods that are there must not have near them.
@@ -42,7 +42,7 @@ pub struct InterPodAffinity {
 
 #[derive(Debug)]
 struct Asked {
-    terms: Vec<PodTerm>,
+    terms: Vec<AffinityTerm>,
     topology: Arc<str>,
     there: Presence,
 }
@@ -54,14 +54,14 @@ impl Default for InterPodAffinity {
 }
 
 const NAME: &str = "InterPodAffinity";
-const ALONE: Reason = Reason::fixed("node(s) didn't match pod affinity rules", Cure::None);
+const ALONE: Reason = Reason::fixed("node(s) didn't match pod affinity rules", Resolution::None);
 const CROWDED: Reason = Reason::fixed(
     "node(s) didn't match pod anti-affinity rules",
-    Cure::Preemption,
+    Resolution::Preemption,
 );
 const UNWELCOME: Reason = Reason::fixed(
     "node(s) didn't satisfy existing pods anti-affinity rules",
-    Cure::Preemption,
+    Resolution::Preemption,
 );
 
 impl InterPodAffinity {
@@ -105,14 +105,14 @@ impl InterPodAffinity {
             self.asked.clear();
             self.repelling = Terms::default();
             self.wishing = Terms::default();
-            for node in cluster.choosy().iter() {
+            for node in cluster.nodes_with_pod_affinity().iter() {
                 for pod in cluster.pods(node) {
                     self.count(pod, node, 1, cluster);
                 }
             }
         }
         self.changes = changes;
-        self.at = Some(cluster.stamp());
+        self.at = Some(cluster.version());
     }
 
     fn count(&mut self, pod: &PodInfo, node: NodeId, pods: i64, cluster: &Snapshot) {
@@ -135,7 +135,12 @@ impl InterPodAffinity {
     }
 
     /// Where pods are that all of `terms` mean, and who is near them by `topology`.
-    fn ask(&mut self, cluster: &Snapshot, topology: &Arc<str>, terms: &[PodTerm]) -> &Presence {
+    fn ask(
+        &mut self,
+        cluster: &Snapshot,
+        topology: &Arc<str>,
+        terms: &[AffinityTerm],
+    ) -> &Presence {
         let same = |a: &Asked| a.topology == *topology && a.terms == terms;
         let asked = self.asked.take(same).unwrap_or_else(|| {
             let mut there = Presence::new(topology);
@@ -162,7 +167,7 @@ impl FilterPlugin for InterPodAffinity {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.sync(cluster);
         self.unwelcome = self.repelling.near(pod, cluster, &mut self.topology);
         self.near.clear();
@@ -185,9 +190,9 @@ impl FilterPlugin for InterPodAffinity {
             self.apart.union(&near);
         }
         if pod.near.is_empty() && pod.apart.is_empty() && self.unwelcome.is_empty() {
-            return Prepared::Skip;
+            return PreFilterResult::Skip;
         }
-        Prepared::Filter
+        PreFilterResult::Filter
     }
 
     fn filter(&mut self, _: &PodInfo, _: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
@@ -214,7 +219,7 @@ impl FilterPlugin for InterPodAffinity {
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         // Without a cluster at hand, labels of namespaces may always fit
-        let means = |term: &PodTerm, pod: &PodInfo| {
+        let means = |term: &AffinityTerm, pod: &PodInfo| {
             (term.namespaces.contains(&pod.namespace) || term.namespace_labels.is_some())
                 && term.pods.matches(&pod.labels)
         };
@@ -230,7 +235,7 @@ impl FilterPlugin for InterPodAffinity {
             Event::PodRemoved(other) => apart(other),
             Event::PodResized { old, new } => !near(old) && near(new) || apart(old) && !apart(new),
             Event::NodeAdded(node) => {
-                let known = |t: &PodTerm| node.labels.contains_key(&t.topology);
+                let known = |t: &AffinityTerm| node.labels.contains_key(&t.topology);
                 pod.near.iter().all(known)
             }
             Event::NodeChanged { old, new } => {

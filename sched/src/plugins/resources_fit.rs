@@ -1,14 +1,14 @@
 use super::shares::{BATCH, Gather, Share, amount_of, float, floor, percent, shares};
 use crate::{
-    Amounts, Cure, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection,
-    Remedy, Resources, Scope, ScorePlugin, Snapshot, framework::add,
+    Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection, Remedy, Resolution,
+    ResourceColumns, Resources, Scope, ScorePlugin, Snapshot, framework::add,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Keeps pods off nodes without room for them, and prefers nodes by how full they are.
 #[derive(Debug)]
 pub struct NodeResourcesFit {
-    strategy: Strategy,
+    strategy: ScoringStrategy,
     weights: Vec<(Arc<str>, i64)>,
     ignored: BTreeSet<Arc<str>>,
 }
@@ -16,7 +16,7 @@ pub struct NodeResourcesFit {
 /// Which nodes [`NodeResourcesFit`] prefers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Strategy {
+pub enum ScoringStrategy {
     /// The emptiest: pods spread.
     LeastAllocated,
     /// The fullest: whole nodes stay free.
@@ -45,16 +45,19 @@ const STORAGE: &str = "Insufficient ephemeral-storage";
 const PODS: &str = "Too many pods";
 
 impl Default for NodeResourcesFit {
-    /// [`Strategy::LeastAllocated`] over cpu and memory alike.
+    /// [`ScoringStrategy::LeastAllocated`] over cpu and memory alike.
     fn default() -> Self {
         let weights = [("cpu".into(), 1), ("memory".into(), 1)];
-        Self::new(Strategy::LeastAllocated, weights)
+        Self::new(ScoringStrategy::LeastAllocated, weights)
     }
 }
 
 impl NodeResourcesFit {
     /// Scores by the given resources, each as often as its weight says. Names are those of Kubernetes: `cpu`, `memory`, `ephemeral-storage`, others.
-    pub fn new(strategy: Strategy, weights: impl IntoIterator<Item = (Arc<str>, i64)>) -> Self {
+    pub fn new(
+        strategy: ScoringStrategy,
+        weights: impl IntoIterator<Item = (Arc<str>, i64)>,
+    ) -> Self {
         Self {
             strategy,
             weights: weights.into_iter().collect(),
@@ -77,7 +80,7 @@ impl NodeResourcesFit {
 
 /// Takes nodes without `wanted` left out of `left`, and tells which had too little even when empty.
 fn check(
-    has: &Amounts,
+    has: &ResourceColumns,
     wanted: i64,
     nodes: &NodeSet,
     text: &Reason,
@@ -100,7 +103,7 @@ fn check(
     short.subtract(&hopeless);
     why.refuse(NAME, text, &short);
     let never = Reason {
-        cure: Cure::None,
+        cure: Resolution::None,
         ..text.clone()
     };
     why.refuse(NAME, &never, &hopeless);
@@ -135,7 +138,7 @@ impl FilterPlugin for NodeResourcesFit {
             ),
         ] {
             if wanted > 0 {
-                let reason = Reason::fixed(text, Cure::Preemption);
+                let reason = Reason::fixed(text, Resolution::Preemption);
                 check(has, wanted, &all, &reason, nodes, why);
             }
         }
@@ -148,9 +151,16 @@ impl FilterPlugin for NodeResourcesFit {
                 cure,
             };
             match cluster.other(name) {
-                Some(has) => check(has, *wanted, &all, &reason(Cure::Preemption), nodes, why),
+                Some(has) => check(
+                    has,
+                    *wanted,
+                    &all,
+                    &reason(Resolution::Preemption),
+                    nodes,
+                    why,
+                ),
                 None => {
-                    why.refuse(NAME, &reason(Cure::None), &all);
+                    why.refuse(NAME, &reason(Resolution::None), &all);
                     nodes.clear();
                 }
             }
@@ -165,7 +175,7 @@ impl FilterPlugin for NodeResourcesFit {
         gone: &[Arc<PodInfo>],
     ) -> Option<bool> {
         let i = node.index();
-        let room = |has: &Amounts, wanted: i64, freed: fn(&PodInfo) -> i64| {
+        let room = |has: &ResourceColumns, wanted: i64, freed: fn(&PodInfo) -> i64| {
             let freed: i64 = gone.iter().map(|p| freed(p)).sum();
             wanted <= 0 || wanted <= has.allocatable[i] - has.requested[i] + freed
         };
@@ -174,7 +184,7 @@ impl FilterPlugin for NodeResourcesFit {
         let others = asked.others.iter().all(|(name, wanted)| {
             let freed = |p: &Arc<PodInfo>| p.requests.others.get(name).copied();
             let freed: i64 = gone.iter().filter_map(freed).sum();
-            let left = |has: &Amounts| has.allocatable[i] - has.requested[i] + freed;
+            let left = |has: &ResourceColumns| has.allocatable[i] - has.requested[i] + freed;
             *wanted <= 0
                 || self.ignores(name)
                 || cluster.other(name).is_some_and(|has| *wanted <= left(has))
@@ -199,8 +209,9 @@ impl FilterPlugin for NodeResourcesFit {
                 "pods" => Some(cluster.pod_counts()),
                 other => cluster.other(other),
             };
-            let of =
-                |column: fn(&Amounts) -> &Vec<i64>| amounts.map_or(0, |a| column(a)[node.index()]);
+            let of = |column: fn(&ResourceColumns) -> &Vec<i64>| {
+                amounts.map_or(0, |a| column(a)[node.index()])
+            };
             let capacity = of(|a| &a.allocatable);
             let free = (capacity - of(|a| &a.requested)).max(0);
             (asked > free && !self.ignores(resource)).then(|| Remedy::Room {
@@ -273,7 +284,7 @@ impl ScorePlugin for NodeResourcesFit {
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
         let shares = shares(pod, cluster, &self.weights, true);
-        if self.strategy != Strategy::LeastAllocated {
+        if self.strategy != ScoringStrategy::LeastAllocated {
             return self.score_each(&shares, nodes, out);
         }
         let mut gather = Gather::new();
@@ -323,9 +334,9 @@ impl NodeResourcesFit {
                 }
                 let used = (s.requested[node.index()] + s.wanted).min(has);
                 let share = match &self.strategy {
-                    Strategy::LeastAllocated => percent(has - used, has),
-                    Strategy::MostAllocated => percent(used, has),
-                    Strategy::RequestedToCapacityRatio(line) => {
+                    ScoringStrategy::LeastAllocated => percent(has - used, has),
+                    ScoringStrategy::MostAllocated => percent(used, has),
+                    ScoringStrategy::RequestedToCapacityRatio(line) => {
                         match height(line, percent(used, has)) {
                             worth if worth > 0 => worth,
                             _ => continue, // worth nothing, it does not count at all
@@ -337,7 +348,7 @@ impl NodeResourcesFit {
             }
             *out = match (&self.strategy, weights) {
                 (_, 0) => 0,
-                (Strategy::RequestedToCapacityRatio(_), _) => {
+                (ScoringStrategy::RequestedToCapacityRatio(_), _) => {
                     (points as f64 / weights as f64).round() as i64
                 }
                 _ => points / weights,

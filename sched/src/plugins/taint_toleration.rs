@@ -1,7 +1,7 @@
 use super::normalize::down_from_100;
 use crate::{
-    Cure, Effect, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection,
-    Remedy, Scope, ScorePlugin, Snapshot, Taint,
+    Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection, Remedy, Resolution,
+    Scope, ScorePlugin, Snapshot, Taint, TaintEffect,
 };
 
 /// Keeps pods off nodes whose taints they do not tolerate, and prefers nodes with fewer taints of the kind that only asks them to keep away.
@@ -11,14 +11,14 @@ pub struct TaintToleration {
     judged: Vec<i64>,
 }
 
-const REASON: Reason = Reason::fixed("node(s) had untolerated taint(s)", Cure::None);
+const REASON: Reason = Reason::fixed("node(s) had untolerated taint(s)", Resolution::None);
 
 fn forbids(pod: &PodInfo, taint: &Taint) -> bool {
-    taint.effect != Effect::PreferNoSchedule && !pod.tolerates(taint)
+    taint.effect != TaintEffect::PreferNoSchedule && !pod.tolerates(taint)
 }
 
 fn discourages(pod: &PodInfo, taint: &Taint) -> bool {
-    taint.effect == Effect::PreferNoSchedule && !pod.tolerates(taint)
+    taint.effect == TaintEffect::PreferNoSchedule && !pod.tolerates(taint)
 }
 
 impl TaintToleration {

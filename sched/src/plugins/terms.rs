@@ -1,11 +1,11 @@
 //! What pods that are there say of others, found by the pods that they mean.
 
 use super::{domains::Topology, presence::Presence};
-use crate::{LabelMap, NodeId, NodeSet, PodInfo, PodTerm, Snapshot};
+use crate::{AffinityTerm, LabelMap, NodeId, NodeSet, PodInfo, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Whether `term` means `pod`.
-pub(super) fn means(term: &PodTerm, pod: &PodInfo, cluster: &Snapshot) -> bool {
+pub(super) fn means(term: &AffinityTerm, pod: &PodInfo, cluster: &Snapshot) -> bool {
     let by_labels = || {
         let wanted = term.namespace_labels.as_ref();
         wanted.is_some_and(|selector| {
@@ -20,7 +20,7 @@ pub(super) fn means(term: &PodTerm, pod: &PodInfo, cluster: &Snapshot) -> bool {
 type Label = (Arc<str>, Arc<str>);
 
 /// A label that every pod has which `term` means, if it asks for one.
-fn handle(term: &PodTerm) -> Option<Label> {
+fn handle(term: &AffinityTerm) -> Option<Label> {
     let (key, value) = term.pods.required_labels().next()?;
     Some((key.clone(), value.clone()))
 }
@@ -31,7 +31,7 @@ pub(super) struct Terms<W>(BTreeMap<Option<Label>, Vec<Entry<W>>>);
 
 #[derive(Debug)]
 struct Entry<W> {
-    term: PodTerm,
+    term: AffinityTerm,
     with: W,
     there: Presence,
 }
@@ -44,7 +44,7 @@ impl<W> Default for Terms<W> {
 
 impl<W: PartialEq + Copy> Terms<W> {
     /// So many pods more with that term are on a node, or fewer.
-    pub(super) fn add(&mut self, term: &PodTerm, with: W, node: NodeId, pods: i64) {
+    pub(super) fn add(&mut self, term: &AffinityTerm, with: W, node: NodeId, pods: i64) {
         let handle = handle(term);
         let all = self.0.entry(handle.clone()).or_default();
         let same = |e: &Entry<W>| e.with == with && e.term == *term;

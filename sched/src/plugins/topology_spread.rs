@@ -5,15 +5,15 @@ use super::{
     shares::{float, floor},
 };
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, PodSelector, Prepared, Reason,
-    Rejection, ScorePlugin, Snapshot, Spread,
+    Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, PodSelector, PreFilterResult, Reason,
+    Rejection, Resolution, ScorePlugin, Snapshot, SpreadConstraint,
 };
 use std::sync::Arc;
 
 /// Spreads pods over nodes, zones and whatever else labels of nodes tell apart, as they ask, or by default those that do the same work.
 #[derive(Debug)]
 pub struct PodTopologySpread {
-    defaults: Vec<Spread>,
+    defaults: Vec<SpreadConstraint>,
     /// Those defaults are for clusters of any kind: a node without a zone is a place all the same.
     lenient: bool,
     groups: Groups,
@@ -36,18 +36,18 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 const UNEVEN: Reason = Reason::fixed(
     "node(s) didn't match pod topology spread constraints",
-    Cure::Preemption,
+    Resolution::Preemption,
 );
 const NO_LABEL: Reason = Reason::fixed(
     "node(s) didn't match pod topology spread constraints (missing required label)",
-    Cure::None,
+    Resolution::None,
 );
 
 impl Default for PodTopologySpread {
     /// Pods that do the same work and ask for nothing are spread over nodes, and more so over zones, where that is to be had.
     fn default() -> Self {
         let wish = |skew, label: &str| {
-            Spread::new(skew, label, PodSelector::default()).with_required(false)
+            SpreadConstraint::new(skew, label, PodSelector::default()).with_required(false)
         };
         Self {
             lenient: true,
@@ -57,8 +57,8 @@ impl Default for PodTopologySpread {
 }
 
 impl PodTopologySpread {
-    /// Spreads pods that do the same work and ask for nothing by `defaults`, of which [`Spread::pods`] is not looked at.
-    pub fn new(defaults: impl IntoIterator<Item = Spread>) -> Self {
+    /// Spreads pods that do the same work and ask for nothing by `defaults`, of which [`SpreadConstraint::pods`] is not looked at.
+    pub fn new(defaults: impl IntoIterator<Item = SpreadConstraint>) -> Self {
         Self {
             defaults: defaults.into_iter().collect(),
             lenient: false,
@@ -72,10 +72,10 @@ impl PodTopologySpread {
 
 /// The constraints that hold for a pod, its own or else `defaults`, each with the pods that it counts.
 fn constraints<'a>(
-    defaults: &'a [Spread],
+    defaults: &'a [SpreadConstraint],
     pod: &'a PodInfo,
     required: bool,
-) -> impl Iterator<Item = (&'a Spread, &'a PodSelector)> + Clone {
+) -> impl Iterator<Item = (&'a SpreadConstraint, &'a PodSelector)> + Clone {
     let by_default = pod.spread.is_empty() && !pod.peers.is_empty();
     let all = if by_default { defaults } else { &pod.spread };
     let asked = all.iter().filter(move |s| s.required == required);
@@ -88,7 +88,7 @@ fn rounded(sum: f64) -> i64 {
     whole + i64::from(sum - float(whole) >= 0.5)
 }
 
-fn labels<'a>(of: impl Iterator<Item = (&'a Spread, &'a PodSelector)>) -> Vec<Arc<str>> {
+fn labels<'a>(of: impl Iterator<Item = (&'a SpreadConstraint, &'a PodSelector)>) -> Vec<Arc<str>> {
     of.map(|(s, _)| s.topology.clone()).collect()
 }
 
@@ -97,12 +97,12 @@ impl FilterPlugin for PodTopologySpread {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.must.clear();
         let asked = constraints(&self.defaults, pod, true);
         let known_by = labels(asked.clone());
         if known_by.is_empty() {
-            return Prepared::Skip;
+            return PreFilterResult::Skip;
         }
         self.groups.sync(cluster);
         for (spread, pods) in asked {
@@ -114,7 +114,7 @@ impl FilterPlugin for PodTopologySpread {
                 domains: places.domains.clone(),
             });
         }
-        Prepared::Filter
+        PreFilterResult::Filter
     }
 
     fn filter(&mut self, _: &PodInfo, _: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
@@ -141,7 +141,9 @@ impl FilterPlugin for PodTopologySpread {
             Event::PodResized { old, new } => counted(old) != counted(new),
             Event::NodeAdded(node) | Event::NodeRemoved(node) => known(node),
             Event::NodeChanged { old, new } => {
-                let place = |s: &Spread| old.labels.get(&s.topology) != new.labels.get(&s.topology);
+                let place = |s: &SpreadConstraint| {
+                    old.labels.get(&s.topology) != new.labels.get(&s.topology)
+                };
                 known(old) != known(new)
                     || known(new) && (asked().any(|(s, _)| place(s)) || old.taints != new.taints)
             }

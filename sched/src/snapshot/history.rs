@@ -107,36 +107,36 @@ impl History {
 
 /// Which state of which cluster. Equal stamps mean that nothing at all differs, so a plugin may key its caches by it.
 #[derive(Clone)]
-pub struct Stamp {
+pub struct SnapshotVersion {
     pub(super) history: Arc<History>,
     pub(super) state: u64,
 }
 
-impl PartialEq for Stamp {
+impl PartialEq for SnapshotVersion {
     fn eq(&self, other: &Self) -> bool {
-        self.is_kin(other) && self.state == other.state
+        self.has_same_origin(other) && self.state == other.state
     }
 }
 
-impl Eq for Stamp {}
+impl Eq for SnapshotVersion {}
 
-impl Stamp {
+impl SnapshotVersion {
     /// Whether both are of clusters that began as one: then their [versions](Snapshot::pods_versions) can be compared.
-    pub fn is_kin(&self, other: &Self) -> bool {
+    pub fn has_same_origin(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.history, &other.history)
     }
 }
 
-impl fmt::Debug for Stamp {
+impl fmt::Debug for SnapshotVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Stamp({})", self.state)
+        write!(f, "SnapshotVersion({})", self.state)
     }
 }
 
 impl Snapshot {
     /// Which state this is.
-    pub fn stamp(&self) -> Stamp {
-        Stamp {
+    pub fn version(&self) -> SnapshotVersion {
+        SnapshotVersion {
             history: self.history.clone(),
             state: self.number,
         }
@@ -146,7 +146,7 @@ impl Snapshot {
     /// taken back first. `false` when nobody knows any more, and everything must be looked at.
     ///
     /// This is how a plugin keeps what it has worked out up to date for the price of what changed.
-    pub fn changes_since(&self, stamp: &Stamp, changes: &mut Vec<Change>) -> bool {
+    pub fn changes_since(&self, stamp: &SnapshotVersion, changes: &mut Vec<Change>) -> bool {
         changes.clear();
         Arc::ptr_eq(&self.history, &stamp.history)
             && self.history.way(stamp.state, self.number, changes)
@@ -155,7 +155,7 @@ impl Snapshot {
     /// Makes this cluster what `other` is, from which it was forked. Costs what differs.
     pub fn follow(&mut self, other: &Self) {
         let mut way = vec![];
-        let known = other.changes_since(&self.stamp(), &mut way);
+        let known = other.changes_since(&self.version(), &mut way);
         let pods = |c: &Change| {
             matches!(
                 c,
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
     use crate::NodeInfo;
 
-    fn said(cluster: &Snapshot, since: &Stamp) -> Vec<String> {
+    fn said(cluster: &Snapshot, since: &SnapshotVersion) -> Vec<String> {
         let mut changes = vec![];
         assert!(cluster.changes_since(since, &mut changes));
         let say = |c: &Change| match c {
@@ -205,14 +205,14 @@ mod tests {
         let pod = |name: &str| Arc::new(PodInfo::new(name));
         main.place(&pod("a"), node);
         let mut fork = main.fork();
-        assert_eq!(main.stamp(), fork.stamp());
+        assert_eq!(main.version(), fork.version());
         fork.place(&pod("b"), node);
         main.place(&pod("c"), node);
         fork.remove_pod(&pod("a").uid, node);
-        assert_eq!(said(&main, &fork.stamp()), ["+a", "-b", "+c"]);
-        assert_eq!(said(&fork, &main.stamp()), ["-c", "+b", "-a"]);
+        assert_eq!(said(&main, &fork.version()), ["+a", "-b", "+c"]);
+        assert_eq!(said(&fork, &main.version()), ["-c", "+b", "-a"]);
         fork.follow(&main);
-        assert_eq!(main.stamp(), fork.stamp());
+        assert_eq!(main.version(), fork.version());
         let mut names: Vec<_> = fork.pods(node).iter().map(|p| p.name.clone()).collect();
         names.sort();
         assert_eq!(names, ["a".into(), "c".into()]);
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn what_is_too_long_ago_is_not_known() {
         let mut cluster = Snapshot::default();
-        let begin = cluster.stamp();
+        let begin = cluster.version();
         for i in 0..MOST {
             cluster.set_node(NodeInfo::new(format!("n{i}")));
         }

@@ -2,7 +2,7 @@
 
 use crate::{
     NodeInfo,
-    devices::{DeviceSelector, DeviceSlice, Reach},
+    devices::{DeviceSelector, DeviceSlice, NodeSelection},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -100,7 +100,7 @@ impl DevicePool {
     /// Its keys in [`Inventory::by_node`].
     fn nodes(&self) -> impl Iterator<Item = Option<Arc<str>>> {
         self.current.iter().map(|s| match &s.slice.reach {
-            Reach::Node(name) => Some(name.clone()),
+            NodeSelection::Node(name) => Some(name.clone()),
             _ => None,
         })
     }
@@ -114,9 +114,9 @@ impl Inventory {
             let pools = self.by_node.get(&own.then(|| node.name.clone()));
             for (_, pool) in pools.into_iter().flatten() {
                 let here = pool.current.iter().filter(|s| match &s.slice.reach {
-                    Reach::Node(name) => own && *name == node.name,
-                    Reach::Nodes(term) => !own && term.matches(node),
-                    Reach::All => !own,
+                    NodeSelection::Node(name) => own && *name == node.name,
+                    NodeSelection::Nodes(term) => !own && term.matches(node),
+                    NodeSelection::All => !own,
                 });
                 reached.extend(here.map(|s| (&**s, pool.state)));
             }

@@ -3,9 +3,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Which nodes have which label, so that a selector costs what it selects and not a look at every node.
 #[derive(Clone, Debug, Default)]
-pub struct Labels(BTreeMap<Arc<str>, BTreeMap<Arc<str>, Vec<NodeId>>>);
+pub struct NodeLabelIndex(BTreeMap<Arc<str>, BTreeMap<Arc<str>, Vec<NodeId>>>);
 
-impl Labels {
+impl NodeLabelIndex {
     pub(super) fn add(&mut self, id: NodeId, node: &NodeInfo) {
         for (key, value) in node.labels.iter() {
             let values = self.0.entry(key.clone()).or_default();

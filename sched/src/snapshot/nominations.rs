@@ -60,12 +60,16 @@ impl Snapshot {
     }
 
     /// The nominees of a node to which `pod` must yield: those that are no less important.
-    pub fn rivals(&self, pod: &PodInfo, node: NodeId) -> impl Iterator<Item = &Arc<PodInfo>> {
+    pub fn competing_nominees(
+        &self,
+        pod: &PodInfo,
+        node: NodeId,
+    ) -> impl Iterator<Item = &Arc<PodInfo>> {
         self.nominees(node)
             .filter(|rival| rival.priority >= pod.priority && rival.uid != pod.uid)
     }
 
-    /// Those of `nodes` on which `pod` has [`rivals`](Self::rivals).
+    /// Those of `nodes` on which `pod` has [`competing_nominees`](Self::competing_nominees).
     pub fn contested(&self, pod: &PodInfo, nodes: &NodeSet) -> NodeSet {
         if self.state.nominated.by_node.is_empty() {
             return NodeSet::default();
@@ -74,7 +78,7 @@ impl Snapshot {
         nominated.intersect(nodes);
         nominated
             .iter()
-            .filter(|node| self.rivals(pod, *node).next().is_some())
+            .filter(|node| self.competing_nominees(pod, *node).next().is_some())
             .collect()
     }
 }

@@ -1,6 +1,7 @@
 use super::{Change, Snapshot};
 use crate::{
-    Attachment, Claim, ClaimRef, NodeId, PodInfo, PodUid, PodVolume, Pool, StorageClass, Volume,
+    Attachment, Claim, ClaimRef, NodeId, PodInfo, PodUid, PodVolume, StorageCapacity, StorageClass,
+    Volume,
 };
 use luthier_env::HashMap;
 use std::{
@@ -21,7 +22,7 @@ pub struct Storage {
     /// Volumes that name their claim.
     given: BTreeMap<Key, BTreeSet<Arc<str>>>,
     classes: BTreeMap<Arc<str>, Arc<StorageClass>>,
-    pools: BTreeMap<Arc<str>, Arc<Pool>>,
+    pools: BTreeMap<Arc<str>, Arc<StorageCapacity>>,
     /// Makers of volumes that say how much room there is.
     measured: BTreeSet<Arc<str>>,
     /// By node, then by the attachment's own name.
@@ -29,8 +30,8 @@ pub struct Storage {
     /// Where pods are that use a claim; a node is there once for each pod.
     users: HashMap<Key, Vec<NodeId>>,
     /// What was decided and is not true in the world yet, and for how many pods.
-    decided: BTreeMap<Key, (Provision, usize)>,
-    decided_for: BTreeMap<PodUid, Vec<Provision>>,
+    decided: BTreeMap<Key, (ClaimBinding, usize)>,
+    decided_for: BTreeMap<PodUid, Vec<ClaimBinding>>,
     /// Volumes that were decided to go to a claim.
     taken: BTreeSet<Arc<str>>,
 }
@@ -38,7 +39,7 @@ pub struct Storage {
 /// How a claim is to be met for a pod that has been placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Provision {
+pub enum ClaimBinding {
     /// With a volume that is there.
     Bind {
         /// Whose.
@@ -55,7 +56,7 @@ pub enum Provision {
     },
 }
 
-impl Provision {
+impl ClaimBinding {
     fn key(&self) -> Key {
         let (Self::Bind { claim, .. } | Self::Make { claim, .. }) = self;
         (claim.namespace.clone(), claim.name.clone())
@@ -79,7 +80,10 @@ impl Storage {
     }
 
     /// Where new volumes of a class have room. `None`: their maker does not say, so there is room everywhere.
-    pub fn pools(&self, class: &StorageClass) -> Option<impl Iterator<Item = &Arc<Pool>>> {
+    pub fn capacities(
+        &self,
+        class: &StorageClass,
+    ) -> Option<impl Iterator<Item = &Arc<StorageCapacity>>> {
         let maker = class.maker.as_ref();
         let of_class = self.pools.values().filter(|p| p.class == class.name);
         maker
@@ -94,20 +98,25 @@ impl Storage {
     }
 
     /// How the claims of a pod that was placed are to be met.
-    pub fn provisions(&self, pod: &PodUid) -> impl Iterator<Item = &Provision> {
+    pub fn provisions(&self, pod: &PodUid) -> impl Iterator<Item = &ClaimBinding> {
         self.decided_for.get(pod).into_iter().flatten()
     }
 
     /// The volumes that a claim has, or will have: their nodes are its nodes.
-    pub fn given_to<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Arc<Volume>> {
+    pub fn prebound_volumes<'a>(
+        &'a self,
+        claim: &'a Claim,
+    ) -> impl Iterator<Item = &'a Arc<Volume>> {
         let key = (claim.namespace.clone(), claim.name.clone());
         let decided = match self.decided.get(&key) {
-            Some((Provision::Bind { claim: of, volume }, _)) if of.means(claim) => Some(volume),
+            Some((ClaimBinding::Bind { claim: of, volume }, _)) if of.refers_to(claim) => {
+                Some(volume)
+            }
             _ => None,
         };
         let given = self.given.get(&key).into_iter().flatten();
         let volumes = given.chain(decided).filter_map(|v| self.volumes.get(v));
-        volumes.filter(|v| v.claim.as_ref().is_none_or(|of| of.means(claim)))
+        volumes.filter(|v| v.claim.as_ref().is_none_or(|of| of.refers_to(claim)))
     }
 
     /// The volumes of a class that nobody has, smallest first.
@@ -118,10 +127,10 @@ impl Storage {
     }
 
     /// The node for which a volume is being made for a claim.
-    pub fn made_for<'a>(&'a self, claim: &'a Claim) -> Option<&'a Arc<str>> {
+    pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a Arc<str>> {
         let key = (claim.namespace.clone(), claim.name.clone());
         let decided = match self.decided.get(&key) {
-            Some((Provision::Make { claim: of, node }, _)) if of.means(claim) => Some(node),
+            Some((ClaimBinding::Make { claim: of, node }, _)) if of.refers_to(claim) => Some(node),
             _ => None,
         };
         claim.node.as_ref().or(decided)
@@ -173,7 +182,7 @@ impl Storage {
     }
 
     fn forget(&mut self, claim: &Key) {
-        if let Some((Provision::Bind { volume, .. }, _)) = self.decided.remove(claim) {
+        if let Some((ClaimBinding::Bind { volume, .. }, _)) = self.decided.remove(claim) {
             self.taken.remove(&volume);
         }
     }
@@ -273,7 +282,11 @@ impl Snapshot {
     }
 
     /// Says where there is room for new volumes, under a name of the caller's, or that it is gone.
-    pub fn set_pool(&mut self, name: impl Into<Arc<str>>, pool: Option<Pool>) {
+    pub fn set_storage_capacity(
+        &mut self,
+        name: impl Into<Arc<str>>,
+        pool: Option<StorageCapacity>,
+    ) {
         let all = &mut self.storage_mut().pools;
         match pool {
             Some(pool) => all.insert(name.into(), Arc::new(pool)),
@@ -281,8 +294,8 @@ impl Snapshot {
         };
     }
 
-    /// Says whether a maker of volumes tells, by [`Pool`]s, how much room it has.
-    pub fn set_measured(&mut self, maker: impl Into<Arc<str>>, measured: bool) {
+    /// Says whether a maker of volumes tells, by [`StorageCapacity`]s, how much room it has.
+    pub fn set_capacity_tracking(&mut self, maker: impl Into<Arc<str>>, measured: bool) {
         let all = &mut self.storage_mut().measured;
         match measured {
             true => all.insert(maker.into()),
@@ -319,7 +332,7 @@ impl Snapshot {
     }
 
     /// Remembers how the claims of a pod are to be met, until they are or [`unprovision`](Self::unprovision) takes it back.
-    pub fn provision(&mut self, pod: &PodUid, provisions: Vec<Provision>) {
+    pub fn provision(&mut self, pod: &PodUid, provisions: Vec<ClaimBinding>) {
         if provisions.is_empty() {
             return;
         }
@@ -331,7 +344,7 @@ impl Snapshot {
                 Some((known, pods)) if known == provision => *pods += 1,
                 _ => {
                     storage.forget(&key);
-                    if let Provision::Bind { volume, .. } = provision {
+                    if let ClaimBinding::Bind { volume, .. } = provision {
                         storage.taken.insert(volume.clone());
                     }
                     storage.decided.insert(key, (provision.clone(), 1));

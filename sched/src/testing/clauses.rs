@@ -1,15 +1,15 @@
-use super::{Clause, Fixture, Level};
+use super::{Fixture, Level, TestCase};
 use crate::{Decision, Event, NodeInfo, PodInfo, Resources, Snapshot, Verdict};
 use std::sync::Arc;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Clause] {
+pub fn test_cases() -> &'static [TestCase] {
     const fn clause(
         name: &'static str,
         level: Level,
         check: fn(Fixture<'_>) -> Result<(), String>,
-    ) -> Clause {
-        Clause { name, level, check }
+    ) -> TestCase {
+        TestCase { name, level, check }
     }
     const {
         &[

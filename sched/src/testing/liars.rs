@@ -105,8 +105,8 @@ fn each_clause_of_the_contract_catches_its_liar() {
         Lie::ExplainsNothing,
         Lie::SplitsGroups,
     ];
-    assert_eq!(lies.len(), clauses().len());
-    for (clause, lie) in clauses().iter().zip(lies) {
+    assert_eq!(lies.len(), test_cases().len());
+    for (clause, lie) in test_cases().iter().zip(lies) {
         let make = || -> Box<dyn Scheduler> {
             Box::new(Liar {
                 lie,

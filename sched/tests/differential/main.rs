@@ -7,7 +7,9 @@
 mod world;
 
 use luthier_env::Rng;
-use luthier_sched::{Decision, Framework, PodInfo, Room, Scheduler, Snapshot, TieBreak, plugins};
+use luthier_sched::{
+    Decision, Framework, PodInfo, PreemptionCandidate, Scheduler, Snapshot, TieBreak, plugins,
+};
 use std::sync::Arc;
 use world::World;
 
@@ -30,15 +32,15 @@ fn decide(scheduler: &mut Framework, pod: &Arc<PodInfo>, cluster: &Snapshot) -> 
         Decision::Wait(why) | Decision::Preempt { why, .. } => {
             let mut blamed: Vec<_> = why.plugins().collect();
             blamed.sort_unstable();
-            let mut curable: Vec<_> = why.curable().iter().map(name).collect();
+            let mut curable: Vec<_> = why.resolvable_nodes().iter().map(name).collect();
             curable.sort();
-            let rooms = scheduler.rooms(pod, cluster, why);
+            let rooms = scheduler.preemption_candidates(pod, cluster, why);
             if let Decision::Preempt { node, victims, .. } = &decision {
-                let ours = |room: &&Room| {
+                let ours = |room: &&PreemptionCandidate| {
                     let mut ended = room.victims.iter().map(|v| &v.uid);
                     room.node == *node && ended.by_ref().eq(victims)
                 };
-                let best = Framework::best_rooms(&rooms).any(|room| ours(&room));
+                let best = Framework::best_candidates(&rooms).any(|room| ours(&room));
                 assert!(best, "{decision:?} is not among the best of {rooms:?}");
             }
             let mut rooms: Vec<_> = rooms
@@ -103,7 +105,7 @@ fn live(seed: u64) {
             "seed {seed}, step {step}: not the same cluster"
         );
         let (decision, ours) = decide(&mut remembers, &pod, &world.cluster);
-        let mut plain = scheduler().without_memory();
+        let mut plain = scheduler().without_caches();
         let (_, theirs) = decide(&mut plain, &pod, &anew);
         if ours != theirs {
             let ours = (ours, explain(&mut remembers, &pod, &world.cluster));

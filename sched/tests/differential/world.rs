@@ -2,10 +2,10 @@
 
 use luthier_env::{Rng, Wall};
 use luthier_sched::{
-    Access, Budget, Claim, Decision, Effect, Framework, HostPort, LabelMap, NodeId, NodeInfo,
-    NodeSelector, NodeTerm, Operator, PodInfo, PodSelector, PodTerm, PodUid, PodVolume,
-    PreferredNode, PreferredPods, Protocol, Provision, Requirement, Resources, Scheduler, Snapshot,
-    Spread, StorageClass, Taint, Toleration, Volume,
+    AccessMode, AffinityTerm, Claim, ClaimBinding, Decision, DisruptionBudget, Framework, HostPort,
+    LabelMap, NodeId, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo, PodSelector, PodUid,
+    PodVolume, PreferredNodeTerm, Protocol, Requirement, Resources, Scheduler, Snapshot,
+    SpreadConstraint, StorageClass, Taint, TaintEffect, Toleration, Volume, WeightedAffinityTerm,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,10 +18,10 @@ pub(crate) struct World {
     pub(crate) cluster: Snapshot,
     nodes: BTreeMap<String, NodeInfo>,
     pods: BTreeMap<PodUid, (Arc<PodInfo>, String)>,
-    provisions: BTreeMap<PodUid, Vec<Provision>>,
+    provisions: BTreeMap<PodUid, Vec<ClaimBinding>>,
     waiting: BTreeMap<PodUid, (Arc<PodInfo>, String)>,
     namespaces: BTreeMap<&'static str, LabelMap>,
-    budgets: BTreeMap<&'static str, Budget>,
+    budgets: BTreeMap<&'static str, DisruptionBudget>,
     /// Pods come in a few kinds, as those of workloads do.
     kinds: Vec<PodInfo>,
     made: u64,
@@ -46,9 +46,9 @@ fn label(chance: &mut Rng) -> PodSelector {
     }
 }
 
-fn term(chance: &mut Rng) -> PodTerm {
+fn term(chance: &mut Rng) -> AffinityTerm {
     let topology = *one(&[HOSTNAME, ZONE, "rack"], chance);
-    let mut term = PodTerm::new(topology, *one(&["x", "y"], chance), label(chance));
+    let mut term = AffinityTerm::new(topology, *one(&["x", "y"], chance), label(chance));
     if once_in(4, chance) {
         term.namespace_labels = Some(PodSelector::label("team", *one(&["red", "blue"], chance)));
     }
@@ -70,7 +70,10 @@ fn node(name: &str, chance: &mut Rng) -> NodeInfo {
         node = node.with_label("rack", *one(&["1", "2"], chance));
     }
     if once_in(4, chance) {
-        let effect = *one(&[Effect::NoSchedule, Effect::PreferNoSchedule], chance);
+        let effect = *one(
+            &[TaintEffect::NoSchedule, TaintEffect::PreferNoSchedule],
+            chance,
+        );
         node = node.with_taint(Taint::new("dedicated", "x", effect));
     }
     if once_in(3, chance) {
@@ -107,7 +110,7 @@ fn kind(chance: &mut Rng) -> PodInfo {
         }
         3 => {
             let rack = Requirement::new("rack", Operator::In, ["1"]);
-            pod = pod.with_preferred(PreferredNode::new(7, NodeTerm::labels([rack])));
+            pod = pod.with_preferred(PreferredNodeTerm::new(7, NodeTerm::labels([rack])));
         }
         4 => pod = pod.with_toleration(Toleration::exists("")),
         5 => pod = pod.with_port(HostPort::new(Protocol::Tcp, 80)),
@@ -121,19 +124,24 @@ fn kind(chance: &mut Rng) -> PodInfo {
         _ => {}
     }
     match chance.below(8) {
-        0 => pod = pod.with_near(term(chance)),
-        1 | 2 => pod = pod.with_apart(term(chance)),
-        3 => pod = pod.with_company(PreferredPods::new(chance.below(9) as i64 - 4, term(chance))),
+        0 => pod = pod.with_affinity(term(chance)),
+        1 | 2 => pod = pod.with_anti_affinity(term(chance)),
+        3 => {
+            pod = pod.with_preferred_affinity(WeightedAffinityTerm::new(
+                chance.below(9) as i64 - 4,
+                term(chance),
+            ));
+        }
         _ => {}
     }
     if once_in(3, chance) {
-        let spread = Spread::new(
+        let spread = SpreadConstraint::new(
             1 + chance.below(2) as i64,
             *one(&[HOSTNAME, ZONE], chance),
             label(chance),
         );
-        let spread = spread.with_heed(once_in(2, chance), once_in(2, chance));
-        let spread = spread.with_min_places(chance.below(4) as usize);
+        let spread = spread.with_node_inclusion(once_in(2, chance), once_in(2, chance));
+        let spread = spread.with_min_domains(chance.below(4) as usize);
         pod = pod.with_spread(spread.with_required(once_in(2, chance)));
     } else if once_in(2, chance) {
         pod = pod.with_peers(label(chance));
@@ -148,15 +156,15 @@ fn store(cluster: &mut Snapshot) {
     cluster.set_storage_class("local", Some(StorageClass::new("local", None)));
     for (i, zone) in ["a", "b"].iter().enumerate() {
         let volume = Volume::new(format!("v{i}"), 10).with_class("local");
-        let volume = volume.with_access(Access::OneNode);
+        let volume = volume.with_access(AccessMode::OneNode);
         let volume = volume.with_nodes(NodeSelector::label(ZONE, *zone));
         cluster.set_volume(format!("v{i}"), Some(volume));
     }
     for namespace in ["x", "y"] {
         for (name, class, access) in [
-            ("c0", "made", Access::OneNode),
-            ("c1", "local", Access::OneNode),
-            ("c2", "made", Access::OnePod),
+            ("c0", "made", AccessMode::OneNode),
+            ("c1", "local", AccessMode::OneNode),
+            ("c2", "made", AccessMode::OnePod),
         ] {
             let claim = Claim::new(namespace, name).with_class(class).with_size(5);
             let claim = claim.with_access(access);
@@ -288,7 +296,7 @@ impl World {
                 // It is asked to end, which others see at once
                 if let Some(uid) = any(&self.pods, chance) {
                     let (old, node) = self.pods[&uid].clone();
-                    let ending = Arc::new((*old).clone().with_ending(true));
+                    let ending = Arc::new((*old).clone().with_terminating(true));
                     let id = self.cluster.slot(&node);
                     self.cluster.remove_pod(&uid, id);
                     let id = self.cluster.slot(&node);
@@ -312,7 +320,7 @@ impl World {
             }
             10 => {
                 let name = *one(&["one", "two"], chance);
-                let budget = Budget::new("x", label(chance), chance.below(2) as i64);
+                let budget = DisruptionBudget::new("x", label(chance), chance.below(2) as i64);
                 self.cluster.set_budget(name, Some(budget.clone()));
                 self.budgets.insert(name, budget);
             }
@@ -358,7 +366,7 @@ pub(crate) fn said(cluster: &Snapshot) -> BTreeMap<String, String> {
         let more = (
             sets[set_of[i] as usize],
             cluster.unschedulable().contains(node),
-            cluster.choosy().contains(node),
+            cluster.nodes_with_pod_affinity().contains(node),
             cluster.info(node),
         );
         let text = format!(

@@ -3,7 +3,9 @@
 use super::search::{Alternative, Candidate, MOST_DEVICES, Need, OutOfSteps, Pick, search};
 use crate::{
     NodeId, NodeSelector, NodeTerm, Operator, Requirement, Snapshot,
-    devices::{AllocatedDevice, Allocation, Count, DeviceClaim, Devices, Reach, Subrequest},
+    devices::{
+        AllocatedDevice, Allocation, DeviceClaim, DeviceCount, Devices, NodeSelection, Subrequest,
+    },
     snapshot::inventory::{PoolState, Published},
 };
 use std::{borrow::Cow, collections::BTreeMap};
@@ -49,8 +51,8 @@ pub(super) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String
         }
     }
     let count = |s: &Subrequest| match s.count {
-        Count::Exactly(count) => count,
-        Count::All => 1,
+        DeviceCount::Exactly(count) => count,
+        DeviceCount::All => 1,
     };
     let least = claim
         .requests
@@ -82,7 +84,7 @@ impl<'a> Allocator<'a> {
         let slices = info.map_or(vec![], |info| inventory.reached_by(info));
         if slices
             .iter()
-            .any(|(s, _)| matches!(s.slice.reach, Reach::Node(_)))
+            .any(|(s, _)| matches!(s.slice.reach, NodeSelection::Node(_)))
         {
             return self.among(&slices);
         }
@@ -132,7 +134,7 @@ impl<'a> Allocator<'a> {
         slices: &[(&'a Published, PoolState)],
     ) -> Result<Vec<Candidate<'a>>, Failure> {
         let devices = self.cluster.devices();
-        let all = asked.count == Count::All;
+        let all = asked.count == DeviceCount::All;
         let free = |c: &Candidate<'_>| {
             !c.device.withheld && (asked.admin_access || !devices.is_in_use(&c.id()))
         };
@@ -191,22 +193,22 @@ pub(super) fn allocation(picks: &[Pick<'_>], claim: usize) -> Allocation {
 }
 
 /// The nodes within every one of `reaches`, which have a node in common. `None`: all nodes.
-fn common_reach<'a>(reaches: impl Iterator<Item = &'a Reach>) -> Option<NodeTerm> {
+fn common_reach<'a>(reaches: impl Iterator<Item = &'a NodeSelection>) -> Option<NodeTerm> {
     let mut common = None::<NodeTerm>;
     for reach in reaches {
         match reach {
-            Reach::Node(name) => {
+            NodeSelection::Node(name) => {
                 let only = Requirement::new("metadata.name", Operator::In, [name.clone()]);
                 return Some(NodeTerm::default().with_name(only));
             }
-            Reach::Nodes(term) => {
+            NodeSelection::Nodes(term) => {
                 let NodeTerm { labels, names } = common.get_or_insert_default();
                 for (all, more) in [(labels, &term.labels), (names, &term.names)] {
                     all.retain(|known| !more.contains(known));
                     all.extend_from_slice(more);
                 }
             }
-            Reach::All => {}
+            NodeSelection::All => {}
         }
     }
     common

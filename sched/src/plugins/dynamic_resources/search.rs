@@ -1,7 +1,7 @@
 //! Backtracking over requests, their alternatives and combinations of devices, each in its order. The first solution is taken.
 
 use crate::devices::{
-    Attribute, Count, Device, DeviceClaim, DeviceId, DeviceRequest, DeviceSlice, Subrequest,
+    Attribute, Device, DeviceClaim, DeviceCount, DeviceId, DeviceRequest, DeviceSlice, Subrequest,
 };
 use std::{collections::BTreeSet, ptr, sync::Arc};
 
@@ -61,8 +61,8 @@ impl<'a> Alternative<'a> {
         candidates: Vec<Candidate<'a>>,
     ) -> Option<Self> {
         let count = match subrequest.count {
-            Count::Exactly(count) => count,
-            Count::All => candidates.len(),
+            DeviceCount::Exactly(count) => count,
+            DeviceCount::All => candidates.len(),
         };
         let meant = |name: &Arc<str>| *name == request.name || *name == subrequest.name;
         let all = claim.constraints.iter().enumerate();

@@ -1,7 +1,8 @@
 use super::{not_found, uses};
 use crate::{
-    Access, Claim, ClaimRef, Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodUid,
-    PodVolume, Prepared, Provision, Reason, Rejection, Snapshot, Storage, StorageClass, Volume,
+    AccessMode, Claim, ClaimBinding, ClaimRef, Event, FilterPlugin, NodeId, NodeSet, PodInfo,
+    PodUid, PodVolume, PreFilterResult, Reason, Rejection, Resolution, Snapshot, Storage,
+    StorageClass, Volume,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,16 +13,17 @@ pub struct VolumeBinding;
 const NAME: &str = "VolumeBinding";
 const ELSEWHERE: Reason = Reason::fixed(
     "node(s) didn't match PersistentVolume's node affinity",
-    Cure::None,
+    Resolution::None,
 );
 const NONE_FREE: Reason = Reason::fixed(
     "node(s) didn't find available persistent volumes to bind",
-    Cure::None,
+    Resolution::None,
 );
-const NO_SPACE: Reason = Reason::fixed("node(s) did not have enough free storage", Cure::None);
+const NO_SPACE: Reason =
+    Reason::fixed("node(s) did not have enough free storage", Resolution::None);
 const GONE: Reason = Reason::fixed(
     "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
-    Cure::None,
+    Resolution::None,
 );
 
 /// The claims of one pod, by what is still to be done for them.
@@ -94,7 +96,7 @@ fn suits(volume: &Volume, claim: &Claim) -> bool {
 
 /// So does one that nobody has promised to it.
 fn may_be_given(volume: &Volume, claim: &Claim) -> bool {
-    let has = |mode: &Access| volume.access.contains(mode);
+    let has = |mode: &AccessMode| volume.access.contains(mode);
     let wanted = claim.volumes.as_ref();
     suits(volume, claim)
         && volume.available
@@ -126,9 +128,9 @@ impl Plan {
         let (begun, mut open): (Vec<_>, Vec<_>) = claims
             .iter()
             .cloned()
-            .partition(|c| storage.made_for(c).is_some());
+            .partition(|c| storage.selected_node(c).is_some());
         for claim in begun {
-            let there = storage.made_for(&claim).and_then(|n| cluster.node(n));
+            let there = storage.selected_node(&claim).and_then(|n| cluster.node(n));
             let mut others = nodes.clone();
             there.into_iter().for_each(|n| others.remove(n));
             why.refuse(NAME, &NONE_FREE, &others);
@@ -166,7 +168,7 @@ impl Plan {
         let storage = cluster.storage();
         let mut unmet = nodes.clone();
         let given = storage
-            .given_to(claim)
+            .prebound_volumes(claim)
             .find(|v| v.class == claim.class && suits(v, claim));
         if let Some(volume) = given {
             // Promised to it: no other will do, wherever this one is
@@ -208,7 +210,7 @@ fn cannot_make(claim: &Claim, cluster: &Snapshot, nodes: &NodeSet) -> (NodeSet, 
         no_way.subtract(&cluster.select(selector));
     }
     let mut no_space = NodeSet::default();
-    if let (Some(size), Some(pools)) = (claim.size, storage.pools(class)) {
+    if let (Some(size), Some(pools)) = (claim.size, storage.capacities(class)) {
         no_space = nodes.clone();
         no_space.subtract(&no_way);
         for pool in pools.filter(|p| p.largest.is_some_and(|most| most >= size)) {
@@ -225,16 +227,16 @@ impl FilterPlugin for VolumeBinding {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         if !pod.volumes.iter().any(|v| v.claim().is_some()) {
-            return Prepared::Skip;
+            return PreFilterResult::Skip;
         }
         match Claims::of(pod, cluster.storage()) {
-            Err(why) => Prepared::Refuse(why),
+            Err(why) => PreFilterResult::Refuse(why),
             Ok(claims) if claims.late => {
-                Prepared::Refuse("pod has unbound immediate PersistentVolumeClaims".into())
+                PreFilterResult::Refuse("pod has unbound immediate PersistentVolumeClaims".into())
             }
-            Ok(_) => Prepared::Filter,
+            Ok(_) => PreFilterResult::Filter,
         }
     }
 
@@ -285,13 +287,13 @@ impl FilterPlugin for VolumeBinding {
         let name: Arc<str> = cluster.name(node).into();
         let found = plan.matches.iter().filter_map(|(claim, found)| {
             let (volume, _) = found.iter().find(|(_, there)| there.contains(node))?;
-            Some(Provision::Bind {
+            Some(ClaimBinding::Bind {
                 claim: ClaimRef::to(claim),
                 volume: volume.name.clone(),
             })
         });
         let made = plan.made.iter().filter(|(_, there)| there.contains(node));
-        let made = made.map(|(claim, _)| Provision::Make {
+        let made = made.map(|(claim, _)| ClaimBinding::Make {
             claim: ClaimRef::to(claim),
             node: name.clone(),
         });

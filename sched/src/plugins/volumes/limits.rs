@@ -1,7 +1,7 @@
 use super::uses;
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, Prepared, Reason, Rejection,
-    Snapshot, Stamp,
+    Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult, Reason, Rejection,
+    Resolution, Snapshot, SnapshotVersion,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,11 +14,11 @@ pub struct NodeVolumeLimits {
     /// By driver and node, how many volumes are attached; of which state of a node's pods.
     counts: BTreeMap<Arc<str>, Vec<i64>>,
     versions: Vec<u64>,
-    kin: Option<Stamp>,
+    kin: Option<SnapshotVersion>,
 }
 
 const NAME: &str = "NodeVolumeLimits";
-const REASON: Reason = Reason::fixed("node(s) exceed max volume count", Cure::Preemption);
+const REASON: Reason = Reason::fixed("node(s) exceed max volume count", Resolution::Preemption);
 
 /// A volume as its driver knows it: the driver, and the name that it has there.
 type Attached = (Arc<str>, Arc<str>);
@@ -52,8 +52,12 @@ fn on_node(cluster: &Snapshot, node: NodeId) -> (BTreeSet<Attached>, BTreeSet<At
 impl NodeVolumeLimits {
     /// Counts again what is attached to nodes whose pods have changed.
     fn count(&mut self, cluster: &Snapshot) {
-        let stamp = cluster.stamp();
-        if !self.kin.as_ref().is_some_and(|kin| kin.is_kin(&stamp)) {
+        let stamp = cluster.version();
+        if !self
+            .kin
+            .as_ref()
+            .is_some_and(|kin| kin.has_same_origin(&stamp))
+        {
             *self = Self {
                 kin: Some(stamp),
                 ..Self::default()
@@ -98,10 +102,10 @@ impl FilterPlugin for NodeVolumeLimits {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> PreFilterResult {
         match pod.volumes.iter().any(|v| v.claim().is_some()) {
-            true => Prepared::Filter,
-            false => Prepared::Skip,
+            true => PreFilterResult::Filter,
+            false => PreFilterResult::Skip,
         }
     }
 

@@ -1,7 +1,7 @@
 use super::{binding::shared, not_found, uses};
 use crate::{
-    Access, Cure, Disk, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, Prepared, Reason,
-    Rejection, Snapshot,
+    AccessMode, Disk, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult,
+    Reason, Rejection, Resolution, Snapshot,
 };
 
 /// Keeps pods apart that cannot use the same disk, and waits for claims that only one pod may use at a time.
@@ -9,10 +9,10 @@ use crate::{
 pub struct VolumeRestrictions;
 
 const NAME: &str = "VolumeRestrictions";
-const DISK: Reason = Reason::fixed("node(s) had no available disk", Cure::Preemption);
+const DISK: Reason = Reason::fixed("node(s) had no available disk", Resolution::Preemption);
 const IN_USE: Reason = Reason::fixed(
     "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod",
-    Cure::Preemption,
+    Resolution::Preemption,
 );
 
 fn disks(pod: &PodInfo) -> impl Iterator<Item = &Disk> {
@@ -32,7 +32,7 @@ fn is_in_use(pod: &PodInfo, cluster: &Snapshot) -> bool {
     pod.volumes.iter().any(|volume| match volume {
         PodVolume::Claim(name) => {
             let claim = storage.claim(&pod.namespace, name);
-            claim.is_some_and(|c| c.access.contains(&Access::OnePod))
+            claim.is_some_and(|c| c.access.contains(&AccessMode::OnePod))
                 && !storage.users(&pod.namespace, name).is_empty()
         }
         _ => false,
@@ -44,17 +44,17 @@ impl FilterPlugin for VolumeRestrictions {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         for volume in &pod.volumes {
             if let PodVolume::Claim(name) = volume
                 && cluster.storage().claim(&pod.namespace, name).is_none()
             {
-                return Prepared::Refuse(not_found("persistentvolumeclaim", name));
+                return PreFilterResult::Refuse(not_found("persistentvolumeclaim", name));
             }
         }
         match disks(pod).next().is_some() || is_in_use(pod, cluster) {
-            true => Prepared::Filter,
-            false => Prepared::Skip,
+            true => PreFilterResult::Filter,
+            false => PreFilterResult::Skip,
         }
     }
 

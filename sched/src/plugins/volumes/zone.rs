@@ -1,7 +1,7 @@
 use super::{not_found, uses};
 use crate::{
-    Cure, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, Prepared, Reason, Rejection,
-    Snapshot, Volume,
+    Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult, Reason, Rejection,
+    Resolution, Snapshot, Volume,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +13,7 @@ pub struct VolumeZone {
 }
 
 const NAME: &str = "VolumeZone";
-const REASON: Reason = Reason::fixed("node(s) had no available volume zone", Cure::None);
+const REASON: Reason = Reason::fixed("node(s) had no available volume zone", Resolution::None);
 
 /// Labels that tell where something is. The first two are old names of the others.
 const LABELS: [&str; 4] = [
@@ -45,7 +45,7 @@ impl FilterPlugin for VolumeZone {
         NAME
     }
 
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.places.clear();
         let storage = cluster.storage();
         for volume in &pod.volumes {
@@ -53,30 +53,32 @@ impl FilterPlugin for VolumeZone {
                 continue;
             };
             let Some(claim) = storage.claim(&pod.namespace, name) else {
-                return Prepared::Refuse(not_found("persistentvolumeclaim", name));
+                return PreFilterResult::Refuse(not_found("persistentvolumeclaim", name));
             };
             let Some(volume) = &claim.volume else {
                 if claim.class.is_empty() {
                     let why = "PersistentVolumeClaim had no pv name and storageClass name";
-                    return Prepared::Refuse(why.into());
+                    return PreFilterResult::Refuse(why.into());
                 }
                 match storage.class(&claim.class) {
                     Some(class) if class.waits => continue,
-                    Some(_) => return Prepared::Refuse("PersistentVolume had no name".into()),
+                    Some(_) => {
+                        return PreFilterResult::Refuse("PersistentVolume had no name".into());
+                    }
                     None => {
                         let what = "storageclass.storage.k8s.io";
-                        return Prepared::Refuse(not_found(what, &claim.class));
+                        return PreFilterResult::Refuse(not_found(what, &claim.class));
                     }
                 }
             };
             match storage.volume(volume) {
                 Some(volume) => self.places.extend(places(volume)),
-                None => return Prepared::Refuse(not_found("persistentvolume", volume)),
+                None => return PreFilterResult::Refuse(not_found("persistentvolume", volume)),
             }
         }
         match self.places.is_empty() {
-            true => Prepared::Skip,
-            false => Prepared::Filter,
+            true => PreFilterResult::Skip,
+            false => PreFilterResult::Filter,
         }
     }
 
