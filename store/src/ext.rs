@@ -1,4 +1,4 @@
-use crate::{Compare, Delete, KeyValue, Keys, Put, RangeRequest, Result, Revision, Store, Txn};
+use crate::{Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Result, Revision, Store, Txn};
 use async_trait::async_trait;
 use bytes::Bytes;
 
@@ -7,13 +7,15 @@ use bytes::Bytes;
 pub trait StoreExt: Store {
     /// The key, if it is there.
     async fn get(&self, key: impl Into<Bytes> + Send) -> Result<Option<KeyValue>> {
-        let request = RangeRequest::new(Keys::one(key));
+        let request = RangeRequest::new(KeyRange::one(key));
         Ok(self.range(request).await?.kvs.pop())
     }
 
     /// All keys that begin with `prefix`, and the revision to watch after.
     async fn list(&self, prefix: impl Into<Bytes> + Send) -> Result<(Revision, Vec<KeyValue>)> {
-        let found = self.range(RangeRequest::new(Keys::prefix(prefix))).await?;
+        let found = self
+            .range(RangeRequest::new(KeyRange::prefix(prefix)))
+            .await?;
         Ok((found.revision, found.kvs))
     }
 
@@ -53,7 +55,7 @@ pub trait StoreExt: Store {
 
     /// Deletes a key; whether it was there.
     async fn delete(&self, key: impl Into<Bytes> + Send) -> Result<bool> {
-        let txn = Txn::new().then(Delete::new(Keys::one(key)).with_prev());
+        let txn = Txn::new().then(Delete::new(KeyRange::one(key)).with_prev());
         Ok(self.txn(txn).await?.first_kv().is_some())
     }
 }

@@ -1,5 +1,5 @@
 use crate::{
-    Event, Keys, Revision,
+    Event, KeyRange, Revision,
     index::Page,
     record::{OVERHEAD, Record},
 };
@@ -52,7 +52,7 @@ impl Change {
     /// What a watch of `keys` is told, with or without previous values.
     pub(crate) fn events<'a>(
         &'a self,
-        keys: &'a Keys,
+        keys: &'a KeyRange,
         prev: bool,
     ) -> impl Iterator<Item = Event> + 'a {
         let wanted = self

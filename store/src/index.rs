@@ -1,4 +1,4 @@
-use crate::{Keys, LeaseId, record::Record};
+use crate::{KeyRange, LeaseId, record::Record};
 use bytes::Bytes;
 use imbl::OrdMap;
 use std::{
@@ -47,10 +47,10 @@ impl Index {
     }
 
     /// The records among `keys` in their order, those of a page at a time.
-    pub(crate) fn slices<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = &'a [Record]> {
+    pub(crate) fn slices<'a>(&'a self, keys: &'a KeyRange) -> impl Iterator<Item = &'a [Record]> {
         // most requests name one key, and need no walk
         let (one, many) = match keys {
-            Keys::One(key) => (self.get(key).map(std::slice::from_ref), None),
+            KeyRange::One(key) => (self.get(key).map(std::slice::from_ref), None),
             keys => (None, Some(self.pages_of(keys))),
         };
         let many = many.into_iter().flatten();
@@ -88,7 +88,7 @@ impl Index {
     }
 
     /// Takes out the records among `keys`, as pages in order of which none is empty.
-    pub(crate) fn cut(&mut self, keys: &Keys) -> Vec<Arc<Page>> {
+    pub(crate) fn cut(&mut self, keys: &KeyRange) -> Vec<Arc<Page>> {
         let spans = self
             .pages_of(keys)
             .map(|(bound, page)| (bound.clone(), page.span(keys), page.records.len()));
@@ -111,7 +111,10 @@ impl Index {
     }
 
     /// The pages that may have some of `keys`.
-    fn pages_of<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Page>)> {
+    fn pages_of<'a>(
+        &'a self,
+        keys: &'a KeyRange,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Page>)> {
         let start = keys.start();
         let first = self.pages.get_prev(start).map_or(start, |(bound, _)| bound);
         let pages = self
@@ -143,11 +146,11 @@ impl Page {
         self.records[self.records.len() - 1].key()
     }
 
-    pub(crate) fn among(&self, keys: &Keys) -> &[Record] {
+    pub(crate) fn among(&self, keys: &KeyRange) -> &[Record] {
         &self.records[self.span(keys)]
     }
 
-    fn span(&self, keys: &Keys) -> Range<usize> {
+    fn span(&self, keys: &KeyRange) -> Range<usize> {
         if keys.contains(self.first_key()) && keys.contains(self.last_key()) {
             return 0..self.records.len();
         }

@@ -1,7 +1,8 @@
 //! A durable [`Store`](crate::Store) over anything that can append bytes and read them back.
 
 use crate::{
-    Answer, Command, Error, ErrorKind, Limits, LocalStore, Machine, Result, Sequencer, State,
+    ApplyResult, Command, Error, ErrorKind, Limits, LocalStore, Result, Sequencer, State,
+    StateMachine,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -47,7 +48,7 @@ pub type JournalStore = LocalStore<Journaled>;
 /// [`ErrorKind::Corrupt`] if the records are not those of a store, and those of the journal.
 pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Result<JournalStore> {
     let (state, length) = read(&mut journal).await?;
-    let machine = Machine::new(state);
+    let machine = StateMachine::new(state);
     let (queue, waiting) = mpsc::channel(QUEUE);
     let writer = Writer {
         journal,
@@ -67,10 +68,10 @@ pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Resul
 #[derive(Debug)]
 pub struct Journaled {
     queue: mpsc::Sender<Waiting>,
-    machine: Machine,
+    machine: StateMachine,
 }
 
-type Waiting = (Command, oneshot::Sender<Result<Answer>>);
+type Waiting = (Command, oneshot::Sender<Result<ApplyResult>>);
 
 /// Commands that wait for the journal; whoever brings more waits too.
 const QUEUE: usize = 1024;
@@ -127,7 +128,7 @@ fn first(pieces: &mut Vec<Result<Bytes>>) -> Result<State> {
 
 #[async_trait]
 impl Sequencer for Journaled {
-    async fn submit(&self, command: Command) -> Result<Answer> {
+    async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if matches!(&command, Command::Txn(t) if !t.writes()) {
             return self.machine.apply(&command); // nothing to keep
         }
@@ -146,7 +147,7 @@ impl Sequencer for Journaled {
 #[derive(Debug)]
 struct Writer<J> {
     journal: J,
-    machine: Machine,
+    machine: StateMachine,
     length: u64,
 }
 

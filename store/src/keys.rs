@@ -66,7 +66,7 @@ impl KeyValue {
 
 /// Which keys are meant. Keys are ordered by their bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Keys {
+pub enum KeyRange {
     /// One key.
     One(Bytes),
     /// From the first, which is in it, to the second, which is not.
@@ -75,7 +75,7 @@ pub enum Keys {
     From(Bytes),
 }
 
-impl Keys {
+impl KeyRange {
     /// One key.
     pub fn one(key: impl Into<Bytes>) -> Self {
         Self::One(key.into())
@@ -158,7 +158,7 @@ pub(crate) fn shared_length(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-impl<T: Into<Bytes>> From<T> for Keys {
+impl<T: Into<Bytes>> From<T> for KeyRange {
     /// One key.
     fn from(key: T) -> Self {
         Self::One(key.into())
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn the_next_page_has_exactly_the_later_keys() {
         let samples: [&[u8]; 6] = [b"", b"a", b"b", b"b\0", b"bb", b"c"];
-        for keys in [Keys::one("b"), Keys::prefix("b"), Keys::all()] {
+        for keys in [KeyRange::one("b"), KeyRange::prefix("b"), KeyRange::all()] {
             for last in samples {
                 let rest = keys.after(last);
                 for key in samples {
@@ -193,10 +193,10 @@ mod tests {
             (b"a\xff", b"a\xff\x00", b"b"),
             (b"\xff", b"\xff\xff", b"\xfe"),
         ] {
-            let keys = Keys::prefix(prefix);
+            let keys = KeyRange::prefix(prefix);
             assert!(keys.contains(prefix) && keys.contains(inside), "{keys:?}");
             assert!(!keys.contains(outside), "{keys:?}");
         }
-        assert!(Keys::all().contains(b""));
+        assert!(KeyRange::all().contains(b""));
     }
 }

@@ -6,7 +6,7 @@
 //! ```
 //! use futures::StreamExt;
 //! use luthier_env::Env;
-//! use luthier_store::{Keys, MemoryStore, Store, StoreExt, WatchRequest};
+//! use luthier_store::{KeyRange, MemoryStore, Store, StoreExt, WatchRequest};
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 //! let store = MemoryStore::new(&Env::real());
@@ -17,7 +17,7 @@
 //! assert!(store.update("pods/a", made, "late").await?.is_none());
 //!
 //! // every change after a revision, in order, one item for each revision
-//! let mut changes = store.watch(WatchRequest::new(Keys::prefix("pods/")).with_after(made)).await?;
+//! let mut changes = store.watch(WatchRequest::new(KeyRange::prefix("pods/")).with_after(made)).await?;
 //! let next = changes.next().await.expect("a watch goes on")?;
 //! assert_eq!(next.events[0].kv.value, "running");
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
@@ -28,7 +28,7 @@
 //! # A store of your own
 //! - With storage that orders writes and keeps revisions, as etcd does: implement [`Store`].
 //! - With a disk or a database that can append: the [`State`] machine does the rest. Put [`Command`]s in order, keep them, apply
-//!   them to a [`Machine`], and let [`LocalStore`] make a [`Store`] of it. Feature `journal` has that ready for anything that can
+//!   them to a [`StateMachine`], and let [`LocalStore`] make a [`Store`] of it. Feature `journal` has that ready for anything that can
 //!   append bytes and read them back; `examples/redb-journal` does so over redb.
 //!
 //! Feature `testing` has the contract as test functions, for any [`Store`].
@@ -44,6 +44,7 @@
 //! | history | [`Limits::history`] | the older half is compacted |
 //! | a watch that is not read | its place in the history | `Compacted`, when history goes beyond it |
 
+mod compat;
 mod error;
 mod expiry;
 mod ext;
@@ -70,18 +71,20 @@ mod watchers;
 #[cfg(feature = "journal")]
 mod wire;
 
+#[allow(deprecated)]
+pub use compat::{Answer, Figure, Is, Keys, Machine};
 pub use error::{Error, ErrorKind, Result};
 pub use ext::StoreExt;
-pub use keys::{KeyValue, Keys, Revision};
+pub use keys::{KeyRange, KeyValue, Revision};
 pub use lease::{Lease, LeaseId, Leases};
 pub use local::{InMemory, Limits, LocalStore, MemoryStore, Sequencer};
-pub use machine::Machine;
+pub use machine::StateMachine;
 pub use membership::{ClusterStatus, Latencies, MemberRefusal, MemberStatus, Membership};
 pub use quota::Quota;
 pub use range::{RangeRequest, RangeResponse};
-pub use state::{Answer, Command, State};
+pub use state::{ApplyResult, Command, State};
 pub use store::{Backup, BackupStream, Store, StoreStatus};
-pub use txn::{Compare, Delete, Figure, Is, Op, OpResponse, Put, Txn, TxnResponse};
+pub use txn::{Compare, CompareOp, CompareTarget, Delete, Op, OpResponse, Put, Txn, TxnResponse};
 pub use watch::{Changes, Event, EventKind, WatchRequest, WatchStream};
 #[cfg(feature = "journal")]
 pub use wire::Loader;

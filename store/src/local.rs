@@ -1,7 +1,7 @@
 use crate::{
-    Answer, Command, Error, ErrorKind, Lease, LeaseId, Leases, Machine, Quota, RangeRequest,
-    RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
-    WatchStream, expiry::Expiry, state::no_lease,
+    ApplyResult, Command, Error, ErrorKind, Lease, LeaseId, Leases, Quota, RangeRequest,
+    RangeResponse, Result, Revision, StateMachine, Store, StoreStatus, Txn, TxnResponse,
+    WatchRequest, WatchStream, expiry::Expiry, state::no_lease,
 };
 use async_trait::async_trait;
 use luthier_env::{Env, Mono, Rng, Task};
@@ -15,12 +15,12 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Puts commands in order, keeps them, and applies them to a [`Machine`] of this process. That is all in which the stores that
+/// Puts commands in order, keeps them, and applies them to a [`StateMachine`] of this process. That is all in which the stores that
 /// hold their state in memory differ: [`MemoryStore`] applies at once, a journal writes first, raft asks the others.
 #[async_trait]
 pub trait Sequencer: Debug + Send + Sync + 'static {
     /// Applies `command` in its turn and returns what the machine answered.
-    async fn submit(&self, command: Command) -> Result<Answer>;
+    async fn submit(&self, command: Command) -> Result<ApplyResult>;
 
     /// Returns when the machine has everything that anybody was told is written.
     async fn barrier(&self) -> Result<()> {
@@ -41,7 +41,7 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
     }
 }
 
-/// A [`Store`] from a [`Machine`] and a [`Sequencer`].
+/// A [`Store`] from a [`StateMachine`] and a [`Sequencer`].
 ///
 /// Leases run by the clock of its [`Env`]; a lease found in the state at the start, or by a new leader, has its whole time again. History beyond
 /// [`Limits::history`] is compacted by itself.
@@ -50,7 +50,7 @@ pub struct LocalStore<S>(Arc<Inner<S>>);
 
 #[derive(Debug)]
 struct Inner<S> {
-    machine: Machine,
+    machine: StateMachine,
     sequencer: S,
     env: Env,
     limits: Limits,
@@ -108,7 +108,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 impl<S: Sequencer> LocalStore<S> {
     /// A store over `machine`, to which `sequencer` applies.
-    pub fn with(env: &Env, machine: Machine, sequencer: S, limits: Limits) -> Self {
+    pub fn with(env: &Env, machine: StateMachine, sequencer: S, limits: Limits) -> Self {
         let mut expiry = Expiry::default();
         expiry.follow(&machine.read(|state| state.leases.clone()), env.now());
         let changed = Arc::new(Notify::new());
@@ -156,7 +156,7 @@ impl<S: Sequencer> LocalStore<S> {
     }
 
     /// What holds the state.
-    pub fn machine(&self) -> &Machine {
+    pub fn machine(&self) -> &StateMachine {
         &self.0.machine
     }
 }
@@ -261,7 +261,7 @@ impl<S: Sequencer> Inner<S> {
 
     /// Has the older half of the history compacted, beside, when it is beyond its limit.
     fn bound_history(self: &Arc<Self>) {
-        let Some(half) = self.machine.overfull(self.limits.history) else {
+        let Some(half) = self.machine.compaction_target(self.limits.history) else {
             return;
         };
         if self.compacting.swap(true, Ordering::AcqRel) {
@@ -315,7 +315,7 @@ impl<S: Sequencer> Store for LocalStore<S> {
         }
         let command = Command::Txn(txn);
         self.0.check_quota(command.growth()).await?;
-        let Answer::Txn(answer) = self.0.sequencer.submit(command).await? else {
+        let ApplyResult::Txn(answer) = self.0.sequencer.submit(command).await? else {
             return Err(
                 Error::new(ErrorKind::Corrupt, "txn").with_subject("another command's answer")
             );
@@ -454,11 +454,11 @@ impl<S: Sequencer> Leases for LocalStore<S> {
 
 /// Applies at once, and keeps nothing beyond the process.
 #[derive(Clone, Debug)]
-pub struct InMemory(Machine);
+pub struct InMemory(StateMachine);
 
 #[async_trait]
 impl Sequencer for InMemory {
-    async fn submit(&self, command: Command) -> Result<Answer> {
+    async fn submit(&self, command: Command) -> Result<ApplyResult> {
         self.0.apply(&command)
     }
 }
@@ -469,7 +469,7 @@ pub type MemoryStore = LocalStore<InMemory>;
 impl MemoryStore {
     /// An empty store. Call it inside a tokio runtime: a task of `env` ends its leases.
     pub fn new(env: &Env) -> Self {
-        let machine = Machine::default();
+        let machine = StateMachine::default();
         Self::with(env, machine.clone(), InMemory(machine), Limits::default())
     }
 }
@@ -481,11 +481,11 @@ mod tests {
 
     /// Applies at once, and answers a second later.
     #[derive(Debug)]
-    struct Late(Machine, Env);
+    struct Late(StateMachine, Env);
 
     #[async_trait]
     impl Sequencer for Late {
-        async fn submit(&self, command: Command) -> Result<Answer> {
+        async fn submit(&self, command: Command) -> Result<ApplyResult> {
             let answer = self.0.apply(&command);
             self.1.sleep(SECOND).await;
             answer
@@ -496,7 +496,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_ends_though_whoever_asked_for_it_has_left() {
-        let (env, machine) = (Env::simulated(1), Machine::default());
+        let (env, machine) = (Env::simulated(1), StateMachine::default());
         let late = Late(machine.clone(), env.clone());
         let store = LocalStore::with(&env, machine, late, Limits::default());
         let grant = store.grant(SECOND * 5, None);
@@ -508,11 +508,11 @@ mod tests {
 
     /// Holds up the end of leases for a second, and then fails once if the flag is set.
     #[derive(Debug)]
-    struct LateToExpire(Machine, Env, AtomicBool);
+    struct LateToExpire(StateMachine, Env, AtomicBool);
 
     #[async_trait]
     impl Sequencer for LateToExpire {
-        async fn submit(&self, command: Command) -> Result<Answer> {
+        async fn submit(&self, command: Command) -> Result<ApplyResult> {
             if matches!(command, Command::Expire(_)) {
                 self.1.sleep(SECOND).await;
                 if self.2.swap(false, Ordering::Relaxed) {
@@ -526,7 +526,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_next_lease_of_a_name_has_its_own_time_whatever_comes_of_the_end_of_the_last() {
         for fails in [false, true] {
-            let (env, machine, id) = (Env::simulated(1), Machine::default(), LeaseId(7));
+            let (env, machine, id) = (Env::simulated(1), StateMachine::default(), LeaseId(7));
             let late = LateToExpire(machine.clone(), env.clone(), fails.into());
             let store = LocalStore::with(&env, machine, late, Limits::default());
             store.grant(SECOND, Some(id)).await.unwrap();
@@ -543,7 +543,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn history_beyond_its_limit_loses_its_older_half_and_no_more() {
         let env = Env::simulated(1);
-        let machine = Machine::default();
+        let machine = StateMachine::default();
         let limits = Limits::default().with_history(4 << 20);
         let store = LocalStore::with(&env, machine.clone(), InMemory(machine), limits);
         let mut halves = std::collections::BTreeSet::new();

@@ -1,6 +1,6 @@
 use crate::{
-    Answer, Changes, Command, Error, ErrorKind, Keys, Op, RangeRequest, RangeResponse, Result,
-    Revision, State, StoreStatus, Txn, WatchRequest, WatchStream, history::Change,
+    ApplyResult, Changes, Command, Error, ErrorKind, KeyRange, Op, RangeRequest, RangeResponse,
+    Result, Revision, State, StoreStatus, Txn, WatchRequest, WatchStream, history::Change,
     watchers::Watchers,
 };
 use futures::Stream;
@@ -20,13 +20,13 @@ use tokio::sync::Notify;
 /// raft. Watches hold a place in the one history and copy from it when they are read. A watch that is read too slowly loses its
 /// place to a compaction and is told [`Compacted`](ErrorKind::Compacted); it costs the others nothing.
 #[derive(Clone, Default)]
-pub struct Machine(Arc<Mutex<Core>>);
+pub struct StateMachine(Arc<Mutex<Core>>);
 
-impl fmt::Debug for Machine {
+impl fmt::Debug for StateMachine {
     /// How it stands, not all that is in it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = self.0.try_lock().ok().map(|core| core.state.status());
-        f.debug_tuple("Machine").field(&status).finish()
+        f.debug_tuple("StateMachine").field(&status).finish()
     }
 }
 
@@ -42,14 +42,14 @@ struct Core {
 
 /// Up to so many keys of the present are read while writers wait; for more, a clone of the state is read while they go on.
 const READ_IN_PLACE: usize = 100;
-/// So many compacted changes are given back for each that a command adds, so that writers cannot outrun [`Machine::reclaim`].
+/// So many compacted changes are given back for each that a command adds, so that writers cannot outrun [`StateMachine::reclaim`].
 const PRUNE: u64 = 2;
 /// Chunks of history that are freed in one slice. Few: Linux may let a slice run to its end while a writer waits for that processor.
 const RECLAIM: usize = 2;
 /// What a watch copies at a time: so many changes looked at, or so many bytes of values taken.
 const COPY: (usize, u64) = (1024, 256 << 10);
 
-impl Machine {
+impl StateMachine {
     /// Begins with `state`.
     pub fn new(state: State) -> Self {
         Self(Arc::new(Mutex::new(Core {
@@ -64,7 +64,7 @@ impl Machine {
     }
 
     /// Applies one command, and wakes whoever watches what it changed.
-    pub fn apply(&self, command: &Command) -> Result<Answer> {
+    pub fn apply(&self, command: &Command) -> Result<ApplyResult> {
         if matches!(command, Command::Txn(txn) if !txn.writes() && !is_short_txn(txn)) {
             return self.state().apply(command);
         }
@@ -178,9 +178,9 @@ impl Machine {
     }
 
     /// Where to compact to if the history takes more than `limit` bytes.
-    pub fn overfull(&self, limit: u64) -> Option<Revision> {
+    pub fn compaction_target(&self, limit: u64) -> Option<Revision> {
         let core = self.lock();
-        (core.state.history_bytes() > limit).then(|| core.state.half())?
+        (core.state.history_bytes() > limit).then(|| core.state.history_midpoint())?
     }
 
     /// Puts another state in place of this one. Watches go on if its history reaches back to where they stand; the others are told
@@ -211,13 +211,13 @@ impl Machine {
 /// Whether writers can wait for it.
 fn is_short(read: &RangeRequest) -> bool {
     let few = (1..=READ_IN_PLACE).contains(&read.limit) && !read.total && !read.count_only;
-    read.at.is_none() && (few || matches!(read.keys, Keys::One(_)))
+    read.at.is_none() && (few || matches!(read.keys, KeyRange::One(_)))
 }
 
 fn is_short_txn(txn: &Txn) -> bool {
     let short =
         |side: &[Op]| side.is_empty() || matches!(side, [Op::Range(read)] if is_short(read));
-    txn.when.iter().all(|c| matches!(c.keys, Keys::One(_)))
+    txn.when.iter().all(|c| matches!(c.keys, KeyRange::One(_)))
         && short(&txn.then)
         && short(&txn.otherwise)
 }
@@ -243,7 +243,7 @@ impl Core {
 
 #[derive(Debug)]
 struct Watch {
-    machine: Machine,
+    machine: StateMachine,
     id: u64,
     request: WatchRequest,
     /// Copied from the history and not yet asked for.

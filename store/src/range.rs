@@ -1,11 +1,11 @@
-use crate::{KeyValue, Keys, Revision};
+use crate::{KeyRange, KeyValue, Revision};
 
 /// Asks for keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangeRequest {
     /// Which keys.
-    pub keys: Keys,
+    pub keys: KeyRange,
     /// As they were at this revision; `None` is now.
     pub at: Option<Revision>,
     /// At most so many, the first in key order; 0 is no limit.
@@ -22,7 +22,7 @@ pub struct RangeRequest {
 
 impl RangeRequest {
     /// All of `keys`, as they are now.
-    pub fn new(keys: impl Into<Keys>) -> Self {
+    pub fn new(keys: impl Into<KeyRange>) -> Self {
         Self {
             keys: keys.into(),
             at: None,

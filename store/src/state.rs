@@ -3,8 +3,8 @@ pub(crate) mod compaction;
 mod read;
 
 use crate::{
-    Compare, Delete, Error, ErrorKind, Figure, KeyValue, Keys, LeaseId, Op, OpResponse, Put,
-    Result, Revision, StoreStatus, Txn, TxnResponse,
+    Compare, CompareTarget, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Op, OpResponse,
+    Put, Result, Revision, StoreStatus, Txn, TxnResponse,
     history::Change,
     record::{Meta, OVERHEAD, Record},
     versions::Versions,
@@ -86,7 +86,7 @@ impl Command {
 /// What a [`Command`] answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Answer {
+pub enum ApplyResult {
     /// To [`Command::Txn`].
     Txn(TxnResponse),
     /// To all others: the revision after it.
@@ -114,7 +114,7 @@ impl State {
     }
 
     /// Does one command. After an error nothing has changed.
-    pub fn apply(&mut self, command: &Command) -> Result<Answer> {
+    pub fn apply(&mut self, command: &Command) -> Result<ApplyResult> {
         if self.no_space && command.growth() > 0 {
             return Err(Error::new(ErrorKind::NoSpace, "write")
                 .with_subject("while the NOSPACE alarm is raised"));
@@ -122,9 +122,9 @@ impl State {
         match command {
             Command::Alarm(raised) => {
                 self.no_space = *raised;
-                Ok(Answer::Done(self.revision))
+                Ok(ApplyResult::Done(self.revision))
             }
-            Command::Txn(txn) => self.txn(txn).map(Answer::Txn),
+            Command::Txn(txn) => self.txn(txn).map(ApplyResult::Txn),
             Command::Compact(revision) => self.compact(*revision),
             Command::Grant(id, seconds, first) => self.grant(*id, *seconds, *first),
             Command::Revoke(id) if !self.leases.contains_key(id) => Err(no_lease(*id, "revoke")),
@@ -132,7 +132,7 @@ impl State {
             Command::Renew(id) => {
                 let lease = self.leases.get_mut(id);
                 lease.ok_or_else(|| no_lease(*id, "keep_alive"))?.renewed += 1;
-                Ok(Answer::Done(self.revision))
+                Ok(ApplyResult::Done(self.revision))
             }
             Command::Expire(due) => {
                 let over = |(id, renewed): &&(LeaseId, u64)| {
@@ -159,7 +159,7 @@ impl State {
 
     /// Where to compact to so that about half of the history goes, but never the newest revision. `None` while [`prune`](Self::prune) still has something to
     /// give back: it may be enough.
-    pub fn half(&self) -> Option<Revision> {
+    pub fn history_midpoint(&self) -> Option<Revision> {
         let history = self.versions.history();
         history
             .oldest()
@@ -223,7 +223,7 @@ impl State {
         }
         found.all(|record| {
             compare.holds(Some(&match compare.with {
-                Figure::Value(_) => record.to_kv(),
+                CompareTarget::Value(_) => record.to_kv(),
                 _ => record.meta().to_kv(Bytes::new()),
             }))
         })
@@ -321,24 +321,24 @@ impl State {
         }
     }
 
-    fn grant(&mut self, id: LeaseId, seconds: u64, first: u32) -> Result<Answer> {
+    fn grant(&mut self, id: LeaseId, seconds: u64, first: u32) -> Result<ApplyResult> {
         if id == LeaseId::NONE || self.leases.contains_key(&id) {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
         }
         let renewed = first.into();
         self.leases.insert(id, Granted { seconds, renewed });
-        Ok(Answer::Done(self.revision))
+        Ok(ApplyResult::Done(self.revision))
     }
 
-    fn end(&mut self, leases: &[LeaseId]) -> Answer {
+    fn end(&mut self, leases: &[LeaseId]) -> ApplyResult {
         let at = self.revision.next();
         for id in leases {
             self.leases.remove(id);
             for key in self.leased_keys(*id) {
-                self.delete(&Delete::new(Keys::One(key)), at);
+                self.delete(&Delete::new(KeyRange::One(key)), at);
             }
         }
-        Answer::Done(self.revision)
+        ApplyResult::Done(self.revision)
     }
 
     pub(crate) fn leased_keys(&self, id: LeaseId) -> Vec<Bytes> {

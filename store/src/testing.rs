@@ -35,11 +35,14 @@ mod transactions;
 mod updates;
 mod watches;
 
-pub use updates::{Updates, updates};
+#[allow(deprecated)]
+pub use crate::compat::testing::{Clause, Updates, Verdict, clauses, try_clause};
+pub use updates::{UpdateStats, updates};
 
 use crate::{Changes, Result, Store, WatchStream};
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, future::BoxFuture};
+use luthier_env::contract::{self, Status};
 use std::{
     fmt::{self, Debug},
     panic::AssertUnwindSafe,
@@ -81,7 +84,7 @@ pub enum Level {
 /// One thing that must hold, named by it.
 #[derive(Copy, Clone, Debug)]
 #[non_exhaustive]
-pub struct Clause {
+pub struct TestCase {
     /// What must hold, in words joined by `_`.
     pub name: &'static str,
     /// The part it belongs to.
@@ -99,8 +102,8 @@ pub struct NotOffered(pub &'static str);
 
 macro_rules! table { ($($level:ident in $module:ident: $($name:ident)*;)*) => {
     /// The whole contract, by level.
-    pub fn clauses() -> &'static [Clause] {
-        &[$($(Clause {
+    pub fn test_cases() -> &'static [TestCase] {
+        &[$($(TestCase {
             name: stringify!($name),
             level: Level::$level,
             run: |f| Box::pin($module::$name(f)),
@@ -158,7 +161,7 @@ table! {
 /// How one clause went.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Verdict {
+pub enum TestResult {
     /// It holds.
     Passed,
     /// The store does not offer it.
@@ -172,7 +175,7 @@ pub enum Verdict {
 #[non_exhaustive]
 pub struct Report {
     /// Every clause tried, in the order of [`clauses`].
-    pub verdicts: Vec<(Clause, Verdict)>,
+    pub verdicts: Vec<(TestCase, TestResult)>,
 }
 
 impl Report {
@@ -180,7 +183,7 @@ impl Report {
     pub fn passed(&self) -> bool {
         self.verdicts
             .iter()
-            .all(|(_, v)| !matches!(v, Verdict::Failed(_)))
+            .all(|(_, v)| !matches!(v, TestResult::Failed(_)))
     }
 }
 
@@ -189,35 +192,52 @@ impl fmt::Display for Report {
         for (clause, verdict) in &self.verdicts {
             write!(f, "{:<12} {}: ", format!("{:?}", clause.level), clause.name)?;
             match verdict {
-                Verdict::Passed => writeln!(f, "ok")?,
-                Verdict::Skipped(why) => writeln!(f, "not offered: {why}")?,
-                Verdict::Failed(why) => writeln!(f, "FAILED: {why}")?,
+                TestResult::Passed => writeln!(f, "ok")?,
+                TestResult::Skipped(why) => writeln!(f, "not offered: {why}")?,
+                TestResult::Failed(why) => writeln!(f, "FAILED: {why}")?,
             }
         }
         Ok(())
     }
 }
 
+/// Runs every contract test against the stores of `fixture` and returns the results.
+///
+/// See the [module documentation](self) for an example.
+pub async fn verify(fixture: &dyn Fixture) -> contract::Report {
+    let results = run(fixture).await.verdicts.into_iter();
+    results
+        .map(|(case, result)| {
+            let status = match result {
+                TestResult::Passed => Status::Passed,
+                TestResult::Skipped(feature) => Status::Skipped(feature.to_owned()),
+                TestResult::Failed(message) => Status::Failed(message),
+            };
+            (case.name, status)
+        })
+        .collect()
+}
+
 /// Tries every clause.
 pub async fn run(fixture: &dyn Fixture) -> Report {
     let mut report = Report::default();
-    for clause in clauses() {
+    for clause in test_cases() {
         report
             .verdicts
-            .push((*clause, try_clause(fixture, clause).await));
+            .push((*clause, run_test_case(fixture, clause).await));
     }
     report
 }
 
 /// Tries one clause. A panic is a failure with its message; the panic hook sees it too.
-pub async fn try_clause(fixture: &dyn Fixture, clause: &Clause) -> Verdict {
+pub async fn run_test_case(fixture: &dyn Fixture, clause: &TestCase) -> TestResult {
     match AssertUnwindSafe((clause.run)(fixture)).catch_unwind().await {
-        Ok(Ok(())) => Verdict::Passed,
-        Ok(Err(NotOffered(what))) => Verdict::Skipped(what),
+        Ok(Ok(())) => TestResult::Passed,
+        Ok(Err(NotOffered(what))) => TestResult::Skipped(what),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            Verdict::Failed(text.unwrap_or("a panic without a message").to_owned())
+            TestResult::Failed(text.unwrap_or("a panic without a message").to_owned())
         }
     }
 }

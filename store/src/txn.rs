@@ -1,5 +1,5 @@
 use crate::{
-    Error, ErrorKind, KeyValue, Keys, LeaseId, RangeRequest, RangeResponse, Result, Revision,
+    Error, ErrorKind, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Result, Revision,
 };
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -66,7 +66,7 @@ pub struct Put {
 #[non_exhaustive]
 pub struct Delete {
     /// Which.
-    pub keys: Keys,
+    pub keys: KeyRange,
     /// Return what was there.
     pub prev: bool,
 }
@@ -77,16 +77,16 @@ pub struct Delete {
 #[non_exhaustive]
 pub struct Compare {
     /// Of which keys.
-    pub keys: Keys,
+    pub keys: KeyRange,
     /// How the key's own figure must stand to the one in `with`.
-    pub is: Is,
+    pub is: CompareOp,
     /// What is compared, and with what.
-    pub with: Figure,
+    pub with: CompareTarget,
 }
 
 /// An order.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Is {
+pub enum CompareOp {
     /// `=`
     Equal,
     /// `!=`
@@ -100,7 +100,7 @@ pub enum Is {
 /// What can be compared of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Figure {
+pub enum CompareTarget {
     /// [`KeyValue::created`]
     Created(Revision),
     /// [`KeyValue::modified`]
@@ -170,14 +170,14 @@ impl Txn {
 
     /// Bytes of keys and values in it, for limits.
     pub fn size(&self) -> usize {
-        let of_keys = |k: &Keys| match k {
-            Keys::One(a) | Keys::From(a) => a.len(),
-            Keys::Between(a, b) => a.len() + b.len(),
+        let of_keys = |k: &KeyRange| match k {
+            KeyRange::One(a) | KeyRange::From(a) => a.len(),
+            KeyRange::Between(a, b) => a.len() + b.len(),
         };
         let compares = self.when.iter().map(|c| {
             of_keys(&c.keys)
                 + match &c.with {
-                    Figure::Value(v) => v.len(),
+                    CompareTarget::Value(v) => v.len(),
                     _ => 8,
                 }
         });
@@ -195,7 +195,7 @@ impl Txn {
 const MAX_DEPTH: usize = 16;
 
 /// The keys that may be put, each once, and those that may be deleted.
-type Written<'a> = (Vec<&'a Bytes>, Vec<&'a Keys>);
+type Written<'a> = (Vec<&'a Bytes>, Vec<&'a KeyRange>);
 
 /// Sorts and searches: nested transactions can have a hundred thousand operations, and every member checks them while writers wait.
 fn written(txn: &Txn, depth: usize) -> Result<Written<'_>> {
@@ -281,7 +281,7 @@ impl Put {
 
 impl Delete {
     /// Deletes `keys`.
-    pub fn new(keys: impl Into<Keys>) -> Self {
+    pub fn new(keys: impl Into<KeyRange>) -> Self {
         Self {
             keys: keys.into(),
             prev: false,
@@ -296,7 +296,7 @@ impl Delete {
 
 impl Compare {
     /// `keys` stand in the order `is` to the figure given.
-    pub fn new(keys: impl Into<Keys>, is: Is, with: Figure) -> Self {
+    pub fn new(keys: impl Into<KeyRange>, is: CompareOp, with: CompareTarget) -> Self {
         Self {
             keys: keys.into(),
             is,
@@ -305,33 +305,45 @@ impl Compare {
     }
     /// `key` was last written at `revision`; 0: there is no such key.
     pub fn modified(key: impl Into<Bytes>, revision: Revision) -> Self {
-        Self::new(Keys::one(key), Is::Equal, Figure::Modified(revision))
+        Self::new(
+            KeyRange::one(key),
+            CompareOp::Equal,
+            CompareTarget::Modified(revision),
+        )
     }
     /// `key` was written so often since its creation; 0: there is no such key.
     pub fn version(key: impl Into<Bytes>, version: u64) -> Self {
-        Self::new(Keys::one(key), Is::Equal, Figure::Version(version))
+        Self::new(
+            KeyRange::one(key),
+            CompareOp::Equal,
+            CompareTarget::Version(version),
+        )
     }
     /// `key` has this value.
     pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::new(Keys::one(key), Is::Equal, Figure::Value(value.into()))
+        Self::new(
+            KeyRange::one(key),
+            CompareOp::Equal,
+            CompareTarget::Value(value.into()),
+        )
     }
 
     /// Whether it holds for `kv`; `None` is a key that is not there.
     pub fn holds(&self, kv: Option<&KeyValue>) -> bool {
         let none = KeyValue::default();
         let order = match (&self.with, kv) {
-            (Figure::Value(_), None) => return false,
-            (Figure::Value(v), Some(kv)) => kv.value.cmp(v),
-            (Figure::Created(r), kv) => kv.unwrap_or(&none).created.cmp(r),
-            (Figure::Modified(r), kv) => kv.unwrap_or(&none).modified.cmp(r),
-            (Figure::Version(n), kv) => kv.unwrap_or(&none).version.cmp(n),
-            (Figure::Lease(l), kv) => kv.unwrap_or(&none).lease.cmp(l),
+            (CompareTarget::Value(_), None) => return false,
+            (CompareTarget::Value(v), Some(kv)) => kv.value.cmp(v),
+            (CompareTarget::Created(r), kv) => kv.unwrap_or(&none).created.cmp(r),
+            (CompareTarget::Modified(r), kv) => kv.unwrap_or(&none).modified.cmp(r),
+            (CompareTarget::Version(n), kv) => kv.unwrap_or(&none).version.cmp(n),
+            (CompareTarget::Lease(l), kv) => kv.unwrap_or(&none).lease.cmp(l),
         };
         match self.is {
-            Is::Equal => order.is_eq(),
-            Is::NotEqual => order.is_ne(),
-            Is::Less => order.is_lt(),
-            Is::Greater => order.is_gt(),
+            CompareOp::Equal => order.is_eq(),
+            CompareOp::NotEqual => order.is_ne(),
+            CompareOp::Less => order.is_lt(),
+            CompareOp::Greater => order.is_gt(),
         }
     }
 }
@@ -410,17 +422,17 @@ mod tests {
         for bad in [
             Txn::new().then(put("a")).then(put("a")),
             Txn::new()
-                .then(Delete::new(Keys::prefix("a")))
+                .then(Delete::new(KeyRange::prefix("a")))
                 .then(put("ab")),
             Txn::new()
                 .otherwise(put("ab"))
-                .otherwise(Delete::new(Keys::prefix("a"))),
+                .otherwise(Delete::new(KeyRange::prefix("a"))),
             Txn::new()
                 .then(put("a"))
                 .then(Txn::new().otherwise(put("a"))),
             Txn::new()
                 .then(Txn::new().then(put("a")).otherwise(Delete::new("a")))
-                .then(Delete::new(Keys::all())),
+                .then(Delete::new(KeyRange::all())),
         ] {
             assert_eq!(bad.check().expect_err("twice").kind(), &ErrorKind::Invalid);
         }

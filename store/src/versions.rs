@@ -1,5 +1,5 @@
 use crate::{
-    Keys, Revision,
+    KeyRange, Revision,
     history::{Change, Chunk, History},
     index::{Index, PAGE, Page},
     record::{LEVELS, Meta, Record},
@@ -39,7 +39,7 @@ impl Versions {
     /// What was there at `revision`, which is not compacted, in key order.
     pub(crate) fn at<'a>(
         &'a self,
-        keys: &'a Keys,
+        keys: &'a KeyRange,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Record> {
         let deleted = self
@@ -123,7 +123,7 @@ impl Versions {
     }
 
     /// Deletes keys, and returns what they were.
-    pub(crate) fn delete(&mut self, keys: &Keys, at: Revision) -> Vec<Arc<Page>> {
+    pub(crate) fn delete(&mut self, keys: &KeyRange, at: Revision) -> Vec<Arc<Page>> {
         let pages = self.live.cut(keys);
         let records = || pages.iter().flat_map(|page| page.records());
         if records().count() >= LARGE {

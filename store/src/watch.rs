@@ -1,4 +1,4 @@
-use crate::{KeyValue, Keys, Result, Revision};
+use crate::{KeyRange, KeyValue, Result, Revision};
 use futures::Stream;
 use std::pin::Pin;
 
@@ -7,7 +7,7 @@ use std::pin::Pin;
 #[non_exhaustive]
 pub struct WatchRequest {
     /// Of which keys.
-    pub keys: Keys,
+    pub keys: KeyRange,
     /// All changes after this revision; `None`: all after the watch was registered.
     pub after: Option<Revision>,
     /// With what was there before each change.
@@ -22,7 +22,7 @@ pub struct WatchRequest {
 
 impl WatchRequest {
     /// Changes of `keys` from now on.
-    pub fn new(keys: impl Into<Keys>) -> Self {
+    pub fn new(keys: impl Into<KeyRange>) -> Self {
         Self {
             keys: keys.into(),
             after: None,

@@ -1,4 +1,4 @@
-use crate::{Keys, Revision, keys::shared_length};
+use crate::{KeyRange, Revision, keys::shared_length};
 use bytes::Bytes;
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -13,8 +13,8 @@ use std::{
 pub(crate) struct Watchers {
     next: u64,
     all: BTreeMap<u64, Watcher>,
-    /// By the [prefix](Keys::common_prefix) of their keys: a change looks only at those whose prefix it has.
-    by_prefix: BTreeMap<Bytes, BTreeMap<u64, Keys>>,
+    /// By the [prefix](KeyRange::common_prefix) of their keys: a change looks only at those whose prefix it has.
+    by_prefix: BTreeMap<Bytes, BTreeMap<u64, KeyRange>>,
 }
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ struct Watcher {
 impl Watchers {
     pub(crate) fn add(
         &mut self,
-        keys: Keys,
+        keys: KeyRange,
         after: Revision,
         place: Option<Revision>,
         progress: bool,
@@ -50,7 +50,7 @@ impl Watchers {
         id
     }
 
-    pub(crate) fn remove(&mut self, id: u64, keys: &Keys) {
+    pub(crate) fn remove(&mut self, id: u64, keys: &KeyRange) {
         self.all.remove(&id);
         if let Entry::Occupied(mut alike) = self.by_prefix.entry(keys.common_prefix()) {
             alike.get_mut().remove(&id);
@@ -170,13 +170,15 @@ mod tests {
         ];
         let pairs = || words.into_iter().flat_map(|a| words.map(|b| (a, b)));
         let mut all: Vec<_> = pairs()
-            .map(|(a, b)| Keys::Between(a.into(), b.into()))
+            .map(|(a, b)| KeyRange::Between(a.into(), b.into()))
             .collect();
-        all.extend(
-            words
-                .iter()
-                .flat_map(|w| [Keys::one(*w), Keys::prefix(*w), Keys::From((*w).into())]),
-        );
+        all.extend(words.iter().flat_map(|w| {
+            [
+                KeyRange::one(*w),
+                KeyRange::prefix(*w),
+                KeyRange::From((*w).into()),
+            ]
+        }));
         let mut watchers = Watchers::default();
         for keys in &all {
             watchers.add(keys.clone(), Revision(1), None, false);

@@ -6,8 +6,8 @@ mod state;
 pub use state::Loader;
 
 use crate::{
-    Command, Compare, Delete, Error, ErrorKind, Figure, Is, Keys, LeaseId, Op, Put, RangeRequest,
-    Result, Revision, Txn,
+    Command, Compare, CompareOp, CompareTarget, Delete, Error, ErrorKind, KeyRange, LeaseId, Op,
+    Put, RangeRequest, Result, Revision, Txn,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -244,16 +244,16 @@ impl WireTxn {
     }
 }
 
-impl From<&Keys> for WireKeys {
-    fn from(k: &Keys) -> Self {
+impl From<&KeyRange> for WireKeys {
+    fn from(k: &KeyRange) -> Self {
         let end = match k {
-            Keys::One(_) => None,
+            KeyRange::One(_) => None,
             // it holds no key, while an empty end would be read as all that follow
-            Keys::Between(_, to) if to.is_empty() => {
-                return Self::from(&Keys::Between("-".into(), "-".into()));
+            KeyRange::Between(_, to) if to.is_empty() => {
+                return Self::from(&KeyRange::Between("-".into(), "-".into()));
             }
-            Keys::Between(_, to) => Some(to.clone()),
-            Keys::From(_) => Some(Bytes::new()),
+            KeyRange::Between(_, to) => Some(to.clone()),
+            KeyRange::From(_) => Some(Bytes::new()),
         };
         Self {
             start: k.start().clone(),
@@ -262,16 +262,21 @@ impl From<&Keys> for WireKeys {
     }
 }
 
-fn keys(wire: Option<WireKeys>) -> Result<Keys> {
+fn keys(wire: Option<WireKeys>) -> Result<KeyRange> {
     let WireKeys { start, end } = wire.ok_or_else(|| unknown("keys"))?;
     Ok(match end {
-        None => Keys::One(start),
-        Some(end) if end.is_empty() => Keys::From(start),
-        Some(end) => Keys::Between(start, end),
+        None => KeyRange::One(start),
+        Some(end) if end.is_empty() => KeyRange::From(start),
+        Some(end) => KeyRange::Between(start, end),
     })
 }
 
-const ORDERS: [Is; 4] = [Is::Equal, Is::NotEqual, Is::Less, Is::Greater];
+const ORDERS: [CompareOp; 4] = [
+    CompareOp::Equal,
+    CompareOp::NotEqual,
+    CompareOp::Less,
+    CompareOp::Greater,
+];
 
 impl From<&Compare> for WireCompare {
     fn from(c: &Compare) -> Self {
@@ -281,11 +286,11 @@ impl From<&Compare> for WireCompare {
             ..Self::default()
         };
         match &c.with {
-            Figure::Created(r) => wire.created = Some(r.0),
-            Figure::Modified(r) => wire.modified = Some(r.0),
-            Figure::Version(n) => wire.version = Some(*n),
-            Figure::Value(v) => wire.value = Some(v.clone()),
-            Figure::Lease(l) => wire.lease = Some(l.0),
+            CompareTarget::Created(r) => wire.created = Some(r.0),
+            CompareTarget::Modified(r) => wire.modified = Some(r.0),
+            CompareTarget::Version(n) => wire.version = Some(*n),
+            CompareTarget::Value(v) => wire.value = Some(v.clone()),
+            CompareTarget::Lease(l) => wire.lease = Some(l.0),
         }
         wire
     }
@@ -299,15 +304,15 @@ impl WireCompare {
         let with = match self {
             Self {
                 created: Some(r), ..
-            } => Figure::Created(Revision(r)),
+            } => CompareTarget::Created(Revision(r)),
             Self {
                 modified: Some(r), ..
-            } => Figure::Modified(Revision(r)),
+            } => CompareTarget::Modified(Revision(r)),
             Self {
                 version: Some(n), ..
-            } => Figure::Version(n),
-            Self { value: Some(v), .. } => Figure::Value(v),
-            Self { lease: Some(l), .. } => Figure::Lease(LeaseId(l)),
+            } => CompareTarget::Version(n),
+            Self { value: Some(v), .. } => CompareTarget::Value(v),
+            Self { lease: Some(l), .. } => CompareTarget::Lease(LeaseId(l)),
             _ => return Err(unknown("compare")),
         };
         Ok(Compare::new(keys(self.keys)?, is, with))

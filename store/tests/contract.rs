@@ -9,7 +9,7 @@ use luthier_env::Env;
 use luthier_store::{
     Limits, MemoryStore, Result, Store,
     journal::{self, Journal},
-    testing::{self, Fixture, Verdict},
+    testing::{self, Fixture, TestResult},
 };
 use std::{
     sync::{Arc, Mutex},
@@ -104,8 +104,8 @@ impl Fixture for Durable {
 fn tell(implementation: &str, report: &testing::Report) {
     for (clause, verdict) in &report.verdicts {
         let verdict = match verdict {
-            Verdict::Passed => "yes",
-            Verdict::Skipped(_) => "-",
+            TestResult::Passed => "yes",
+            TestResult::Skipped(_) => "-",
             _ => "NO",
         };
         eprintln!(
@@ -123,7 +123,7 @@ async fn the_store_in_memory_keeps_the_contract() {
     let skipped = report
         .verdicts
         .iter()
-        .filter(|(_, v)| matches!(v, Verdict::Skipped(_)));
+        .filter(|(_, v)| matches!(v, TestResult::Skipped(_)));
     assert_eq!(skipped.count(), 4, "what is about crashes:\n{report}");
 }
 
@@ -132,7 +132,10 @@ async fn the_store_over_a_journal_keeps_the_whole_contract() {
     let report = testing::run(&Durable::new(None)).await;
     tell("journal", &report);
     assert!(
-        report.verdicts.iter().all(|(_, v)| *v == Verdict::Passed),
+        report
+            .verdicts
+            .iter()
+            .all(|(_, v)| *v == TestResult::Passed),
         "{report}"
     );
 }
@@ -156,18 +159,18 @@ async fn a_lease_without_an_end_does_not_keep_others_from_theirs() {
 #[tokio::test(start_paused = true)]
 async fn every_clause_of_the_contract_catches_its_liar() {
     let lies = lies();
-    for clause in testing::clauses() {
+    for clause in testing::test_cases() {
         let (_, lie) = lies
             .iter()
             .find(|(name, _)| *name == clause.name)
             .unwrap_or_else(|| panic!("no liar for {}", clause.name));
-        let verdict = testing::try_clause(&Durable::new(Some(lie.clone())), clause).await;
+        let verdict = testing::run_test_case(&Durable::new(Some(lie.clone())), clause).await;
         assert!(
-            matches!(verdict, Verdict::Failed(_)),
+            matches!(verdict, TestResult::Failed(_)),
             "{} believes it: {verdict:?}",
             clause.name
         );
         eprintln!("CLAUSE Store | liar | caught | {}", clause.name);
     }
-    assert_eq!(lies.len(), testing::clauses().len());
+    assert_eq!(lies.len(), testing::test_cases().len());
 }

@@ -1,7 +1,7 @@
 use crate::{
     header::{BURST, HALF, Header, SECTOR, io_error, u32_at},
     member::Files,
-    place::Place,
+    place::SnapshotMetadata,
 };
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -41,7 +41,7 @@ pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<String>> {
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     cluster: u64,
-    place: &Place,
+    place: &SnapshotMetadata,
     segment: u64,
     state: &State,
 ) -> io::Result<()> {
@@ -54,7 +54,7 @@ pub(crate) fn write(
 pub(crate) async fn write_in_background(
     env: Env,
     files: Files,
-    place: Place,
+    place: SnapshotMetadata,
     segment: u64,
     state: State,
 ) -> io::Result<()> {
@@ -89,7 +89,7 @@ pub(crate) struct Half {
     disk: Arc<dyn Disk>,
     name: String,
     cluster: u64,
-    pub(crate) place: Place,
+    pub(crate) place: SnapshotMetadata,
     published: bool,
 }
 
@@ -99,7 +99,7 @@ impl Writer {
         disk: Arc<dyn Disk>,
         name: String,
         cluster: u64,
-        place: &Place,
+        place: &SnapshotMetadata,
         burst: usize,
     ) -> io::Result<Self> {
         let header = Header {
@@ -131,7 +131,7 @@ impl Writer {
     fn of_own_state(
         disk: Arc<dyn Disk>,
         cluster: u64,
-        place: &Place,
+        place: &SnapshotMetadata,
         segment: u64,
         burst: usize,
     ) -> io::Result<Self> {
@@ -209,7 +209,7 @@ impl Drop for Half {
 }
 
 /// Reads the checkpoint called `name`.
-pub(crate) fn read(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(Place, State)> {
+pub(crate) fn read(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(SnapshotMetadata, State)> {
     let (place, pieces) = Pieces::open(disk, cluster, name)?;
     Ok((place, State::load(pieces)?))
 }
@@ -223,7 +223,7 @@ struct Pieces {
 
 impl Pieces {
     /// Where the state of a checkpoint stands, and its pieces.
-    fn open(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(Place, Self)> {
+    fn open(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(SnapshotMetadata, Self)> {
         let file = disk.open(name).map_err(|e| io_error("open", name, e))?;
         Header::read(&*file, name, KIND, Some(cluster))?;
         let mut pieces = Self {
@@ -233,7 +233,7 @@ impl Pieces {
             count: 0,
         };
         let place = pieces.next().unwrap_or_else(|| Err(damaged(name)))?;
-        let place = Place::decode(place).map_err(|e| damaged(name).with_source(e))?;
+        let place = SnapshotMetadata::decode(place).map_err(|e| damaged(name).with_source(e))?;
         place.check()?;
         Ok((place, pieces))
     }
@@ -289,7 +289,13 @@ mod tests {
             abandoned: abandoned.clone(),
         };
         disk.observe(move || abandoned.cancel());
-        let write = write_in_background(Env::simulated(1), files, Place::first(1), 1, State::new());
+        let write = write_in_background(
+            Env::simulated(1),
+            files,
+            SnapshotMetadata::first(1),
+            1,
+            State::new(),
+        );
         assert_eq!(write.await.unwrap_err().to_string(), "the store was closed");
         assert!(disk.list().unwrap().is_empty() && disk.lock().is_ok());
     }
@@ -304,11 +310,11 @@ mod tests {
                 .apply(&Command::Txn(Txn::new().then(put)))
                 .expect("good");
         }
-        let place = Place {
+        let place = SnapshotMetadata {
             index: 9,
             term: 2,
             voters: vec![1],
-            ..Place::default()
+            ..SnapshotMetadata::default()
         };
         write(&disk, 5, &place, 3, &state).expect("space");
         let name = name(9, 3);

@@ -1,14 +1,14 @@
 use crate::{
     Input, MemberStatus, Node, Options, checkpoint,
-    entries::{Batch, Entries},
+    entries::{Entries, WalRecord},
     header::{Header, io_error, publish},
     log::{self, Log},
     member::Files,
-    place::Place,
+    place::SnapshotMetadata,
     untouched::Untouched,
 };
 use luthier_env::{Cancel, Disk, RealDisk, Rng};
-use luthier_store::{Command, Error, ErrorKind, Machine, Result, Revision, State};
+use luthier_store::{Command, Error, ErrorKind, Result, Revision, State, StateMachine};
 use prost::Message;
 use std::{io, path::Path, sync::Arc};
 
@@ -17,7 +17,7 @@ use std::{io, path::Path, sync::Arc};
 pub(crate) struct New {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
-    pub(crate) place: Place,
+    pub(crate) place: SnapshotMetadata,
 }
 
 const IDENTITY: &str = "identity";
@@ -64,7 +64,7 @@ pub(crate) fn begin(disk: &Arc<dyn Disk>, new: &New, state: &State) -> io::Resul
 struct Found {
     cluster: u64,
     member: u64,
-    place: Place,
+    place: SnapshotMetadata,
     state: State,
     entries: Entries,
     log: Log,
@@ -92,7 +92,7 @@ fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Found> {
     let mut entries = Entries::after(&place);
     let mut revision = state.status().revision;
     let log = Log::open(disk.clone(), cluster, options.segment, |segment, record| {
-        let batch = Batch::decode(&record.body[..]);
+        let batch = WalRecord::decode(&record.body[..]);
         let batch = batch.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))?;
         let superseded = segment < begins;
         revision = revision.max(record.revision);
@@ -118,7 +118,7 @@ pub(crate) fn load(
     new: &New,
     options: &Options,
     chance: Rng,
-) -> Result<(Files, Node, Log, Machine)> {
+) -> Result<(Files, Node, Log, StateMachine)> {
     let lock = disk.lock().map_err(failed)?;
     log::sweep(&*disk).map_err(failed)?;
     if is_new(&*disk)? {
@@ -146,13 +146,13 @@ pub(crate) fn load(
         _lock: Arc::new(lock),
         abandoned: Cancel::new(),
     };
-    Ok((files, node, log, Machine::new(found.state)))
+    Ok((files, node, log, StateMachine::new(found.state)))
 }
 
 /// What a member has in its directory.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Remains {
+pub struct DataDirReport {
     /// The number of its cluster.
     pub cluster: u64,
     /// Its own number.
@@ -174,7 +174,7 @@ const SKIPPED: u64 = 1_000_000_000;
 /// Terms that are left out, so that whoever comes back is behind.
 const TERMS: u64 = 1_000_000;
 
-impl Remains {
+impl DataDirReport {
     pub(crate) fn read(dir: &Path) -> Result<Self> {
         let (disk, _lock) = existing(dir, |dir| Ok(RealDisk::read_only(dir)))?;
         Ok(Self::find(disk)?.0)
@@ -197,7 +197,7 @@ impl Remains {
     }
 
     /// What there is, where it stands, and the newest segment of its log.
-    fn find(disk: Arc<dyn Disk>) -> Result<(Self, Place, u64)> {
+    fn find(disk: Arc<dyn Disk>) -> Result<(Self, SnapshotMetadata, u64)> {
         let disk: Arc<dyn Disk> = Arc::new(Untouched::new(disk));
         let mut found = find(&disk, &Options::default())?;
         let newest = found.log.newest().max(found.begins);

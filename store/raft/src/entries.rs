@@ -1,16 +1,16 @@
-use crate::place::{Change, Place, Turn};
+use crate::place::{Change, ProposalId, SnapshotMetadata};
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, Result};
 use prost::Message;
 use raft::{
     GetEntriesContext, RaftState, Storage, StorageError,
-    eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata},
+    eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot},
 };
 use std::collections::VecDeque;
 
 /// What one record of the log says. These types are ours, as the ones of the raft library cannot be decoded safely.
 #[derive(Clone, PartialEq, Message)]
-pub struct Batch {
+pub struct WalRecord {
     /// Entries, in order. They replace all from the first one's index on.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<LogEntry>,
@@ -44,7 +44,7 @@ pub struct LogEntry {
     /// The command or change.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
-    /// Whose proposal it was, as [`Turn`] writes it; empty: nobody's.
+    /// Whose proposal it was, as [`ProposalId`] writes it; empty: nobody's.
     #[prost(bytes = "bytes", tag = "5")]
     pub turn: Bytes,
 }
@@ -80,7 +80,7 @@ impl LogEntry {
     /// Checks what came from a disk or a peer.
     pub(crate) fn check(&self) -> Result<()> {
         Self::check_kind(self.kind, &self.data)?;
-        let turn = Turn::decode(&self.turn).map(drop);
+        let turn = ProposalId::decode(&self.turn).map(drop);
         turn.ok_or_else(|| Error::new(ErrorKind::Corrupt, "decode").with_subject("an entry"))
     }
 
@@ -126,7 +126,7 @@ fn size(e: &Entry) -> usize {
 
 impl Entries {
     /// Nothing after the entry at which `place` stands.
-    pub(crate) fn after(place: &Place) -> Self {
+    pub(crate) fn after(place: &SnapshotMetadata) -> Self {
         let hard = HardState {
             term: place.term,
             commit: place.index,
@@ -144,7 +144,7 @@ impl Entries {
     }
 
     /// Begins anew after a state that came from the leader.
-    pub(crate) fn reset(&mut self, place: &Place) {
+    pub(crate) fn reset(&mut self, place: &SnapshotMetadata) {
         let (hard, life) = (self.hard.clone(), self.life);
         *self = Self::after(place);
         self.life = life;
@@ -153,7 +153,7 @@ impl Entries {
     }
 
     /// Adds what a record of the disk says; `superseded`: a state from the leader took the place of its entries.
-    pub(crate) fn restore(&mut self, batch: Batch, superseded: bool) -> Result<()> {
+    pub(crate) fn restore(&mut self, batch: WalRecord, superseded: bool) -> Result<()> {
         let entries = batch.entries.into_iter().filter(|_| !superseded);
         for entry in entries {
             if entry.index > self.last() + 1 {
@@ -270,11 +270,11 @@ impl Storage for Entries {
     /// Says only where the state stands. The state itself is sent in pieces by whoever drives the node.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.applied;
-        let metadata = SnapshotMetadata {
+        let metadata = raft::eraftpb::SnapshotMetadata {
             index,
             term,
             conf_state: Some(self.members.clone()).into(),
-            ..SnapshotMetadata::default()
+            ..raft::eraftpb::SnapshotMetadata::default()
         };
         Ok(Snapshot {
             metadata: Some(metadata).into(),
@@ -290,10 +290,10 @@ mod tests {
     /// They would make the log end in an older term than it does, and the member would vote for one that lacks committed entries.
     #[test]
     fn entries_that_were_overwritten_before_a_checkpoint_do_not_come_back() {
-        let mut entries = Entries::after(&Place {
+        let mut entries = Entries::after(&SnapshotMetadata {
             index: 3,
             term: 3,
-            ..Place::first(1)
+            ..SnapshotMetadata::first(1)
         });
         for (term, indexes) in [(2, 2..=5), (3, 2..=3)] {
             let entry = |index| LogEntry {
@@ -302,10 +302,10 @@ mod tests {
                 kind: COMMAND,
                 ..LogEntry::default()
             };
-            let batch = Batch {
+            let batch = WalRecord {
                 entries: indexes.map(entry).collect(),
                 term,
-                ..Batch::default()
+                ..WalRecord::default()
             };
             entries.restore(batch, false).unwrap();
         }

@@ -3,7 +3,7 @@
 
 use crate::{
     entries::LogEntry,
-    place::{Peer, Place, Turn},
+    place::{Peer, ProposalId, SnapshotMetadata},
 };
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, Result};
@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 
 /// What one member sends another.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Letter {
+pub struct PeerMessage {
     /// Who sends it.
     #[prost(uint64, tag = "1")]
     pub from: u64,
@@ -105,7 +105,7 @@ pub(crate) struct Piece {
     pub(crate) term: u64,
     /// Where the state stands. Said with each piece: it is small, and any may be the first that arrives.
     #[prost(message, optional, tag = "2")]
-    pub(crate) place: Option<Place>,
+    pub(crate) place: Option<SnapshotMetadata>,
     /// From 0.
     #[prost(uint64, tag = "3")]
     pub(crate) number: u64,
@@ -153,7 +153,7 @@ fn refused(what: &str) -> Error {
     Error::new(ErrorKind::Corrupt, "receive").with_subject(what)
 }
 
-impl Letter {
+impl PeerMessage {
     /// As bytes, for a transport.
     pub fn encode(&self) -> Bytes {
         self.encode_to_vec().into()
@@ -176,7 +176,7 @@ impl Letter {
             place
                 .as_ref()
                 .ok_or_else(|| refused("a state"))
-                .and_then(Place::check)?;
+                .and_then(SnapshotMetadata::check)?;
         }
         if letter.cluster == 0 && letter.join.is_none() {
             return Err(refused("a letter from no cluster"));
@@ -298,8 +298,8 @@ impl Raft {
 }
 
 impl Proposal {
-    pub(crate) fn turn(&self, member: u64, life: u64) -> Turn {
-        Turn {
+    pub(crate) fn turn(&self, member: u64, life: u64) -> ProposalId {
+        ProposalId {
             member,
             life,
             number: self.number,

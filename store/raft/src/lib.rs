@@ -91,6 +91,7 @@
 //! | state and history | see `luthier_store` | |
 
 mod checkpoint;
+mod compat;
 mod directory;
 mod entries;
 mod header;
@@ -110,12 +111,14 @@ mod transfer;
 mod transport;
 mod untouched;
 
-pub use directory::Remains;
-pub use entries::{Batch, LogEntry};
-pub use letter::Letter;
+#[allow(deprecated)]
+pub use compat::{Batch, Letter, Place, Remains, Turn};
+pub use directory::DataDirReport;
+pub use entries::{LogEntry, WalRecord};
+pub use letter::PeerMessage;
 pub use luthier_store::MemberStatus;
 pub use node::{Input, Node, Output};
-pub use place::{Peer, Place, Turn};
+pub use place::{Peer, ProposalId, SnapshotMetadata};
 pub use store::{Options, RaftStore};
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};

@@ -7,7 +7,7 @@ use crate::{
     Input, Node, Options, Output,
     checkpoint::Half,
     header::io_error,
-    letter::Letter,
+    letter::PeerMessage,
     log::Log,
     place::Peer,
     transfer::{Incoming, Sending},
@@ -18,7 +18,8 @@ pub(crate) use driver::{Driver, Parked, STREAK};
 use driver::{Pace, TICK};
 use luthier_env::{Cancel, Check, Disk, DiskFile, DiskLock, Env, Impact, Mono, Task};
 use luthier_store::{
-    Answer, ClusterStatus, Command, Error, ErrorKind, Machine, MemberRefusal, Result, State,
+    ApplyResult, ClusterStatus, Command, Error, ErrorKind, MemberRefusal, Result, State,
+    StateMachine,
 };
 use prost::Message;
 use std::{
@@ -65,7 +66,7 @@ pub(crate) enum Change {
 pub(crate) struct Proposal {
     pub(crate) command: Command,
     pub(crate) encoded: Bytes,
-    pub(crate) answer: oneshot::Sender<Result<Answer>>,
+    pub(crate) answer: oneshot::Sender<Result<ApplyResult>>,
     /// Its part of what may wait, given back with the answer.
     pub(crate) room: OwnedSemaphorePermit,
 }
@@ -80,7 +81,7 @@ pub(crate) struct Member {
     files: Files,
     node: Node,
     log: Log,
-    machine: Machine,
+    machine: StateMachine,
     network: Option<Network>,
     /// Whether this member decides alone, for those who read: see [`Node::alone`].
     alone: Arc<AtomicBool>,
@@ -184,7 +185,7 @@ pub(crate) struct Parts {
     pub(crate) files: Files,
     pub(crate) node: Node,
     pub(crate) log: Log,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     pub(crate) network: Option<Network>,
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) leads: Arc<AtomicBool>,
@@ -312,14 +313,14 @@ impl Member {
         status
     }
 
-    fn letter(&self, to: u64) -> Letter {
-        Letter {
+    fn letter(&self, to: u64) -> PeerMessage {
+        PeerMessage {
             cluster: self.files.cluster,
-            ..Letter::new(self.node.id(), to)
+            ..PeerMessage::new(self.node.id(), to)
         }
     }
 
-    fn post(&self, letters: Vec<Letter>) {
+    fn post(&self, letters: Vec<PeerMessage>) {
         let Some(network) = &self.network else { return };
         for mut letter in letters {
             let known = self.node.place().peer(letter.to);
@@ -337,7 +338,7 @@ impl Member {
     }
 
     /// Takes what is for the driver of the node, and gives the node the rest.
-    async fn read(&mut self, mut letter: Box<Letter>, inputs: &mut Vec<Input>) {
+    async fn read(&mut self, mut letter: Box<PeerMessage>, inputs: &mut Vec<Input>) {
         let from = letter.from;
         if let Some(peer) = letter.join {
             let known = letter.welcome.unwrap_or_default().peers;

@@ -2,9 +2,9 @@ mod members;
 mod receive;
 
 use crate::{
-    entries::{Batch, CHANGE, COMMAND, Entries, LogEntry},
-    letter::{Forward, Letter},
-    place::{Change, Peer, Place, Turn},
+    entries::{CHANGE, COMMAND, Entries, LogEntry, WalRecord},
+    letter::{Forward, PeerMessage},
+    place::{Change, Peer, ProposalId, SnapshotMetadata},
     proposals::Proposals,
     reads::Reads,
 };
@@ -40,12 +40,12 @@ pub struct Node {
     /// The election timeout of a role in a term. The library draws its own from a source that no seed decides.
     timeout: (u64, StateRole, usize),
     /// Where the state stands.
-    place: Place,
+    place: SnapshotMetadata,
     proposals: Proposals,
     /// Proposals of other members for this one, who leads.
-    forwarded: Vec<(Turn, Entry)>,
+    forwarded: Vec<(ProposalId, Entry)>,
     /// Those that it has appended in that term, until they are committed. They are told again when that takes long.
-    appended: (u64, BTreeSet<Turn>),
+    appended: (u64, BTreeSet<ProposalId>),
     reads: Reads,
     /// A state that came in, until it is known to last: the number of its output, and its index.
     installing: Option<(u64, u64)>,
@@ -84,13 +84,13 @@ pub enum Input {
     /// Say when everything that was committed before is applied here.
     Read(u64),
     /// From another member.
-    Letter(Box<Letter>),
+    Letter(Box<PeerMessage>),
     /// What the output of this number had to write or to install lasts.
     Written(u64),
     /// The state that this member was sent has come in, or has not.
     Sent(u64, bool),
     /// A state came from this member, who leads in this term. It may come back in [`Output::install`].
-    Arrived(u64, u64, Place),
+    Arrived(u64, u64, SnapshotMetadata),
 }
 
 /// What a node wants done, in the order of [`Node`]'s expected flow.
@@ -98,15 +98,15 @@ pub enum Input {
 #[non_exhaustive]
 pub struct Output {
     /// To be sent at once.
-    pub letters: Vec<Letter>,
+    pub letters: Vec<PeerMessage>,
     /// These members need the state as it is now, before `committed` is applied, and where it stands.
-    pub behind: Vec<(u64, Place)>,
+    pub behind: Vec<(u64, SnapshotMetadata)>,
     /// The state that came in for this place is to take the place of the one there is.
-    pub install: Option<Place>,
+    pub install: Option<SnapshotMetadata>,
     /// To be written, and then reported with [`Input::Written`] and this number.
-    pub write: Option<(u64, Batch)>,
+    pub write: Option<(u64, WalRecord)>,
     /// To be sent once that is written.
-    pub replies: Vec<Letter>,
+    pub replies: Vec<PeerMessage>,
     /// To be applied, in order: commands, with the ticket of those proposed here.
     pub committed: Vec<(Option<u64>, Bytes)>,
     /// Changes of the members that were proposed here and are done, or cannot be.
@@ -134,7 +134,7 @@ impl Node {
     /// Member `id`, with the log that it has on disk, after the state at `place`. It keeps so many bytes of entries for others.
     pub(crate) fn new(
         id: u64,
-        place: Place,
+        place: SnapshotMetadata,
         entries: Entries,
         kept: usize,
         chance: Rng,
@@ -214,7 +214,7 @@ impl Node {
     }
 
     /// Where the state stands once everything that was given out is applied.
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &SnapshotMetadata {
         &self.place
     }
 
@@ -229,9 +229,9 @@ impl Node {
     }
 
     /// What each record of the log says beside its entries.
-    pub(crate) fn hard(&self) -> Batch {
+    pub(crate) fn hard(&self) -> WalRecord {
         let store = self.raft.store();
-        Batch {
+        WalRecord {
             entries: vec![],
             term: store.hard.term,
             vote: store.hard.vote,
@@ -347,9 +347,9 @@ impl Node {
         }
         if leader != id {
             self.proposals.told(proposals.len());
-            out.letters.push(Letter {
+            out.letters.push(PeerMessage {
                 forward: Some(Forward { life, proposals }),
-                ..Letter::new(id, leader)
+                ..PeerMessage::new(id, leader)
             });
             return;
         }
@@ -407,13 +407,13 @@ impl Node {
             if m.msg_type == MessageType::MsgSnapshot {
                 out.behind.push((m.to, self.place.clone()));
             } else {
-                out.letters.push(Letter::of_raft(m));
+                out.letters.push(PeerMessage::of_raft(m));
             }
         }
         // one that has just ceased to lead has no state to send any more
         let replies = ready.take_persisted_messages().into_iter();
         let replies = replies.filter(|m| m.msg_type != MessageType::MsgSnapshot);
-        out.replies.extend(replies.map(Letter::of_raft));
+        out.replies.extend(replies.map(PeerMessage::of_raft));
         for read in ready.take_read_states() {
             self.reads.answered(&read.request_ctx, read.index);
         }
@@ -437,7 +437,7 @@ impl Node {
         store.append(&entries);
         if sync || changed || !entries.is_empty() {
             let entries = entries.into_iter().map(LogEntry::from).collect();
-            let batch = Batch {
+            let batch = WalRecord {
                 entries,
                 ..self.hard()
             };
@@ -472,7 +472,7 @@ impl Node {
 
     fn commit(&mut self, entry: Entry, out: &mut Output) {
         (self.place.index, self.place.term) = (entry.index, entry.term);
-        let turn = Turn::decode(&entry.context).unwrap_or_default();
+        let turn = ProposalId::decode(&entry.context).unwrap_or_default();
         let taken = self.place.take(turn);
         self.appended.1.remove(&turn);
         let ticket = self.proposals.settle(turn, taken);
@@ -504,7 +504,7 @@ fn is_change(entry: &Entry) -> bool {
     entry.entry_type != EntryType::EntryNormal
 }
 
-fn entry(kind: u32, data: Bytes, turn: Turn) -> Entry {
+fn entry(kind: u32, data: Bytes, turn: ProposalId) -> Entry {
     Entry {
         entry_type: match kind {
             CHANGE => EntryType::EntryConfChangeV2,

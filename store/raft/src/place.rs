@@ -5,7 +5,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 /// Where a state stands in the raft log, and what has to be known with it: it goes where the state goes, into checkpoints and
 /// to members that fell behind.
 #[derive(Clone, PartialEq, Message)]
-pub struct Place {
+pub struct SnapshotMetadata {
     /// The last entry that is in the state.
     #[prost(uint64, tag = "1")]
     pub index: u64,
@@ -23,7 +23,7 @@ pub struct Place {
     pub peers: Vec<Peer>,
     /// The last proposal of each member that was taken.
     #[prost(message, repeated, tag = "6")]
-    pub turns: Vec<Turn>,
+    pub turns: Vec<ProposalId>,
     /// Those that were members, and never are again.
     #[prost(uint64, repeated, tag = "7")]
     pub removed: Vec<u64>,
@@ -57,7 +57,7 @@ pub struct Peer {
 
 /// Names a proposal: what a member sent twice is applied once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub struct Turn {
+pub struct ProposalId {
     /// Whose it is. 0: nobody's, and always taken.
     #[prost(uint64, tag = "1")]
     pub member: u64,
@@ -69,7 +69,7 @@ pub struct Turn {
     pub number: u64,
 }
 
-impl Turn {
+impl ProposalId {
     pub(crate) fn encode(self) -> Vec<u8> {
         if self.member == 0 {
             return vec![];
@@ -178,7 +178,7 @@ impl Change {
     }
 }
 
-impl Place {
+impl SnapshotMetadata {
     /// The first entry of a cluster in which `id` is alone.
     pub(crate) fn first(id: u64) -> Self {
         Self {
@@ -241,7 +241,7 @@ impl Place {
     ///
     /// Invariant: once a later one of the same member was taken, an earlier one never is. So a proposer that sees a later one
     /// pass knows that the earlier one is lost, and can propose it again under a new number.
-    pub(crate) fn take(&mut self, turn: Turn) -> bool {
+    pub(crate) fn take(&mut self, turn: ProposalId) -> bool {
         if turn.member == 0 {
             return true;
         }
@@ -256,7 +256,7 @@ impl Place {
     }
 
     /// Whether that proposal was taken, or a later one of its member.
-    pub(crate) fn has_passed(&self, turn: Turn) -> bool {
+    pub(crate) fn has_passed(&self, turn: ProposalId) -> bool {
         let mut own = self.turns.iter().filter(|t| t.member == turn.member);
         own.any(|last| (last.life, last.number) >= (turn.life, turn.number))
     }
@@ -334,8 +334,8 @@ impl Place {
 mod tests {
     use super::*;
 
-    fn turn(life: u64, number: u64) -> Turn {
-        Turn {
+    fn turn(life: u64, number: u64) -> ProposalId {
+        ProposalId {
             member: 1,
             life,
             number,
@@ -344,14 +344,14 @@ mod tests {
 
     #[test]
     fn a_proposal_is_taken_once_and_none_after_a_later_one() {
-        let mut place = Place::first(1);
+        let mut place = SnapshotMetadata::first(1);
         assert!(place.take(turn(1, 2)));
         assert!(!place.take(turn(1, 2)), "sent twice");
         assert!(!place.take(turn(1, 1)), "overtaken");
         assert!(place.take(turn(2, 1)), "a new life");
         assert!(!place.take(turn(1, 9)), "from before the restart");
-        assert!(place.take(Turn::default()) && place.take(Turn::default()));
-        let stranger = Turn {
+        assert!(place.take(ProposalId::default()) && place.take(ProposalId::default()));
+        let stranger = ProposalId {
             member: 7,
             ..turn(1, 1)
         };
@@ -367,7 +367,7 @@ mod tests {
                 ..Peer::default()
             })
         };
-        let mut place = Place::first(2);
+        let mut place = SnapshotMetadata::first(2);
         place.change(&add(1)).expect("new");
         place.learners.push(1);
         place.change(&Change::remove(1)).expect("there");
@@ -382,13 +382,13 @@ mod tests {
 
     #[test]
     fn members_learn_vote_and_go() {
-        let mut place = Place::first(1);
+        let mut place = SnapshotMetadata::first(1);
         let peer = |id, address: &str| Peer {
             id,
             address: address.into(),
             ..Peer::default()
         };
-        let raft = |place: &mut Place, change: &Change| {
+        let raft = |place: &mut SnapshotMetadata, change: &Change| {
             let read = Change::read(&change.encode_to_vec()).expect("its own");
             place.change(&read)
         };

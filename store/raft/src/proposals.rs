@@ -1,11 +1,11 @@
-use crate::{letter::Proposal, place::Turn};
+use crate::{letter::Proposal, place::ProposalId};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// The proposals of this member that are not settled, in the order of their numbers.
 ///
 /// Each is told to whoever leads, and told again when another does or when nothing comes of it. That applies it once, whatever the
-/// network repeats: see [`Place::take`](crate::place::Place::take). One that a later one overtook gets a new number.
+/// network repeats: see [`SnapshotMetadata::take`](crate::place::SnapshotMetadata::take). One that a later one overtook gets a new number.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     member: u64,
@@ -103,7 +103,7 @@ impl Proposals {
     }
 
     /// A proposal has its place for ever, and was `taken` or not; the ticket, if it is one of these.
-    pub(crate) fn settle(&mut self, turn: Turn, taken: bool) -> Option<u64> {
+    pub(crate) fn settle(&mut self, turn: ProposalId, taken: bool) -> Option<u64> {
         if (turn.member, turn.life) != (self.member, self.life) || !taken {
             return None;
         }
@@ -123,7 +123,7 @@ impl Proposals {
     }
 
     /// A state came in that has the proposals up to `turn`, or not: what became of them nobody here can tell. Their tickets.
-    pub(crate) fn unknown(&mut self, turn: Turn) -> Vec<(u64, bool)> {
+    pub(crate) fn unknown(&mut self, turn: ProposalId) -> Vec<(u64, bool)> {
         let life = self.life;
         self.remove(|p| turn.life == life && p.number <= turn.number)
     }
@@ -162,8 +162,8 @@ mod tests {
         new
     }
 
-    fn turn(number: u64) -> Turn {
-        Turn {
+    fn turn(number: u64) -> ProposalId {
+        ProposalId {
             member: 1,
             life: 3,
             number,

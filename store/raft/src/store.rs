@@ -1,20 +1,20 @@
 mod membership;
 
 use crate::{
-    directory::{self, New, Remains},
+    directory::{self, DataDirReport, New},
     header::io_error,
-    letter::Letter,
+    letter::PeerMessage,
     member::{Ask, Driver, Member, Parked, Parts, Proposal, STREAK},
-    place::Place,
+    place::SnapshotMetadata,
     transport::{Inbox, Network},
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_store::{
-    Answer, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, Machine, MemberStatus,
-    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, Store,
-    StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+    ApplyResult, Backup, Command, Error, ErrorKind, Leases, Limits, LocalStore, MemberStatus,
+    Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State,
+    StateMachine, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
     path::Path,
@@ -176,7 +176,7 @@ impl RaftStore {
                 .cluster
                 .unwrap_or_else(|| new_number(env, "cluster")),
             member: 1,
-            place: Place::first(1),
+            place: SnapshotMetadata::first(1),
         });
         let load = move || directory::load(disk, &new, &options, chance);
         let loaded = env.blocking(load).await;
@@ -259,7 +259,7 @@ impl RaftStore {
             let new = New {
                 cluster,
                 member: 1,
-                place: Place::first(1),
+                place: SnapshotMetadata::first(1),
             };
             directory::begin(&disk, &new, &state).map_err(failed)
         };
@@ -271,9 +271,9 @@ impl RaftStore {
     ///
     /// # Errors
     /// As [`open`](Self::open): what is damaged, and where.
-    pub async fn read(env: &Env, dir: impl AsRef<Path>) -> Result<Remains> {
+    pub async fn read(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
-        let read = env.blocking(move || Remains::read(&dir)).await;
+        let read = env.blocking(move || DataDirReport::read(&dir)).await;
         read.map_err(|e| Error::new(ErrorKind::Corrupt, "read").with_source(e))?
     }
 
@@ -281,7 +281,7 @@ impl RaftStore {
     /// [`open`](Self::open) it, and let others join.
     ///
     /// # Expected flow
-    /// [Read](Self::read) what each member that is left has, and take the one whose [`last`](Remains::last) is the greatest.
+    /// [Read](Self::read) what each member that is left has, and take the one whose [`last`](DataDirReport::last) is the greatest.
     ///
     /// # Guarantees
     /// All that this member ever took is there, whether or not a majority had it. The next revision is a billion later, and what was before
@@ -292,9 +292,9 @@ impl RaftStore {
     ///
     /// # Errors
     /// As [`open`](Self::open); then nothing has changed.
-    pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<Remains> {
+    pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
-        let recovered = env.blocking(move || Remains::recover(&dir)).await;
+        let recovered = env.blocking(move || DataDirReport::recover(&dir)).await;
         recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
     }
 
@@ -371,7 +371,7 @@ struct Ordered {
     /// So many commands in a row came while no other was under way.
     lone: AtomicU32,
     room: Arc<Semaphore>,
-    machine: Machine,
+    machine: StateMachine,
     /// There is no other member: what this one has not applied, nobody was told.
     alone: Arc<AtomicBool>,
     /// It has a network.
@@ -379,7 +379,7 @@ struct Ordered {
     leads: Arc<AtomicBool>,
     term: Arc<AtomicU64>,
     /// As long as it is there, letters are taken.
-    letters: mpsc::Sender<Box<Letter>>,
+    letters: mpsc::Sender<Box<PeerMessage>>,
 }
 
 impl Ordered {
@@ -418,7 +418,7 @@ fn closed(op: &'static str) -> Error {
 
 #[async_trait]
 impl Sequencer for Ordered {
-    async fn submit(&self, command: Command) -> Result<Answer> {
+    async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if let Command::Txn(txn) = &command
             && !txn.writes()
         {

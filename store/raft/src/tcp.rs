@@ -1,4 +1,4 @@
-use crate::{Inbox, Letter, Peer, Transport};
+use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use luthier_env::{Cancel, Check, Env, Impact};
@@ -36,7 +36,7 @@ pub struct TcpTransport {
     tls: Tls,
     address: SocketAddr,
     listener: Mutex<Option<TcpListener>>,
-    ways: Mutex<BTreeMap<String, mpsc::Sender<Letter>>>,
+    ways: Mutex<BTreeMap<String, mpsc::Sender<PeerMessage>>>,
     stop: Cancel,
 }
 
@@ -167,7 +167,7 @@ impl Transport for TcpTransport {
         self.env.spawn("store peers", accept).detach();
     }
 
-    fn send(&self, to: &Peer, letter: Letter) {
+    fn send(&self, to: &Peer, letter: PeerMessage) {
         let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
         let way = ways.entry(to.address.clone()).or_insert_with(|| {
             let (way, letters) = mpsc::channel(QUEUE);
@@ -227,7 +227,7 @@ async fn hear(
         let Some(letter) = read(&mut stream).await? else {
             return Ok(());
         };
-        let letter = Letter::decode(letter).map_err(io::Error::other)?;
+        let letter = PeerMessage::decode(letter).map_err(io::Error::other)?;
         inbox.deliver(letter);
     }
     Ok(())
@@ -258,7 +258,7 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
 }
 
 /// Writes letters to an address, over one connection after the other.
-async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<Letter>) {
+async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<PeerMessage>) {
     let (mut batch, mut warned) = (Vec::new(), false);
     // The others may still have a quorum, so one lost peer fails no endpoint.
     let new_check = || {
@@ -303,8 +303,8 @@ async fn converse(
     tls: &Tls,
     address: &str,
     check: &Check,
-    batch: &mut Vec<Letter>,
-    letters: &mut mpsc::Receiver<Letter>,
+    batch: &mut Vec<PeerMessage>,
+    letters: &mut mpsc::Receiver<PeerMessage>,
 ) -> io::Result<()> {
     let stream = in_time(env, TcpStream::connect(address)).await?;
     configure(&stream)?;

@@ -29,10 +29,12 @@ mod planted;
 mod simulation;
 mod watches;
 
-pub use history::{Answer, History, Operation, Request, Seen, Watched};
+#[allow(deprecated)]
+pub use crate::compat::testing::{Answer, Planted, Seen, Watched};
+pub use history::{History, Observation, Operation, Request, Response, WatchHistory};
 pub use linearizable::{Linearization, Violation};
 pub use network::SimulatedNetwork;
-pub use planted::Planted;
+pub use planted::InjectedBug;
 pub use simulation::{Fault, Simulation};
 
 /// Judges what clients and watchers saw.

@@ -4,9 +4,9 @@
 use crate::{
     checkpoint::{ARRIVING, Half, Writer},
     header::HALF,
-    letter::{Letter, Piece, Received},
+    letter::{PeerMessage, Piece, Received},
     member::Files,
-    place::{Peer, Place},
+    place::{Peer, SnapshotMetadata},
     transport::Network,
 };
 use bytes::Bytes;
@@ -32,7 +32,7 @@ pub(crate) struct Parcel {
     pub(crate) from: u64,
     pub(crate) to: Peer,
     pub(crate) term: u64,
-    pub(crate) place: Place,
+    pub(crate) place: SnapshotMetadata,
 }
 
 /// An answer that takes longer is asked for again,
@@ -57,10 +57,10 @@ impl Parcel {
                 number,
                 data,
             };
-            let letter = Letter {
+            let letter = PeerMessage {
                 cluster: self.cluster,
                 piece: Some(piece.into()),
-                ..Letter::new(self.from, self.to.id)
+                ..PeerMessage::new(self.from, self.to.id)
             };
             match self.deliver(&env, letter, number, &mut answers).await {
                 Some(true) => return true,
@@ -75,7 +75,7 @@ impl Parcel {
     async fn deliver(
         &self,
         env: &Env,
-        letter: Letter,
+        letter: PeerMessage,
         number: u64,
         answers: &mut mpsc::Receiver<Received>,
     ) -> Option<bool> {
@@ -114,7 +114,7 @@ pub(crate) struct Incoming {
 /// What is to be done about a piece.
 #[derive(Debug)]
 pub(crate) enum Then {
-    Answer(Received),
+    Ack(Received),
     /// That was the last one.
     Finish(Box<Writer>),
     Wait,
@@ -130,7 +130,7 @@ impl Incoming {
     ) -> io::Result<Then> {
         let place = piece.place.unwrap_or_default();
         let answer = |next| {
-            Then::Answer(Received {
+            Then::Ack(Received {
                 term: piece.term,
                 index: place.index,
                 next,

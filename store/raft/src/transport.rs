@@ -1,4 +1,4 @@
-use crate::{letter::Letter, place::Peer};
+use crate::{letter::PeerMessage, place::Peer};
 use std::{fmt::Debug, sync::Arc};
 use tokio::sync::mpsc;
 
@@ -11,16 +11,16 @@ pub trait Transport: Debug + Send + Sync + 'static {
     /// Gives what arrives to `inbox`, until that is [closed](Inbox::is_closed).
     fn open(&self, inbox: Inbox);
     /// Sends a letter, if that can be done without waiting.
-    fn send(&self, to: &Peer, letter: Letter);
+    fn send(&self, to: &Peer, letter: PeerMessage);
 }
 
 /// Where a member's letters go.
 #[derive(Clone, Debug)]
-pub struct Inbox(pub(crate) mpsc::WeakSender<Box<Letter>>);
+pub struct Inbox(pub(crate) mpsc::WeakSender<Box<PeerMessage>>);
 
 impl Inbox {
     /// Hands over a letter; whether it was taken. One who does not keep up loses some, which raft is made for.
-    pub fn deliver(&self, letter: Letter) -> bool {
+    pub fn deliver(&self, letter: PeerMessage) -> bool {
         let inbox = self.0.upgrade();
         inbox.is_some_and(|inbox| inbox.try_send(letter.into()).is_ok())
     }
@@ -116,7 +116,7 @@ impl Network {
     }
 
     /// Sends a letter to whoever is at each address of [`join`](Self::join), and at those of `known`.
-    pub(crate) fn knock(&self, letter: &Letter, known: &[Peer]) {
+    pub(crate) fn knock(&self, letter: &PeerMessage, known: &[Peer]) {
         let known = known
             .iter()
             .map(|p| &p.address)

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use luthier_env::{Env, MemoryDisk, Rng};
 use luthier_store::{
     Store,
-    testing::{self, Fixture, Level, Verdict},
+    testing::{self, Fixture, Level, TestResult},
 };
 use luthier_store_raft::{Network, Options, RaftStore, testing::SimulatedNetwork};
 use std::{
@@ -122,20 +122,23 @@ async fn three_members_keep_the_contract_through_one_that_follows() {
         tell_of("raft, three members", clause, verdict);
     }
     assert!(
-        report.verdicts.iter().all(|(_, v)| *v == Verdict::Passed),
+        report
+            .verdicts
+            .iter()
+            .all(|(_, v)| *v == TestResult::Passed),
         "{report}"
     );
 }
 
-fn tell(clause: &testing::Clause, verdict: &Verdict) {
+fn tell(clause: &testing::TestCase, verdict: &TestResult) {
     tell_of("raft", clause, verdict);
 }
 
 /// For `cargo xtask contract --table`.
-fn tell_of(implementation: &str, clause: &testing::Clause, verdict: &Verdict) {
+fn tell_of(implementation: &str, clause: &testing::TestCase, verdict: &TestResult) {
     let verdict = match verdict {
-        Verdict::Passed => "yes",
-        Verdict::Skipped(_) => "-",
+        TestResult::Passed => "yes",
+        TestResult::Skipped(_) => "-",
         _ => "NO",
     };
     eprintln!(
@@ -153,7 +156,10 @@ async fn it_keeps_the_contract_on_a_disk_that_loses_its_power() {
         tell(clause, verdict);
     }
     assert!(
-        report.verdicts.iter().all(|(_, v)| *v == Verdict::Passed),
+        report
+            .verdicts
+            .iter()
+            .all(|(_, v)| *v == TestResult::Passed),
         "{report}"
     );
 }
@@ -200,12 +206,12 @@ async fn it_keeps_the_contract_on_a_real_disk() {
         now: Mutex::default(),
     };
     // leases are a matter of time, not of disks, and time on a loaded machine is nothing to test by
-    for clause in testing::clauses()
+    for clause in testing::test_cases()
         .iter()
         .filter(|c| c.level != Level::Leases)
     {
-        let verdict = testing::try_clause(&fixture, clause).await;
+        let verdict = testing::run_test_case(&fixture, clause).await;
         tell(clause, &verdict);
-        assert_eq!(verdict, Verdict::Passed, "{}", clause.name);
+        assert_eq!(verdict, TestResult::Passed, "{}", clause.name);
     }
 }

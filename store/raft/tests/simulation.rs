@@ -1,6 +1,6 @@
 //! Clusters under faults keep every promise, and the checkers notice those that do not. `cargo xtask sweep` runs more seeds.
 
-use luthier_store_raft::testing::{Fault, History, Planted, Seen, Simulation, check};
+use luthier_store_raft::testing::{Fault, History, InjectedBug, Observation, Simulation, check};
 use std::collections::BTreeSet;
 
 /// With the system's allocator, a fifth of the time goes there.
@@ -60,15 +60,15 @@ fn histories_have_every_fault_and_every_outcome() {
     let happened: usize = all.iter().map(|h| check(h).unwrap().found()).sum();
     assert!((20..unknown).contains(&happened), "{happened} of {unknown}");
     let seen = || all.iter().flat_map(|h| &h.watched).flat_map(|w| &w.seen);
-    assert!(seen().any(|(_, s)| matches!(s, Seen::Compacted(..))));
-    assert!(seen().any(|(_, s)| matches!(s, Seen::Changes(c) if c.events.is_empty())));
+    assert!(seen().any(|(_, s)| matches!(s, Observation::Compacted(..))));
+    assert!(seen().any(|(_, s)| matches!(s, Observation::Changes(c) if c.events.is_empty())));
 }
 
 #[test]
 fn planted_faults_are_caught_within_200_seeds() {
-    for fault in Planted::ALL {
+    for fault in InjectedBug::ALL {
         let caught = (0..200).find(|seed| {
-            let history = Simulation::mixed(*seed).with_planted(fault).run();
+            let history = Simulation::mixed(*seed).with_injected_bug(fault).run();
             check(&history)
                 .inspect_err(|e| eprintln!("{fault:?}, seed {seed}: {e}"))
                 .is_err()

@@ -2,19 +2,19 @@ use super::*;
 use crate::{Delete, Event, KeyValue, Op, Put, Txn};
 use futures::{FutureExt, StreamExt};
 
-fn write(m: &Machine, ops: impl IntoIterator<Item = Op>) -> Revision {
+fn write(m: &StateMachine, ops: impl IntoIterator<Item = Op>) -> Revision {
     let txn = ops.into_iter().fold(Txn::new(), Txn::then);
     match m.apply(&Command::Txn(txn)).expect("a good transaction") {
-        Answer::Txn(t) => t.revision,
-        Answer::Done(_) => unreachable!("a transaction's answer"),
+        ApplyResult::Txn(t) => t.revision,
+        ApplyResult::Done(_) => unreachable!("a transaction's answer"),
     }
 }
 
-fn put(m: &Machine, k: &'static str) -> Revision {
+fn put(m: &StateMachine, k: &'static str) -> Revision {
     write(m, [Put::new(k, "v").into()])
 }
 
-fn compact(m: &Machine, to: Revision) {
+fn compact(m: &StateMachine, to: Revision) {
     m.apply(&Command::Compact(to)).expect("in range");
 }
 
@@ -30,9 +30,9 @@ fn ready(w: &mut WatchStream) -> Vec<(u64, usize)> {
 
 #[test]
 fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let mut w = m
-        .watch(WatchRequest::new(Keys::prefix("a")).with_prev())
+        .watch(WatchRequest::new(KeyRange::prefix("a")).with_prev())
         .expect("watches");
     write(
         &m,
@@ -43,7 +43,7 @@ fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
         ],
     );
     put(&m, "b");
-    write(&m, [Delete::new(Keys::all()).into()]);
+    write(&m, [Delete::new(KeyRange::all()).into()]);
     assert_eq!(ready(&mut w), [(2, 2), (4, 2)]);
     let mut old = m
         .watch(WatchRequest::new("a1").with_after(Revision(2)).with_prev())
@@ -62,7 +62,7 @@ fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
 
 #[test]
 fn a_slow_watch_is_told_and_a_quiet_one_is_not() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let mut slow = m.watch(WatchRequest::new("a")).expect("watches");
     let mut quiet = m.watch(WatchRequest::new("b")).expect("watches");
     put(&m, "a");
@@ -88,7 +88,7 @@ fn a_slow_watch_is_told_and_a_quiet_one_is_not() {
 
 #[test]
 fn a_watch_reads_a_long_history_in_pieces() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     for i in 0..5000 {
         put(&m, if i % 2500 == 0 { "a" } else { "b" });
     }
@@ -108,7 +108,7 @@ fn a_watch_reads_a_long_history_in_pieces() {
 
 #[test]
 fn progress_comes_after_all_that_was_before() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let mut w = m
         .watch(WatchRequest::new("a").with_progress())
         .expect("watches");
@@ -122,7 +122,7 @@ fn progress_comes_after_all_that_was_before() {
 
 #[test]
 fn progress_is_never_before_the_beginning_of_a_watch() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let request = WatchRequest::new("a").with_after(Revision(2));
     let mut w = m.watch(request.with_progress()).expect("watches");
     m.progress();
@@ -134,7 +134,7 @@ fn progress_is_never_before_the_beginning_of_a_watch() {
 
 #[test]
 fn a_watch_of_the_future_waits_for_it() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let mut w = m
         .watch(WatchRequest::new("a").with_after(Revision(3)))
         .expect("watches");
@@ -146,7 +146,7 @@ fn a_watch_of_the_future_waits_for_it() {
 
 #[test]
 fn a_state_that_takes_the_place_of_another_leaves_no_gap() {
-    let (behind, ahead) = (Machine::default(), Machine::default());
+    let (behind, ahead) = (StateMachine::default(), StateMachine::default());
     let watch = |after| behind.watch(WatchRequest::new("a").with_after(Revision(after)));
     let (mut seen, mut later) = (watch(1).expect("watches"), watch(4).expect("watches"));
     put(&behind, "a");
@@ -171,7 +171,7 @@ fn a_state_that_takes_the_place_of_another_leaves_no_gap() {
 
 #[test]
 fn the_end_comes_after_what_was_written() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let mut w = m.watch(WatchRequest::new("a")).expect("watches");
     put(&m, "a");
     m.end(Error::new(ErrorKind::Unavailable, "watch"));
@@ -182,15 +182,15 @@ fn the_end_comes_after_what_was_written() {
     assert!(m.lock().watchers.is_empty());
 }
 
-fn watch_at_compaction(m: &Machine, first: Revision) -> Result<WatchStream> {
-    let mut request = WatchRequest::new(Keys::all()).with_after(Revision(first.0 - 1));
+fn watch_at_compaction(m: &StateMachine, first: Revision) -> Result<WatchStream> {
+    let mut request = WatchRequest::new(KeyRange::all()).with_after(Revision(first.0 - 1));
     request.at_compaction = true;
     m.watch(request.with_prev())
 }
 
 #[test]
 fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     put(&m, "a");
     put(&m, "b");
     let at = write(&m, [Put::new("b", "new").into(), Delete::new("a").into()]);
@@ -198,7 +198,7 @@ fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
     let later = put(&m, "b");
     compact(&m, at);
     while m.prune(10) {}
-    let restored = Machine::new(State::load(m.state().save().map(Ok)).expect("whole"));
+    let restored = StateMachine::new(State::load(m.state().save().map(Ok)).expect("whole"));
     assert_eq!(ready(&mut slow), [(at.0, 2), (later.0, 1)]);
     for m in [m, restored] {
         let mut w = watch_at_compaction(&m, at).expect("watches");
@@ -233,14 +233,14 @@ fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
 
 #[test]
 fn a_compacted_revision_that_is_very_large_or_was_skipped_is_refused() {
-    let m = Machine::default();
+    let m = StateMachine::default();
     let small = put(&m, "a");
     compact(&m, small);
     let mut skipped = m.state();
     skipped.skip(1);
     let large = write(&m, (0..5000).map(|n| Put::new(format!("k{n}"), "").into()));
     compact(&m, large);
-    for m in [m, Machine::new(skipped)] {
+    for m in [m, StateMachine::new(skipped)] {
         let refused = watch_at_compaction(&m, large).err().expect("not kept");
         assert_eq!(refused.kind(), &ErrorKind::Compacted { oldest: large });
     }

@@ -2,7 +2,7 @@
 //! so a short request must not be able to ask for gigabytes.
 
 use super::State;
-use crate::{Error, ErrorKind, Keys, Op, RangeRequest, Result, Txn};
+use crate::{Error, ErrorKind, KeyRange, Op, RangeRequest, Result, Txn};
 
 /// So many keys of the present are counted for the price of one that is read.
 const COUNTED: usize = 64;
@@ -41,7 +41,7 @@ impl State {
 
     /// It may stop looking at `enough`.
     fn cost(&self, range: &RangeRequest, enough: usize) -> usize {
-        if matches!(range.keys, Keys::One(_)) || self.readable(range, "txn").is_err() {
+        if matches!(range.keys, KeyRange::One(_)) || self.readable(range, "txn").is_err() {
             return 1;
         }
         if let Some(at) = range.at {
@@ -62,9 +62,9 @@ impl State {
         found.take(returned).count().max(counted)
     }
 
-    fn count(&self, keys: &Keys) -> usize {
+    fn count(&self, keys: &KeyRange) -> usize {
         match keys {
-            Keys::One(_) => 1,
+            KeyRange::One(_) => 1,
             range => self.versions.live().slices(range).map(<[_]>::len).sum(),
         }
     }
@@ -73,14 +73,14 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Command, Compare, Delete, Figure, Is, Put};
+    use crate::{Command, Compare, CompareOp, CompareTarget, Delete, Put};
 
     #[test]
     fn a_long_key_is_in_memory_once_however_often_it_is_read() {
         let mut state = State::new();
         let put = Put::new(vec![b'k'; 1 << 20], "");
         state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
-        let all = RangeRequest::new(Keys::all());
+        let all = RangeRequest::new(KeyRange::all());
         let [first, second] = [all.clone(), all.with_keys_only()].map(|r| state.range(&r).unwrap());
         assert_eq!(first.kvs[0].key.as_ptr(), second.kvs[0].key.as_ptr());
     }
@@ -92,9 +92,9 @@ mod tests {
             let put = Put::new(format!("k{n}"), "");
             state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
         }
-        let (keys, before) = (Keys::prefix("k"), state.status());
+        let (keys, before) = (KeyRange::prefix("k"), state.status());
         let all = || RangeRequest::new(keys.clone());
-        let compare = Compare::new(keys.clone(), Is::Greater, Figure::Version(0));
+        let compare = Compare::new(keys.clone(), CompareOp::Greater, CompareTarget::Version(0));
         for (read, most) in [
             (Op::from(all()), 100),
             (all().with_limit(1000).into(), 250),

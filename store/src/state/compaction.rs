@@ -1,6 +1,6 @@
 //! Forgetting history. What happened at the compacted revision itself can still be watched, as etcd's clients expect.
 
-use super::{Answer, State};
+use super::{ApplyResult, State};
 use crate::{
     Error, ErrorKind, Result, Revision,
     history::Change,
@@ -12,7 +12,7 @@ use std::sync::Arc;
 const KEPT: u64 = 256 << 10;
 
 impl State {
-    pub(super) fn compact(&mut self, revision: Revision) -> Result<Answer> {
+    pub(super) fn compact(&mut self, revision: Revision) -> Result<ApplyResult> {
         if revision > self.revision {
             let current = self.revision;
             return Err(Error::new(ErrorKind::Future { current }, "compact"));
@@ -21,7 +21,7 @@ impl State {
             self.at_compaction = self.bare_changes(revision);
             self.compacted = revision;
         }
-        Ok(Answer::Done(self.revision))
+        Ok(ApplyResult::Done(self.revision))
     }
 
     /// The changes of a revision without what they replaced, unless they are too many.

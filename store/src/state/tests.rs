@@ -1,10 +1,10 @@
 use super::*;
-use crate::{Figure, Is, RangeRequest, RangeResponse};
+use crate::{CompareOp, CompareTarget, RangeRequest, RangeResponse};
 use std::collections::BTreeMap;
 
 fn txn(s: &mut State, t: Txn) -> TxnResponse {
     match s.apply(&Command::Txn(t)).expect("a good transaction") {
-        Answer::Txn(t) => t,
+        ApplyResult::Txn(t) => t,
         other => panic!("{other:?}"),
     }
 }
@@ -33,7 +33,7 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
         let at = match rng.below(12) {
             0 => {
                 let to = format!("k{:02}", rng.below(40));
-                let keys = Keys::Between(key.clone().into(), to.clone().into());
+                let keys = KeyRange::Between(key.clone().into(), to.clone().into());
                 now.retain(|k, _| !keys.contains(k.as_bytes()));
                 txn(&mut s, Txn::new().then(Delete::new(keys))).revision
             }
@@ -56,7 +56,11 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
         }
         if i % 10 == 0 {
             let mut key = || Bytes::from(format!("k{:02}", rng.below(40)));
-            for keys in [Keys::all(), Keys::One(key()), Keys::Between(key(), key())] {
+            for keys in [
+                KeyRange::all(),
+                KeyRange::One(key()),
+                KeyRange::Between(key(), key()),
+            ] {
                 for (at, then) in &model {
                     let r = s.range(&RangeRequest::new(keys.clone()).with_revision(Revision(*at)));
                     let then = then.iter().filter(|(k, _)| keys.contains(k.as_bytes()));
@@ -71,7 +75,7 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
     while s.prune(100) {}
     assert_eq!(s.history_bytes(), 0, "all that was taken is given back");
     assert!(!s.versions.has_deleted());
-    txn(&mut s, Txn::new().then(Delete::new(Keys::all())));
+    txn(&mut s, Txn::new().then(Delete::new(KeyRange::all())));
     assert_eq!(s.versions.live().bytes(), 0);
 }
 
@@ -127,23 +131,27 @@ fn compares_over_ranges_hold_for_every_key() {
     put(&mut s, "a2", "x");
     let mut ask =
         |keys, is, with| txn(&mut s, Txn::new().when(Compare::new(keys, is, with))).succeeded;
-    let value = |v: &'static str| Figure::Value(v.into());
-    assert!(ask(Keys::prefix("a"), Is::Equal, value("x")));
+    let value = |v: &'static str| CompareTarget::Value(v.into());
+    assert!(ask(KeyRange::prefix("a"), CompareOp::Equal, value("x")));
     assert!(ask(
-        Keys::prefix("a"),
-        Is::Less,
-        Figure::Modified(Revision(4))
+        KeyRange::prefix("a"),
+        CompareOp::Less,
+        CompareTarget::Modified(Revision(4))
     ));
     assert!(!ask(
-        Keys::prefix("a"),
-        Is::Greater,
-        Figure::Modified(Revision(2))
+        KeyRange::prefix("a"),
+        CompareOp::Greater,
+        CompareTarget::Modified(Revision(2))
     ));
     assert!(
-        !ask(Keys::prefix("b"), Is::NotEqual, value("x")),
+        !ask(KeyRange::prefix("b"), CompareOp::NotEqual, value("x")),
         "no key has no value"
     );
-    assert!(ask(Keys::prefix("b"), Is::Equal, Figure::Version(0)));
+    assert!(ask(
+        KeyRange::prefix("b"),
+        CompareOp::Equal,
+        CompareTarget::Version(0)
+    ));
 }
 
 #[test]
@@ -167,7 +175,7 @@ fn the_end_of_a_lease_takes_its_keys_at_one_revision() {
         .expect("ends");
     assert_eq!(s.revision, before.next());
     assert_eq!(
-        names(&s.range(&RangeRequest::new(Keys::all())).expect("now")),
+        names(&s.range(&RangeRequest::new(KeyRange::all())).expect("now")),
         [("a", "no lease any more")]
     );
     assert!(s.leased.is_empty() && s.leases.is_empty());
@@ -182,7 +190,7 @@ fn limits_and_counts() {
     }
     put(&mut s, "k0", "w");
     for at in [Revision(11), Revision(12)] {
-        let all = || RangeRequest::new(Keys::prefix("k")).with_revision(at);
+        let all = || RangeRequest::new(KeyRange::prefix("k")).with_revision(at);
         let r = s.range(&all().with_limit(3)).expect("there");
         assert_eq!(
             (r.kvs.len(), r.more, r.count, r.revision),

@@ -1,5 +1,5 @@
 use super::{Fixture, LIMIT, NotOffered, Outcome, next};
-use crate::{ErrorKind, Keys, Put, RangeRequest, Store, StoreExt, Txn, WatchRequest};
+use crate::{ErrorKind, KeyRange, Put, RangeRequest, Store, StoreExt, Txn, WatchRequest};
 use std::sync::Arc;
 
 async fn crash(f: &dyn Fixture) -> Result<Arc<dyn Store>, NotOffered> {
@@ -19,7 +19,7 @@ pub(super) async fn what_was_acknowledged_survives_a_crash(f: &dyn Fixture) -> O
         s.delete(format!("k{n}/0")).await.expect("writes");
     };
     futures::future::join_all((0..4).map(write)).await;
-    let all = || RangeRequest::new(Keys::all());
+    let all = || RangeRequest::new(KeyRange::all());
     let before = s.range(all()).await.expect("reads");
     drop(s);
     let s = crash(f).await?;

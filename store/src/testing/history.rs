@@ -1,9 +1,9 @@
 use super::{Fixture, Outcome};
-use crate::{ErrorKind, Keys, RangeRequest, Revision, Store, StoreExt};
+use crate::{ErrorKind, KeyRange, RangeRequest, Revision, Store, StoreExt};
 use std::sync::Arc;
 
 async fn at(store: &Arc<dyn Store>, revision: Revision) -> crate::Result<Vec<(String, String)>> {
-    let request = RangeRequest::new(Keys::all()).with_revision(revision);
+    let request = RangeRequest::new(KeyRange::all()).with_revision(revision);
     let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
     let found = store.range(request).await?;
     Ok(found
@@ -34,7 +34,7 @@ pub(super) async fn the_past_reads_as_it_was(f: &dyn Fixture) -> Outcome {
     ] {
         assert_eq!(at(&s, revision).await.expect("kept"), then, "at {revision}");
     }
-    let page = RangeRequest::new(Keys::all())
+    let page = RangeRequest::new(KeyRange::all())
         .with_revision(two)
         .with_limit(1);
     let page = s.range(page).await.expect("kept");

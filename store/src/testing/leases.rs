@@ -1,5 +1,7 @@
 use super::{Fixture, LIMIT, NotOffered, Outcome, next};
-use crate::{ErrorKind, EventKind, Keys, LeaseId, Leases, Put, Store, StoreExt, Txn, WatchRequest};
+use crate::{
+    ErrorKind, EventKind, KeyRange, LeaseId, Leases, Put, Store, StoreExt, Txn, WatchRequest,
+};
 use std::{sync::Arc, time::Duration};
 
 fn leases(store: &Arc<dyn Store>) -> Result<&dyn Leases, NotOffered> {
@@ -21,7 +23,7 @@ pub(super) async fn a_lease_ends_with_its_keys_and_not_before(f: &dyn Fixture) -
     put(&s, "b", lease.id).await;
     s.put("c", "").await.expect("writes");
     let mut w = s
-        .watch(WatchRequest::new(Keys::all()))
+        .watch(WatchRequest::new(KeyRange::all()))
         .await
         .expect("watches");
     f.advance(Duration::from_secs(2)).await;

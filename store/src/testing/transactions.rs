@@ -1,7 +1,7 @@
 use super::{Fixture, Outcome};
 use crate::{
-    Compare, Delete, ErrorKind, Figure, Is, Keys, LeaseId, OpResponse, Put, RangeRequest, Revision,
-    Store, StoreExt, Txn, TxnResponse,
+    Compare, CompareOp, CompareTarget, Delete, ErrorKind, KeyRange, LeaseId, OpResponse, Put,
+    RangeRequest, Revision, Store, StoreExt, Txn, TxnResponse,
 };
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ async fn put(store: &Arc<dyn Store>, key: &'static str, value: &'static str) -> 
 
 async fn names(store: &Arc<dyn Store>) -> Vec<String> {
     let all = store
-        .range(RangeRequest::new(Keys::all()))
+        .range(RangeRequest::new(KeyRange::all()))
         .await
         .expect("a range");
     let text = |k: &[u8]| String::from_utf8_lossy(k).into_owned();
@@ -63,7 +63,7 @@ pub(super) async fn writes_of_one_transaction_share_the_next_revision(f: &dyn Fi
     let r = done(&s, txn).await;
     assert_eq!(r.revision, before.next(), "one transaction, one revision");
     let all = s
-        .range(RangeRequest::new(Keys::all()))
+        .range(RangeRequest::new(KeyRange::all()))
         .await
         .expect("answers");
     assert_eq!(all.kvs.len(), 2);
@@ -119,32 +119,36 @@ pub(super) async fn every_figure_of_a_key_can_be_compared(f: &dyn Fixture) -> Ou
     let (less, more) = (Revision(created.0 - 1), modified.next());
     for (below, same, above) in [
         (
-            Figure::Created(less),
-            Figure::Created(created),
-            Figure::Created(more),
+            CompareTarget::Created(less),
+            CompareTarget::Created(created),
+            CompareTarget::Created(more),
         ),
         (
-            Figure::Modified(created),
-            Figure::Modified(modified),
-            Figure::Modified(more),
-        ),
-        (Figure::Version(1), Figure::Version(2), Figure::Version(3)),
-        (
-            Figure::Value("a".into()),
-            Figure::Value("m".into()),
-            Figure::Value("z".into()),
+            CompareTarget::Modified(created),
+            CompareTarget::Modified(modified),
+            CompareTarget::Modified(more),
         ),
         (
-            Figure::Lease(LeaseId(-1)),
-            Figure::Lease(LeaseId::NONE),
-            Figure::Lease(LeaseId(1)),
+            CompareTarget::Version(1),
+            CompareTarget::Version(2),
+            CompareTarget::Version(3),
+        ),
+        (
+            CompareTarget::Value("a".into()),
+            CompareTarget::Value("m".into()),
+            CompareTarget::Value("z".into()),
+        ),
+        (
+            CompareTarget::Lease(LeaseId(-1)),
+            CompareTarget::Lease(LeaseId::NONE),
+            CompareTarget::Lease(LeaseId(1)),
         ),
     ] {
         for (is, holds) in [
-            (Is::Equal, [false, true, false]),
-            (Is::NotEqual, [true, false, true]),
-            (Is::Greater, [true, false, false]),
-            (Is::Less, [false, false, true]),
+            (CompareOp::Equal, [false, true, false]),
+            (CompareOp::NotEqual, [true, false, true]),
+            (CompareOp::Greater, [true, false, false]),
+            (CompareOp::Less, [false, false, true]),
         ] {
             for (with, holds) in [&below, &same, &above].into_iter().zip(holds) {
                 let compare = Compare::new("k", is, with.clone());
@@ -154,13 +158,13 @@ pub(super) async fn every_figure_of_a_key_can_be_compared(f: &dyn Fixture) -> Ou
         }
     }
     for (with, holds) in [
-        (Figure::Created(Revision(0)), true),
-        (Figure::Modified(Revision(0)), true),
-        (Figure::Version(0), true),
-        (Figure::Lease(LeaseId::NONE), true),
-        (Figure::Value("".into()), false),
+        (CompareTarget::Created(Revision(0)), true),
+        (CompareTarget::Modified(Revision(0)), true),
+        (CompareTarget::Version(0), true),
+        (CompareTarget::Lease(LeaseId::NONE), true),
+        (CompareTarget::Value("".into()), false),
     ] {
-        let compare = Compare::new("none", Is::Equal, with);
+        let compare = Compare::new("none", CompareOp::Equal, with);
         let r = done(&s, Txn::new().when(compare.clone())).await;
         assert_eq!(
             r.succeeded, holds,
@@ -177,9 +181,9 @@ pub(super) async fn a_compare_over_a_range_holds_for_each_key(f: &dyn Fixture) -
     }
     let all_x = || {
         Txn::new().when(Compare::new(
-            Keys::prefix("a"),
-            Is::Equal,
-            Figure::Value("x".into()),
+            KeyRange::prefix("a"),
+            CompareOp::Equal,
+            CompareTarget::Value("x".into()),
         ))
     };
     assert!(done(&s, all_x()).await.succeeded);
@@ -247,7 +251,7 @@ pub(super) async fn a_range_is_deleted_at_once(f: &dyn Fixture) -> Outcome {
     }
     let r = done(
         &s,
-        Txn::new().then(Delete::new(Keys::prefix("p/")).with_prev()),
+        Txn::new().then(Delete::new(KeyRange::prefix("p/")).with_prev()),
     )
     .await;
     let Some(OpResponse::Delete(2, prev)) = r.responses.first() else {
@@ -295,7 +299,7 @@ pub(super) async fn a_range_is_in_key_order_and_whole(f: &dyn Fixture) -> Outcom
         put(&s, k, k).await;
     }
     assert_eq!(names(&s).await, ["B", "a", "a\u{1}", "ab", "b", "c"]);
-    let some = |keys: Keys| {
+    let some = |keys: KeyRange| {
         let s = s.clone();
         async move {
             s.range(RangeRequest::new(keys))
@@ -305,14 +309,14 @@ pub(super) async fn a_range_is_in_key_order_and_whole(f: &dyn Fixture) -> Outcom
                 .len()
         }
     };
-    assert_eq!(some(Keys::prefix("a")).await, 3);
+    assert_eq!(some(KeyRange::prefix("a")).await, 3);
     assert_eq!(
-        some(Keys::Between("a".into(), "b".into())).await,
+        some(KeyRange::Between("a".into(), "b".into())).await,
         3,
         "the end is not in it"
     );
-    assert_eq!(some(Keys::From("b".into())).await, 2);
-    assert_eq!(some(Keys::one("none")).await, 0);
+    assert_eq!(some(KeyRange::From("b".into())).await, 2);
+    assert_eq!(some(KeyRange::one("none")).await, 0);
     Ok(())
 }
 
@@ -321,7 +325,7 @@ pub(super) async fn a_limit_cuts_short_and_says_so(f: &dyn Fixture) -> Outcome {
     for k in ["p1", "p2", "p3", "q"] {
         put(&s, k, "").await;
     }
-    let pages = RangeRequest::new(Keys::prefix("p")).with_total();
+    let pages = RangeRequest::new(KeyRange::prefix("p")).with_total();
     let r = s.range(pages.clone().with_limit(2)).await.expect("answers");
     assert_eq!((r.kvs.len(), r.more, r.count), (2, true, 3));
     assert_eq!(r.kvs[0].key, "p1", "the first come first");
@@ -335,7 +339,7 @@ pub(super) async fn keys_and_counts_come_without_values(f: &dyn Fixture) -> Outc
     for k in ["a", "b"] {
         put(&s, k, "value").await;
     }
-    let all = || RangeRequest::new(Keys::all());
+    let all = || RangeRequest::new(KeyRange::all());
     let r = s.range(all().with_keys_only()).await.expect("answers");
     assert!(
         r.kvs.len() == 2 && r.kvs.iter().all(|kv| kv.value.is_empty()),

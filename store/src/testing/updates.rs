@@ -1,11 +1,11 @@
-use crate::{Compare, Keys, Put, RangeRequest, Result, Store, StoreExt, Txn};
+use crate::{Compare, KeyRange, Put, RangeRequest, Result, Store, StoreExt, Txn};
 use luthier_env::Env;
 use std::{fmt, sync::Arc, time::Duration};
 
 /// How fast a store takes the transaction that every change of a Kubernetes object is: compare the revision, then put.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct Updates {
+pub struct UpdateStats {
     /// How many wrote at once, each its own keys.
     pub clients: usize,
     /// Updates in a second, of all together.
@@ -16,7 +16,7 @@ pub struct Updates {
     pub p99: Duration,
 }
 
-impl fmt::Display for Updates {
+impl fmt::Display for UpdateStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             clients,
@@ -41,7 +41,7 @@ pub async fn updates(
     keys: usize,
     clients: usize,
     time: Duration,
-) -> Result<Updates> {
+) -> Result<UpdateStats> {
     let name = |i: usize| format!("bench/{i:08}");
     for from in (0..keys).step_by(100) {
         let puts = (from..keys.min(from + 100)).map(|i| Put::new(name(i), vec![b'0'; 256]));
@@ -62,7 +62,7 @@ pub async fn updates(
             let update = Txn::new()
                 .when(Compare::modified(key.clone(), seen))
                 .then(Put::new(key.clone(), vec![b'1'; 256]))
-                .otherwise(RangeRequest::new(Keys::one(key)));
+                .otherwise(RangeRequest::new(KeyRange::one(key)));
             store.txn(update).await?;
             took.push(env.now() - begin);
         }
@@ -78,7 +78,7 @@ pub async fn updates(
             .copied()
             .unwrap_or_default()
     };
-    Ok(Updates {
+    Ok(UpdateStats {
         clients,
         per_second: took.len() as f64 / spent.as_secs_f64().max(f64::EPSILON),
         median: at(0.5),

@@ -1,6 +1,6 @@
 use super::{Fixture, NotOffered, Outcome, item, next};
 use crate::{
-    Delete, ErrorKind, EventKind, Keys, Put, Revision, Store, StoreExt, Txn, WatchRequest,
+    Delete, ErrorKind, EventKind, KeyRange, Put, Revision, Store, StoreExt, Txn, WatchRequest,
     WatchStream,
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -43,7 +43,7 @@ pub(super) async fn a_watch_begins_after_the_revision_it_names(f: &dyn Fixture) 
 pub(super) async fn all_changes_of_a_revision_come_together(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
     s.put("k3", "").await.expect("writes");
-    let mut w = watch(&s, WatchRequest::new(Keys::prefix("k"))).await;
+    let mut w = watch(&s, WatchRequest::new(KeyRange::prefix("k"))).await;
     let txn = Txn::new()
         .then(Put::new("k2", ""))
         .then(Put::new("k1", ""))
@@ -61,10 +61,10 @@ pub(super) async fn a_watch_sees_its_keys_alone(f: &dyn Fixture) -> Outcome {
     let start = s.put("x", "").await.expect("writes");
     let mut watches = vec![];
     for (keys, first) in [
-        (Keys::one("b"), "b"),
-        (Keys::prefix("b/"), "b/1"),
-        (Keys::Between("b0".into(), "d".into()), "c"),
-        (Keys::From("d".into()), "d"),
+        (KeyRange::one("b"), "b"),
+        (KeyRange::prefix("b/"), "b/1"),
+        (KeyRange::Between("b0".into(), "d".into()), "c"),
+        (KeyRange::From("d".into()), "d"),
     ] {
         let live = watch(&s, WatchRequest::new(keys.clone())).await;
         watches.push((keys, first, live));
@@ -163,7 +163,7 @@ pub(super) async fn list_then_watch_gives_every_state(f: &dyn Fixture) -> Outcom
         let mut have: BTreeMap<_, _> = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         let mut w = watch(
             &s,
-            WatchRequest::new(Keys::prefix("k"))
+            WatchRequest::new(KeyRange::prefix("k"))
                 .with_after(from)
                 .with_prev(),
         )

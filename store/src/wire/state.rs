@@ -2,7 +2,7 @@
 
 use super::{Grant, damaged, unknown};
 use crate::{
-    BackupStream, Delete, Error, ErrorKind, KeyValue, Keys, LeaseId, Result, Revision, State,
+    BackupStream, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Result, Revision, State,
     history::Change,
     record::{Meta, Record},
     state::{Granted, compaction::bare_deletion},
@@ -104,7 +104,10 @@ impl State {
             all.skip_while(move |change| change.revision() <= compacted)
         };
         let told = |change: Change| -> Vec<_> {
-            change.events(&Keys::all(), false).map(|e| e.kv).collect()
+            change
+                .events(&KeyRange::all(), false)
+                .map(|e| e.kv)
+                .collect()
         };
         let pages = self.versions.live().clone().into_pages();
         pages
@@ -256,7 +259,7 @@ struct Touch {
 
 impl Touch {
     fn change_in(self, state: &State) -> Result<Change> {
-        let (keys, at) = (Keys::One(self.key), state.compacted);
+        let (keys, at) = (KeyRange::One(self.key), state.compacted);
         match state.versions.at(&keys, at).next() {
             Some(new) if self.put && new.modified() == at => Ok(Change::Put(new.clone(), None)),
             None if !self.put => Ok(bare_deletion(keys.start(), at)),

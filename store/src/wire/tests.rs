@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Answer, State};
+use crate::{ApplyResult, State};
 use luthier_fuzz::fuzz;
 
 fn every_command() -> Vec<Command> {
@@ -8,18 +8,18 @@ fn every_command() -> Vec<Command> {
         .when(Compare::version("a", 1))
         .when(Compare::value("a", "x"))
         .when(Compare::new(
-            Keys::prefix("p"),
-            Is::Less,
-            Figure::Created(Revision(9)),
+            KeyRange::prefix("p"),
+            CompareOp::Less,
+            CompareTarget::Created(Revision(9)),
         ))
         .when(Compare::new(
-            Keys::all(),
-            Is::NotEqual,
-            Figure::Lease(LeaseId(-4)),
+            KeyRange::all(),
+            CompareOp::NotEqual,
+            CompareTarget::Lease(LeaseId(-4)),
         ))
         .then(Put::new("a", "b").with_lease(LeaseId(5)).with_prev())
         .then(Put::new("b", "").with_ignore_value().with_ignore_lease())
-        .then(Delete::new(Keys::prefix("c")).with_prev())
+        .then(Delete::new(KeyRange::prefix("c")).with_prev())
         .otherwise(
             RangeRequest::new("a")
                 .with_revision(Revision(2))
@@ -28,7 +28,7 @@ fn every_command() -> Vec<Command> {
         )
         .otherwise(
             Txn::new().then(
-                RangeRequest::new(Keys::all())
+                RangeRequest::new(KeyRange::all())
                     .with_keys_only()
                     .with_count_only(),
             ),
@@ -51,7 +51,7 @@ fn commands_are_read_as_they_were_written() {
     for c in every_command() {
         assert_eq!(Command::decode(c.encode()).expect("its own"), c);
     }
-    let none = Keys::Between("".into(), "".into());
+    let none = KeyRange::Between("".into(), "".into());
     let written = Command::Txn(Txn::new().then(Delete::new(none)));
     let Ok(Command::Txn(read)) = Command::decode(written.encode()) else {
         panic!("a transaction")
@@ -72,14 +72,14 @@ fn a_state_is_loaded_with_its_history_and_leases() {
     for i in 0..2000 {
         let key = format!("k{}", rng.below(50));
         let op = match rng.below(3) {
-            0 => Op::from(Delete::new(Keys::one(key))),
+            0 => Op::from(Delete::new(KeyRange::one(key))),
             1 => Put::new(key, i.to_string()).with_lease(LeaseId(1)).into(),
             _ => Put::new(key, i.to_string()).into(),
         };
         let done = state
             .apply(&Command::Txn(Txn::new().then(op)))
             .expect("good");
-        assert!(matches!(done, Answer::Txn(_)));
+        assert!(matches!(done, ApplyResult::Txn(_)));
         if i == 1000 {
             state.apply(&Command::Compact(Revision(400))).expect("past");
             state.prune(100); // and the rest not
@@ -87,7 +87,7 @@ fn a_state_is_loaded_with_its_history_and_leases() {
     }
     let mut loaded = State::load(state.save().map(Ok)).expect("whole");
     for at in 400..=state.status().revision.0 {
-        let r = RangeRequest::new(Keys::all()).with_revision(Revision(at));
+        let r = RangeRequest::new(KeyRange::all()).with_revision(Revision(at));
         assert_eq!(
             loaded.range(&r).expect("kept"),
             state.range(&r).expect("kept")

@@ -3,8 +3,9 @@
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_store::{
-    Changes, Is, Keys, Lease, LeaseId, Leases, Op, OpResponse, Put, RangeRequest, RangeResponse,
-    Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+    Changes, CompareOp, KeyRange, Lease, LeaseId, Leases, Op, OpResponse, Put, RangeRequest,
+    RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
+    WatchStream,
 };
 use std::{sync::Arc, time::Duration};
 
@@ -69,8 +70,8 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
             "every_figure_of_a_key_can_be_compared",
             Liar {
                 txn: Some(|t| {
-                    for c in t.when.iter_mut().filter(|c| c.is == Is::Less) {
-                        c.is = Is::NotEqual;
+                    for c in t.when.iter_mut().filter(|c| c.is == CompareOp::Less) {
+                        c.is = CompareOp::NotEqual;
                     }
                 }),
                 ..l()
@@ -79,7 +80,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         (
             "a_compare_over_a_range_holds_for_each_key",
             Liar {
-                txn: Some(|t| t.when.iter_mut().for_each(|c| c.keys = Keys::one("a1"))),
+                txn: Some(|t| t.when.iter_mut().for_each(|c| c.keys = KeyRange::one("a1"))),
                 ..l()
             },
         ),
@@ -126,7 +127,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Delete(d) = op {
-                            d.keys = Keys::one("p/1");
+                            d.keys = KeyRange::one("p/1");
                         }
                     }
                 }),
@@ -230,7 +231,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         (
             "a_watch_sees_its_keys_alone",
             Liar {
-                watch: Some(|w| w.keys = Keys::all()),
+                watch: Some(|w| w.keys = KeyRange::all()),
                 ..l()
             },
         ),

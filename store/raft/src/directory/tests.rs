@@ -27,7 +27,7 @@ fn record() -> Vec<u8> {
         .zip(changes.into_iter().chain([(COMMAND, put)]))
         .map(entry)
         .collect();
-    Batch {
+    WalRecord {
         entries,
         term: 2,
         vote: 1,
@@ -44,7 +44,7 @@ fn directory(record: &[u8]) -> MemoryDisk {
     let new = New {
         cluster: 7,
         member: 1,
-        place: Place::first(1),
+        place: SnapshotMetadata::first(1),
     };
     begin(&disk, &new, &State::new()).expect("space");
     let mut log = Log::open(disk, 7, Log::needs(record.len()), |_, _| Ok(None)).expect("new");
@@ -53,7 +53,7 @@ fn directory(record: &[u8]) -> MemoryDisk {
 }
 
 fn replay(disk: MemoryDisk) -> Result<State> {
-    Ok(Remains::find(Arc::new(disk))?.0.state)
+    Ok(DataDirReport::find(Arc::new(disk))?.0.state)
 }
 
 #[test]

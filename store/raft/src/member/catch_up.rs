@@ -2,7 +2,7 @@
 
 use super::{Done, Member};
 use crate::{
-    Input, Letter, Place, checkpoint,
+    Input, PeerMessage, SnapshotMetadata, checkpoint,
     header::io_error,
     letter::Received,
     transfer::{self, Incoming, Parcel, Sending, Then},
@@ -22,7 +22,7 @@ impl Member {
             }
         } else {
             match Incoming::take(&mut self.incoming, &self.files, from, piece) {
-                Ok(Then::Answer(received)) => received,
+                Ok(Then::Ack(received)) => received,
                 Ok(Then::Wait) => return,
                 Ok(Then::Finish(writer)) => return self.finish(*writer),
                 Err(e) => {
@@ -31,7 +31,7 @@ impl Member {
                 }
             }
         };
-        let letter = Letter {
+        let letter = PeerMessage {
             received: Some(received),
             ..self.letter(from)
         };
@@ -76,7 +76,7 @@ impl Member {
     }
 
     /// Sends the state as it is now, beside.
-    pub(super) fn send_state(&mut self, to: u64, place: Place) {
+    pub(super) fn send_state(&mut self, to: u64, place: SnapshotMetadata) {
         let known = place.peer(to).or_else(|| self.strangers.get(&to)).cloned();
         let (Some(network), Some(peer)) = (&self.network, known) else {
             return drop(self.done.send(Done::Sent(to, false)));
@@ -108,7 +108,7 @@ impl Member {
     }
 
     /// Puts the state that arrived in place of the one there is, with a log that begins there.
-    pub(super) async fn install(&mut self, place: &Place) -> Result<()> {
+    pub(super) async fn install(&mut self, place: &SnapshotMetadata) -> Result<()> {
         let failed = |e| io_error("write", "the state of another member", e);
         let (half, state) = self.arrived.take().ok_or_else(|| {
             Error::new(ErrorKind::Corrupt, "receive").with_subject("a state that never came")

@@ -5,7 +5,7 @@
 //! commits in place, as the leader of a write group does in RocksDB.
 
 use super::{Ask, Done, Member, Proposal, SLACK};
-use crate::{Input, Letter};
+use crate::{Input, PeerMessage};
 use futures::{FutureExt, future::FusedFuture};
 use luthier_env::Mono;
 use luthier_store::{Error, ErrorKind, Result};
@@ -31,7 +31,7 @@ type Slot = Mutex<Option<Box<Member>>>;
 /// Waits for what a member has to act on.
 pub(crate) struct Driver {
     asks: mpsc::Receiver<Ask>,
-    letters: mpsc::Receiver<Box<Letter>>,
+    letters: mpsc::Receiver<Box<PeerMessage>>,
     done: mpsc::UnboundedReceiver<Done>,
     /// Has the member during the wait.
     slot: Arc<Slot>,
@@ -49,7 +49,7 @@ struct Arrivals {
         clippy::vec_box,
         reason = "a letter keeps its box from the inbox to the node"
     )]
-    letters: Vec<Box<Letter>>,
+    letters: Vec<Box<PeerMessage>>,
     done: Option<Done>,
 }
 
@@ -77,7 +77,7 @@ impl Pace {
 impl Driver {
     pub(crate) fn new(
         asks: mpsc::Receiver<Ask>,
-        letters: mpsc::Receiver<Box<Letter>>,
+        letters: mpsc::Receiver<Box<PeerMessage>>,
         done: mpsc::UnboundedReceiver<Done>,
     ) -> Self {
         Self {

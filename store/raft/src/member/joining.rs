@@ -1,7 +1,7 @@
 //! How members come to know each other.
 
 use super::Member;
-use crate::{Input, Letter, Network, Peer, letter::Welcome};
+use crate::{Input, Network, Peer, PeerMessage, letter::Welcome};
 use luthier_store::Result;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -35,7 +35,7 @@ impl Member {
         let known = place.peer(id).cloned().unwrap_or_default();
         if place.voters.is_empty() {
             let peers: Vec<_> = self.strangers.values().cloned().collect();
-            let request = Letter {
+            let request = PeerMessage {
                 join: Some(known.into()),
                 welcome: Some(Welcome {
                     peers: peers.clone(),
@@ -74,7 +74,7 @@ impl Member {
             // a follower may be behind on whether this one was announced, and has started before
             let leader = self.node.leader().and_then(|id| place.peer(id));
             if let (Some(network), Some(leader)) = (&self.network, leader) {
-                let mut question = Letter::new(peer.id, 0);
+                let mut question = PeerMessage::new(peer.id, 0);
                 question.join = Some(peer.into());
                 network.transport.send(leader, question);
             }
@@ -125,16 +125,16 @@ impl Member {
     pub(super) fn dismiss_if_removed(&self, id: u64) {
         if self.node.place().removed.contains(&id) {
             let removed = Some(self.node.term());
-            self.post(vec![Letter {
+            self.post(vec![PeerMessage {
                 removed,
                 ..self.letter(id)
             }]);
         }
     }
 
-    fn addresses(&self, to: u64) -> Letter {
+    fn addresses(&self, to: u64) -> PeerMessage {
         let peers = self.node.place().peers.clone();
-        Letter {
+        PeerMessage {
             welcome: Some(Welcome { peers }),
             ..self.letter(to)
         }

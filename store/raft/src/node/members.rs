@@ -3,7 +3,7 @@
 use super::{ELECTION, Node, Output, PATIENCE, entry, is_change};
 use crate::{
     entries::CHANGE,
-    place::{Change, Turn, refused},
+    place::{Change, ProposalId, refused},
 };
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, MemberRefusal, Result};
@@ -77,7 +77,7 @@ impl Node {
         if let Some(id) = learners.find(|id| !stays(*id) && self.caught_up(*id))
             && let Some(data) = self.review(&Change::promote(id).encode_to_vec())
         {
-            self.append(vec![entry(CHANGE, data, Turn::default())]);
+            self.append(vec![entry(CHANGE, data, ProposalId::default())]);
         }
     }
 

@@ -1,12 +1,12 @@
 //! What comes from other members, checked against this one's state before the raft library sees it.
 
 use super::{Node, Output, entry};
-use crate::{entries::CHANGE, letter::Letter, place::Place};
-use raft::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
+use crate::{entries::CHANGE, letter::PeerMessage, place::SnapshotMetadata};
+use raft::eraftpb::{Message, MessageType, Snapshot};
 use std::collections::BTreeSet;
 
 impl Node {
-    pub(super) fn receive(&mut self, letter: Letter, out: &mut Output) {
+    pub(super) fn receive(&mut self, letter: PeerMessage, out: &mut Output) {
         let (from, to) = (letter.from, letter.to);
         if to != self.id() {
             return tracing::debug!(from, to, "a letter for somebody else");
@@ -26,9 +26,9 @@ impl Node {
         }
         let Some(raft) = letter.raft else { return };
         if self.leads() && !self.place.has(from) && self.raft.raft.apply_to_current_term() {
-            out.letters.push(Letter {
+            out.letters.push(PeerMessage {
                 removed: Some(self.term()),
-                ..Letter::new(to, from)
+                ..PeerMessage::new(to, from)
             });
             return;
         }
@@ -50,7 +50,7 @@ impl Node {
             return tracing::warn!(from, why, "refused a message of another member");
         }
         if let Some(take_over) = self.yield_to(&m) {
-            return out.letters.push(Letter::of_raft(take_over));
+            return out.letters.push(PeerMessage::of_raft(take_over));
         }
         if let Err(e) = self.raft.step(m) {
             tracing::debug!(error = %e, from, "raft did not take a message");
@@ -104,12 +104,12 @@ impl Node {
         }
     }
 
-    pub(super) fn arrived(&mut self, from: u64, term: u64, place: Place) {
-        let metadata = SnapshotMetadata {
+    pub(super) fn arrived(&mut self, from: u64, term: u64, place: SnapshotMetadata) {
+        let metadata = raft::eraftpb::SnapshotMetadata {
             index: place.index,
             term: place.term,
             conf_state: Some(place.conf()).into(),
-            ..SnapshotMetadata::default()
+            ..raft::eraftpb::SnapshotMetadata::default()
         };
         let m = Message {
             msg_type: MessageType::MsgSnapshot,

@@ -4,27 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Three members that exchange letters over a network which loses some of them, all from one seed.
 struct Members {
     nodes: BTreeMap<u64, Node>,
-    network: Vec<Letter>,
+    network: Vec<PeerMessage>,
     applied: BTreeMap<u64, Vec<Bytes>>,
     answered: BTreeSet<u64>,
     readable: BTreeSet<u64>,
     chance: Rng,
     loss: u64,
     /// Where all began, and what each has written since.
-    origin: Place,
-    disks: BTreeMap<u64, Vec<Batch>>,
+    origin: SnapshotMetadata,
+    disks: BTreeMap<u64, Vec<WalRecord>>,
     /// In so many steps of a hundred, a member crashes after it has sent its letters.
     crashes: u64,
 }
 
-fn node(id: u64, place: &Place, chance: Rng) -> Node {
+fn node(id: u64, place: &SnapshotMetadata, chance: Rng) -> Node {
     Node::new(id, place.clone(), Entries::after(place), 1 << 20, chance).expect("new")
 }
 
-fn three() -> Place {
-    Place {
+fn three() -> SnapshotMetadata {
+    SnapshotMetadata {
         voters: vec![1, 2, 3],
-        ..Place::first(1)
+        ..SnapshotMetadata::first(1)
     }
 }
 
@@ -33,7 +33,7 @@ impl Members {
         Self::at(three(), seed)
     }
 
-    fn at(origin: Place, seed: u64) -> Self {
+    fn at(origin: SnapshotMetadata, seed: u64) -> Self {
         let node = |&id: &u64| (id, node(id, &origin, Rng::new(seed).fork(&id.to_string())));
         Self {
             nodes: origin.voters.iter().map(node).collect(),
@@ -104,7 +104,7 @@ impl Members {
             let next = self.chance.below(self.network.len() as u64) as usize;
             let mut letter = self.network.swap_remove(next);
             letter.cluster = 1;
-            let Ok(letter) = Letter::decode(letter.encode()) else {
+            let Ok(letter) = PeerMessage::decode(letter.encode()) else {
                 continue; // only what was confused is refused: other tests count what arrives
             };
             if self.chance.below(100) < self.loss {
@@ -156,7 +156,7 @@ fn whoever_is_asked_a_command_is_applied_once_and_in_one_order() {
 fn the_last_voter_goes_on_whenever_it_crashes_in_the_removal_of_the_other() {
     let stuck = |seed: &u64| {
         let mut m = Members::at(
-            Place {
+            SnapshotMetadata {
                 voters: vec![1, 2],
                 ..three()
             },
@@ -206,7 +206,7 @@ fn a_seed_gives_one_history() {
 
 #[test]
 fn one_member_leads_at_once_and_commits_what_it_has_written() {
-    let mut node = node(1, &Place::first(1), Rng::new(1));
+    let mut node = node(1, &SnapshotMetadata::first(1), Rng::new(1));
     assert!(node.alone());
     let out = node.step([Input::Campaign, Input::Read(5)]);
     let (number, _) = out.write.expect("its vote and first entry");
@@ -221,7 +221,7 @@ fn one_member_leads_at_once_and_commits_what_it_has_written() {
 }
 
 /// One in so many letters is changed: it comes from a member that is broken, or that lies.
-fn confuse(letter: &mut Letter, chance: &mut Rng) {
+fn confuse(letter: &mut PeerMessage, chance: &mut Rng) {
     let Some(raft) = &mut letter.raft else { return };
     let kinds = [3, 4, 5, 6, 8, 9, 14, 15, 16, 17, 18, 7, 2, 99];
     let figure = match chance.below(4) {
@@ -279,7 +279,7 @@ fn fuzz_letters() {
             m.step(2, input);
         }
         while !m.network.is_empty() {
-            let letter = Letter {
+            let letter = PeerMessage {
                 cluster: 1,
                 ..m.network.remove(0)
             };
@@ -290,7 +290,7 @@ fn fuzz_letters() {
         (m, sent)
     };
     luthier_fuzz::fuzz("letter", busy().1, |bytes| -> Result<_> {
-        let letter = Letter::decode(Bytes::copy_from_slice(bytes))?;
+        let letter = PeerMessage::decode(Bytes::copy_from_slice(bytes))?;
         let (mut m, kind) = (busy().0, letter.raft.as_ref().and_then(|r| r.kind()));
         m.step(letter.to.clamp(1, 3), Input::Letter(Box::new(letter)));
         m.tick();
@@ -311,7 +311,7 @@ fn a_leader_that_has_just_been_deposed_sends_no_snapshot() {
         m.tick();
         let leader = m.nodes.get_mut(&1).unwrap();
         let letter = |msg_type, from, term| {
-            Input::Letter(Box::new(Letter::of_raft(Message {
+            Input::Letter(Box::new(PeerMessage::of_raft(Message {
                 msg_type,
                 from,
                 to: 1,

@@ -2,7 +2,7 @@
 
 use super::{RaftStore, closed, new_number, source};
 use crate::{
-    Inbox, Letter, Network, Peer, Place,
+    Inbox, Network, Peer, PeerMessage, SnapshotMetadata,
     directory::New,
     member::{Ask, Change, REMOVED},
     place::refused,
@@ -129,16 +129,16 @@ impl RaftStore {
 pub(super) async fn join(
     env: &Env,
     network: &Network,
-    post: &mut mpsc::Receiver<Box<Letter>>,
+    post: &mut mpsc::Receiver<Box<PeerMessage>>,
 ) -> Result<Option<New>> {
     let me = network.describe(Peer {
         id: new_number(env, "member"),
         stays_learner: network.learns,
         ..Peer::default()
     });
-    let question = Letter {
+    let question = PeerMessage {
         join: Some(me.clone().into()),
-        ..Letter::new(me.id, 0)
+        ..PeerMessage::new(me.id, 0)
     };
     let begins = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
     let mut may_have_data: BTreeSet<_> = network.join.iter().cloned().collect();
@@ -175,9 +175,9 @@ fn welcomed(cluster: u64, mut peers: Vec<Peer>, me: &Peer) -> New {
     if member == me.id {
         peers.push(me.clone());
     }
-    let place = Place {
+    let place = SnapshotMetadata {
         peers,
-        ..Place::default()
+        ..SnapshotMetadata::default()
     };
     New {
         cluster,

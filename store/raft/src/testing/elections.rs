@@ -1,7 +1,7 @@
 //! Raft's election safety, judged by the letters on the network. A breach rarely goes on to lose a write, so clients alone would
 //! miss most.
 
-use crate::Letter;
+use crate::PeerMessage;
 use raft::eraftpb::MessageType;
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct Elections {
 
 impl Elections {
     /// In one term a member votes for one candidate, and one member leads.
-    pub(super) fn check(&mut self, letter: &Letter) -> Result<(), String> {
+    pub(super) fn check(&mut self, letter: &PeerMessage) -> Result<(), String> {
         let Some(raft) = &letter.raft else {
             return Ok(());
         };
@@ -61,7 +61,7 @@ mod tests {
             (MsgAppend, 5, 3, 2, false),
             (MsgAppend, 6, 3, 2, true),
         ] {
-            let letter = Letter::of_raft(Message {
+            let letter = PeerMessage::of_raft(Message {
                 msg_type,
                 term,
                 from,

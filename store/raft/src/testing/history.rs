@@ -1,7 +1,7 @@
 use super::Fault;
 use luthier_store::{
-    Changes, Compare, Error, Event, EventKind, Keys, Op, OpResponse, RangeRequest, RangeResponse,
-    Revision, Txn, TxnResponse, WatchRequest,
+    Changes, Compare, Error, Event, EventKind, KeyRange, Op, OpResponse, RangeRequest,
+    RangeResponse, Revision, Txn, TxnResponse, WatchRequest,
 };
 use std::{
     fmt,
@@ -17,7 +17,7 @@ pub struct History {
     /// Transactions and ranges.
     pub operations: Vec<Operation>,
     /// Watches.
-    pub watched: Vec<Watched>,
+    pub watched: Vec<WatchHistory>,
     /// Compactions that were asked for, by the moment: nothing before may have been compacted.
     pub compactions: Vec<(u64, Revision)>,
     /// The faults that were injected.
@@ -39,7 +39,7 @@ pub struct Operation {
     /// What was asked.
     pub request: Request,
     /// When it ended, and with what. `None`: the client never learned.
-    pub ended: Option<(u64, Answer)>,
+    pub ended: Option<(u64, Response)>,
 }
 
 /// What a client asked.
@@ -55,7 +55,7 @@ pub enum Request {
 /// What a client was told.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Answer {
+pub enum Response {
     /// The transaction was done.
     Txn(TxnResponse),
     /// The range was read.
@@ -67,19 +67,19 @@ pub enum Answer {
 /// What one watcher saw, over all its resumptions.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Watched {
+pub struct WatchHistory {
     /// Who watched.
     pub watcher: String,
     /// What was asked, with the revision of its beginning.
     pub request: WatchRequest,
     /// What came.
-    pub seen: Vec<(u64, Seen)>,
+    pub seen: Vec<(u64, Observation)>,
 }
 
 /// What came to a watcher.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Seen {
+pub enum Observation {
     /// An item of the stream.
     Changes(Changes),
     /// The history was compacted up to there; the watcher began again after the second revision.
@@ -101,9 +101,9 @@ impl Operation {
     /// The revision in its answer, if it succeeded.
     pub fn revision(&self) -> Option<Revision> {
         match &self.ended.as_ref()?.1 {
-            Answer::Txn(t) => Some(t.revision),
-            Answer::Range(r) => Some(r.revision),
-            Answer::Refused(_) => None,
+            Response::Txn(t) => Some(t.revision),
+            Response::Range(r) => Some(r.revision),
+            Response::Refused(_) => None,
         }
     }
 
@@ -118,13 +118,13 @@ impl Operation {
     }
 
     /// Ends it.
-    pub fn with_answer(mut self, ended: u64, answer: Answer) -> Self {
+    pub fn with_answer(mut self, ended: u64, answer: Response) -> Self {
         self.ended = Some((ended, answer));
         self
     }
 }
 
-impl Watched {
+impl WatchHistory {
     /// A watch that has seen nothing yet. The request has to say after which revision it begins.
     pub fn new(watcher: impl Into<String>, request: WatchRequest) -> Self {
         Self {
@@ -155,9 +155,9 @@ impl fmt::Display for History {
             lines.push((o.began, format!("{} #{i} {asked}", o.client)));
             if let Some((at, answer)) = &o.ended {
                 let told = match answer {
-                    Answer::Txn(t) => format!("at {}: {}", t.revision, responses(t)),
-                    Answer::Range(r) => format!("at {}: {}", r.revision, found(r)),
-                    Answer::Refused(e) => format!("refused: {e}"),
+                    Response::Txn(t) => format!("at {}: {}", t.revision, responses(t)),
+                    Response::Range(r) => format!("at {}: {}", r.revision, found(r)),
+                    Response::Refused(e) => format!("refused: {e}"),
                 };
                 lines.push((*at, format!("{} #{i} = {told}", o.client)));
             }
@@ -165,12 +165,14 @@ impl fmt::Display for History {
         for w in &self.watched {
             for (at, seen) in &w.seen {
                 let what = match seen {
-                    Seen::Changes(c) if c.events.is_empty() => format!("progress {}", c.revision),
-                    Seen::Changes(c) => {
+                    Observation::Changes(c) if c.events.is_empty() => {
+                        format!("progress {}", c.revision)
+                    }
+                    Observation::Changes(c) => {
                         let events: Vec<_> = c.events.iter().map(event).collect();
                         format!("{}: {}", c.revision, events.join(", "))
                     }
-                    Seen::Compacted(oldest, again) => {
+                    Observation::Compacted(oldest, again) => {
                         format!("compacted to {oldest}, again after {again}")
                     }
                 };
@@ -200,11 +202,11 @@ pub(super) fn event(e: &Event) -> String {
     }
 }
 
-fn keys(k: &Keys) -> String {
+fn keys(k: &KeyRange) -> String {
     match k {
-        Keys::One(k) => text(k),
-        Keys::Between(a, b) => format!("{}..{}", text(a), text(b)),
-        Keys::From(a) => format!("{}..", text(a)),
+        KeyRange::One(k) => text(k),
+        KeyRange::Between(a, b) => format!("{}..{}", text(a), text(b)),
+        KeyRange::From(a) => format!("{}..", text(a)),
     }
 }
 

@@ -1,5 +1,5 @@
 use super::{
-    history::{Answer, History, Operation, Request, Seen},
+    history::{History, Observation, Operation, Request, Response},
     model::Model,
 };
 use luthier_store::{ErrorKind, Event, OpResponse, Revision, TxnResponse, WatchRequest};
@@ -143,12 +143,12 @@ impl<'a> Order<'a> {
                     continue;
                 }
                 (_, None) => continue,
-                (_, Some((at, Answer::Refused(e)))) => {
+                (_, Some((at, Response::Refused(e)))) => {
                     refusal(history, i, *at, e.kind())?;
                     continue;
                 }
-                (Request::Txn(_), Some((_, Answer::Txn(t)))) => (t.revision, wrote(t)),
-                (Request::Range(_), Some((_, Answer::Range(r)))) => (r.revision, false),
+                (Request::Txn(_), Some((_, Response::Txn(t)))) => (t.revision, wrote(t)),
+                (Request::Range(_), Some((_, Response::Range(r)))) => (r.revision, false),
                 _ => return Err(Violation(format!("#{i} was answered something else"))),
             };
             if revision < Revision(1 + u64::from(writes)) {
@@ -164,7 +164,7 @@ impl<'a> Order<'a> {
         }
         for w in &history.watched {
             for (_, seen) in &w.seen {
-                if let Seen::Changes(c) = seen {
+                if let Observation::Changes(c) = seen {
                     order.last = order.last.max(c.revision);
                     let told = (&w.request, &c.events[..]);
                     if !c.events.is_empty() {
@@ -194,7 +194,7 @@ impl<'a> Order<'a> {
     fn place(&self, stand: &mut Stand, i: usize) -> Result<(), Violation> {
         self.in_time(stand, i)?;
         let o = &self.operations[i];
-        let (Request::Txn(txn), Some((_, Answer::Txn(told)))) = (&o.request, &o.ended) else {
+        let (Request::Txn(txn), Some((_, Response::Txn(told)))) = (&o.request, &o.ended) else {
             return Err(Violation(format!("#{i} is no write")));
         };
         let right = stand.model.txn(txn);
@@ -256,12 +256,12 @@ impl<'a> Order<'a> {
             let o = &self.operations[*i];
             newest = newest.max(o.began);
             let right = match (&o.request, &o.ended) {
-                (Request::Txn(t), Some((_, Answer::Txn(told)))) => {
+                (Request::Txn(t), Some((_, Response::Txn(told)))) => {
                     let right = stand.model.txn(t);
                     (right != *told)
                         .then(|| format!("{told:?}\nand should have been told {right:?}"))
                 }
-                (Request::Range(r), Some((_, Answer::Range(told)))) => {
+                (Request::Range(r), Some((_, Response::Range(told)))) => {
                     let right = stand.model.range(r);
                     (right.as_ref() != Some(told))
                         .then(|| format!("{told:?}\nand should have been told {right:?}"))

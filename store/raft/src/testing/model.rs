@@ -1,6 +1,7 @@
 use bytes::Bytes;
 use luthier_store::{
-    Event, KeyValue, Keys, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
+    Event, KeyRange, KeyValue, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn,
+    TxnResponse,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -64,7 +65,7 @@ impl Model {
     }
 }
 
-fn in_range(map: &Map, keys: &Keys) -> Vec<KeyValue> {
+fn in_range(map: &Map, keys: &KeyRange) -> Vec<KeyValue> {
     let found = map.values().filter(|kv| keys.contains(&kv.key));
     found.cloned().collect()
 }

@@ -1,5 +1,5 @@
 use super::elections::Elections;
-use crate::{Inbox, Letter, Peer, Transport};
+use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::Bytes;
 use luthier_env::{Env, Mono, Rng};
 use std::{
@@ -106,7 +106,7 @@ impl SimulatedNetwork {
     }
 
     /// Undoes one [`cut`](Self::cut).
-    pub fn mend(&self, from: &str, to: &str) {
+    pub fn heal(&self, from: &str, to: &str) {
         let mut state = self.state();
         let link = (state.position(from), state.position(to));
         if let Some(at) = state.cut.iter().position(|cut| *cut == link) {
@@ -141,7 +141,7 @@ impl State {
     /// Delivers what is due; when the next letter is.
     fn deliver(&mut self, now: Mono) -> Option<Mono> {
         while let Some((_, to, bytes)) = self.under_way.pop_front_if(|(at, ..)| *at <= now) {
-            let letter = Letter::decode(bytes).expect("members send only what members accept");
+            let letter = PeerMessage::decode(bytes).expect("members send only what members accept");
             if let Some(inbox) = &self.inboxes[to].1 {
                 inbox.deliver(letter);
             }
@@ -149,7 +149,7 @@ impl State {
         self.under_way.front().map(|(at, ..)| *at)
     }
 
-    fn overhear(&mut self, from: usize, letter: &Letter) {
+    fn overhear(&mut self, from: usize, letter: &PeerMessage) {
         if let Err(violation) = self.elections.check(letter) {
             self.violation.get_or_insert(violation);
         }
@@ -176,7 +176,7 @@ impl Transport for End {
         self.network.state().inboxes[self.position].1 = Some(inbox);
     }
 
-    fn send(&self, to: &Peer, letter: Letter) {
+    fn send(&self, to: &Peer, letter: PeerMessage) {
         let mut state = self.network.state();
         state.overhear(self.position, &letter);
         let (to, weather) = (state.position(&to.address), state.weather);

@@ -1,5 +1,5 @@
 use super::simulation::options;
-use crate::{checkpoint, directory, entries::Batch, log::Log, place::Place};
+use crate::{checkpoint, directory, entries::WalRecord, log::Log, place::SnapshotMetadata};
 use futures::{StreamExt, stream};
 use luthier_env::{Disk, DiskFile, DiskLock, MemoryDisk, Rng};
 use luthier_store::{Command, RangeRequest, Revision, Store, WatchStream};
@@ -10,7 +10,7 @@ use std::{io, sync::Arc};
 /// its disk is forged, or what it says is changed on its way to the client.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Planted {
+pub enum InjectedBug {
     /// The log is written and never synced.
     SkippedSync,
     /// Ranges are answered from what a member has at hand.
@@ -23,7 +23,7 @@ pub enum Planted {
     ForgottenVote,
 }
 
-impl Planted {
+impl InjectedBug {
     /// All of them.
     pub const ALL: [Self; 5] = [
         Self::SkippedSync,
@@ -87,7 +87,7 @@ fn apply_twice(disk: &Arc<dyn Disk>) -> Option<()> {
     let new = directory::New {
         cluster: 0,
         member: 1,
-        place: Place::first(1),
+        place: SnapshotMetadata::first(1),
     };
     let opened = directory::load(disk.clone(), &new, &options(), Rng::new(0));
     let (files, mut node, _, machine) = opened.ok()?;
@@ -100,14 +100,14 @@ fn apply_twice(disk: &Arc<dyn Disk>) -> Option<()> {
 
 /// The last record of the log says for whom a member voted.
 fn forget_vote(disk: &Arc<dyn Disk>) -> Option<()> {
-    let mut last = Batch::default();
+    let mut last = WalRecord::default();
     let options = options();
     let log = Log::open(disk.clone(), options.cluster?, options.segment, |_, r| {
-        last = Batch::decode(&r.body[..]).unwrap_or_default();
+        last = WalRecord::decode(&r.body[..]).unwrap_or_default();
         Ok(last.entries.last().map(|e| e.index))
     });
     let mut log = log.ok()?;
-    let forged = Batch {
+    let forged = WalRecord {
         entries: vec![],
         vote: 0,
         ..last

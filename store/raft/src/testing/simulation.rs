@@ -4,7 +4,7 @@ mod faults;
 mod hosts;
 mod watchers;
 
-use super::{history::History, network::SimulatedNetwork, planted::Planted};
+use super::{history::History, network::SimulatedNetwork, planted::InjectedBug};
 use clients::Knowledge;
 pub use faults::Fault;
 use hosts::Host;
@@ -27,7 +27,7 @@ pub struct Simulation {
     seed: u64,
     members: usize,
     faults: usize,
-    planted: Option<Planted>,
+    planted: Option<InjectedBug>,
 }
 
 /// Operations that begin together. One burst comes before each fault, and one after.
@@ -64,7 +64,7 @@ impl Simulation {
     }
 
     /// With a fault in the store itself, to see whether the checkers notice.
-    pub fn with_planted(mut self, fault: Planted) -> Self {
+    pub fn with_injected_bug(mut self, fault: InjectedBug) -> Self {
         self.planted = Some(fault);
         self
     }

@@ -1,6 +1,6 @@
 use super::{history::*, *};
 use luthier_store::{
-    Changes, Delete, Error, ErrorKind, Event, KeyValue, Keys, OpResponse, Put, RangeRequest,
+    Changes, Delete, Error, ErrorKind, Event, KeyRange, KeyValue, OpResponse, Put, RangeRequest,
     RangeResponse, Revision, Txn, TxnResponse, WatchRequest,
 };
 
@@ -8,9 +8,9 @@ fn put(value: &str) -> Request {
     Request::Txn(Txn::new().then(Put::new("k", value.to_owned())))
 }
 
-fn done(revision: u64) -> Answer {
+fn done(revision: u64) -> Response {
     let put = vec![OpResponse::Put(None)];
-    Answer::Txn(TxnResponse::new(true, Revision(revision), put))
+    Response::Txn(TxnResponse::new(true, Revision(revision), put))
 }
 
 fn read() -> Request {
@@ -18,12 +18,12 @@ fn read() -> Request {
 }
 
 /// `k` as its first write left it.
-fn found(revision: u64, value: &str, at: u64) -> Answer {
+fn found(revision: u64, value: &str, at: u64) -> Response {
     let kv = KeyValue::new("k", value.to_owned(), Revision(at));
-    Answer::Range(RangeResponse::new(Revision(revision), vec![kv]))
+    Response::Range(RangeResponse::new(Revision(revision), vec![kv]))
 }
 
-fn judge(operations: Vec<(Request, u64, Option<(u64, Answer)>)>) -> Result<usize, String> {
+fn judge(operations: Vec<(Request, u64, Option<(u64, Response)>)>) -> Result<usize, String> {
     let new = |(request, began, ended)| {
         let mut operation = Operation::new("c", began, request);
         operation.ended = ended;
@@ -39,7 +39,7 @@ fn judge(operations: Vec<(Request, u64, Option<(u64, Answer)>)>) -> Result<usize
 
 #[test]
 fn reads_and_writes_have_one_order() {
-    let nothing = || Answer::Range(RangeResponse::new(Revision(1), vec![]));
+    let nothing = || Response::Range(RangeResponse::new(Revision(1), vec![]));
     let good = judge(vec![
         (put("a"), 1, Some((5, done(2)))),
         (read(), 2, Some((3, nothing()))),
@@ -87,13 +87,13 @@ fn what_nobody_was_told_of_happened_once_or_never() {
     let again = |revision| {
         let kv = KeyValue::new("k", "a", Revision(revision));
         let kv = kv.with_history(Revision(2), revision - 1);
-        Answer::Range(RangeResponse::new(Revision(revision), vec![kv]))
+        Response::Range(RangeResponse::new(Revision(revision), vec![kv]))
     };
     assert_eq!(after(again(3)), Ok(2), "the other one came before");
     assert!(after(again(4)).is_err(), "one of them came twice");
     let refused = Error::new(ErrorKind::Unavailable, "write");
     let refused = judge(vec![
-        (put("a"), 1, Some((2, Answer::Refused(refused)))),
+        (put("a"), 1, Some((2, Response::Refused(refused)))),
         (read(), 3, Some((4, found(2, "a", 2)))),
     ]);
     assert!(
@@ -112,16 +112,16 @@ fn changes() -> (History, Vec<Changes>) {
     let two = Txn::new().then(Put::new("a", "1")).then(Put::new("b", "1"));
     let both = TxnResponse::new(true, Revision(2), vec![OpResponse::Put(None); 2]);
     let again = Txn::new().then(Put::new("a", "2"));
-    let gone = Txn::new().then(Delete::new(Keys::one("a")));
+    let gone = Txn::new().then(Delete::new(KeyRange::one("a")));
     let deleted = TxnResponse::new(true, Revision(4), vec![OpResponse::Delete(1, vec![])]);
     let call = |began, txn, answer| {
         Operation::new("c", began, Request::Txn(txn)).with_answer(began + 1, answer)
     };
     let history = History {
         operations: vec![
-            call(1, two, Answer::Txn(both)),
+            call(1, two, Response::Txn(both)),
             call(3, again, done(3)),
-            call(5, gone, Answer::Txn(deleted)),
+            call(5, gone, Response::Txn(deleted)),
         ],
         ..History::default()
     };
@@ -148,9 +148,14 @@ fn changes() -> (History, Vec<Changes>) {
 fn watched(change: impl FnOnce(&mut Vec<Changes>)) -> Result<(), Violation> {
     let (mut history, mut seen) = changes();
     change(&mut seen);
-    let request = WatchRequest::new(Keys::all()).with_prev().with_progress();
-    let mut watch = Watched::new("w", request.with_after(Revision(1)));
-    watch.seen = seen.into_iter().map(|c| (9, Seen::Changes(c))).collect();
+    let request = WatchRequest::new(KeyRange::all())
+        .with_prev()
+        .with_progress();
+    let mut watch = WatchHistory::new("w", request.with_after(Revision(1)));
+    watch.seen = seen
+        .into_iter()
+        .map(|c| (9, Observation::Changes(c)))
+        .collect();
     history.watched.push(watch);
     check(&history).map(drop)
 }
@@ -187,10 +192,10 @@ fn a_watch_is_refused_for_a_compaction_alone() {
     let refused = |asked: Vec<(u64, Revision)>| {
         let (mut history, seen) = changes();
         history.compactions = asked;
-        let request = WatchRequest::new(Keys::all()).with_after(Revision(1));
-        let mut watch = Watched::new("w", request);
+        let request = WatchRequest::new(KeyRange::all()).with_after(Revision(1));
+        let mut watch = WatchHistory::new("w", request);
         let last = seen[2].revision;
-        watch.seen = vec![(9, Seen::Compacted(Revision(3), last))];
+        watch.seen = vec![(9, Observation::Compacted(Revision(3), last))];
         history.watched.push(watch);
         check(&history)
     };
@@ -204,11 +209,14 @@ fn a_previous_value_tells_which_write_of_unknown_outcome_happened() {
     let with_previous = |value: &'static str| {
         let kv = KeyValue::new("k", "c", Revision(3)).with_history(Revision(2), 2);
         let event = Event::put(kv, Some(KeyValue::new("k", value, Revision(2))));
-        let mut watch = Watched::new(
+        let mut watch = WatchHistory::new(
             "w",
             WatchRequest::new("k").with_prev().with_after(Revision(2)),
         );
-        watch.seen = vec![(5, Seen::Changes(Changes::new(Revision(3), vec![event])))];
+        watch.seen = vec![(
+            5,
+            Observation::Changes(Changes::new(Revision(3), vec![event])),
+        )];
         let [a, b, c] = ["a", "b", "c"].map(|value| Operation::new("c", 1, put(value)));
         let operations = vec![a, b, c.with_answer(4, done(3))];
         check(&History {
@@ -231,7 +239,7 @@ fn a_read_is_refused_only_what_was_compacted() {
     let may_be_refused = |at| {
         let (mut history, oldest) = (changes().0, Revision(3));
         let read = Request::Range(RangeRequest::new("a").with_revision(Revision(at)));
-        let refused = Answer::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
+        let refused = Response::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
         history.compactions.push((7, oldest));
         history
             .operations

@@ -1,5 +1,5 @@
 use super::{
-    history::{History, Seen, Watched, event},
+    history::{History, Observation, WatchHistory, event},
     linearizable::{Linearization, Violation},
 };
 use luthier_store::{Changes, Event, Revision};
@@ -12,11 +12,11 @@ pub(super) fn check(history: &History, right: &Linearization) -> Result<(), Viol
         let mut told = w.request.after.unwrap_or(Revision(0));
         for (at, seen) in &w.seen {
             match seen {
-                Seen::Changes(c) => {
+                Observation::Changes(c) => {
                     item(w, right, told, c).map_err(|e| wrong(format!("at {at}, {e}")))?;
                     told = told.max(c.revision);
                 }
-                Seen::Compacted(oldest, again) => {
+                Observation::Compacted(oldest, again) => {
                     let asked = history.compactions.iter().filter(|(began, _)| began < at);
                     if *oldest <= told || !asked.into_iter().any(|(_, to)| to >= oldest) {
                         let what = format!("at {at}, refused though {told} was not compacted");
@@ -30,7 +30,12 @@ pub(super) fn check(history: &History, right: &Linearization) -> Result<(), Viol
     Ok(())
 }
 
-fn item(w: &Watched, right: &Linearization, told: Revision, seen: &Changes) -> Result<(), String> {
+fn item(
+    w: &WatchHistory,
+    right: &Linearization,
+    told: Revision,
+    seen: &Changes,
+) -> Result<(), String> {
     let now = seen.revision;
     if now < told || now == told && !seen.events.is_empty() {
         return Err(format!("revision {now} came after {told}"));

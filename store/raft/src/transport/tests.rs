@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    Options, Place, RaftStore,
+    Options, RaftStore, SnapshotMetadata,
     letter::{Piece, Received, Welcome},
     tcp,
 };
@@ -19,20 +19,20 @@ const CLUSTER: u64 = 7;
 #[derive(Debug, Default)]
 struct Tap {
     inbox: OnceLock<Inbox>,
-    sent: Mutex<Vec<Letter>>,
+    sent: Mutex<Vec<PeerMessage>>,
 }
 
 impl Transport for Tap {
     fn open(&self, inbox: Inbox) {
         self.inbox.set(inbox).unwrap();
     }
-    fn send(&self, _: &Peer, letter: Letter) {
+    fn send(&self, _: &Peer, letter: PeerMessage) {
         self.sent.lock().unwrap().push(letter);
     }
 }
 
 /// What member 1, which leads alone, sends when it is given these letters, and whether it then has the key of [`snapshot`].
-async fn reaction(letters: Vec<Letter>) -> (Vec<Letter>, bool) {
+async fn reaction(letters: Vec<PeerMessage>) -> (Vec<PeerMessage>, bool) {
     let (env, tap) = (Env::simulated(1), Arc::new(Tap::default()));
     let options = Options::default()
         .with_log(8 << 10, 32 << 10)
@@ -62,34 +62,34 @@ fn peer(id: u64) -> Peer {
     }
 }
 
-fn letter(to: u64) -> Letter {
-    Letter {
+fn letter(to: u64) -> PeerMessage {
+    PeerMessage {
         cluster: CLUSTER,
-        ..Letter::new(2, to)
+        ..PeerMessage::new(2, to)
     }
 }
 
-fn question(from: u64) -> Letter {
-    Letter {
+fn question(from: u64) -> PeerMessage {
+    PeerMessage {
         join: Some(peer(from).into()),
-        ..Letter::new(from, 0)
+        ..PeerMessage::new(from, 0)
     }
 }
 
 /// A later state, from member 2.
-fn snapshot(to: u64) -> Vec<Letter> {
+fn snapshot(to: u64) -> Vec<PeerMessage> {
     let mut state = State::new();
     state
         .apply(&Command::Txn(Txn::new().then(Put::new("sent", "v"))))
         .unwrap();
-    let place = Place {
+    let place = SnapshotMetadata {
         index: 50,
         term: 5,
         voters: vec![1, 2],
         peers: vec![peer(1), peer(2)],
-        ..Place::default()
+        ..SnapshotMetadata::default()
     };
-    let piece = |(number, data)| Letter {
+    let piece = |(number, data)| PeerMessage {
         piece: Some(
             Piece {
                 term: 5,
@@ -121,7 +121,7 @@ async fn a_snapshot_for_a_former_member_at_this_address_is_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
-    let join = |id, peers| Letter {
+    let join = |id, peers| PeerMessage {
         cluster: CLUSTER,
         join: Some(Peer { id, ..peer(2) }.into()),
         welcome: Some(Welcome { peers }),
@@ -148,7 +148,7 @@ async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
         from: 1,
         to: peer(2),
         term: 1,
-        place: Place::first(1),
+        place: SnapshotMetadata::first(1),
     };
     let (answer, answers) = tokio::sync::mpsc::channel(4);
     // it has both pieces, and lacks the end
@@ -180,11 +180,11 @@ async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
 fn fuzz_peers() {
     let joining = vec![
         question(2),
-        Letter {
+        PeerMessage {
             cluster: CLUSTER,
             ..question(2)
         },
-        Letter {
+        PeerMessage {
             welcome: Some(Welcome {
                 peers: vec![peer(3)],
             }),
@@ -198,13 +198,14 @@ fn fuzz_peers() {
             ..letter(1)
         },
     ];
-    let frame = |l: &Letter| [&(l.encode().len() as u32).to_le_bytes(), &l.encode()[..]].concat();
+    let frame =
+        |l: &PeerMessage| [&(l.encode().len() as u32).to_le_bytes(), &l.encode()[..]].concat();
     let seeds = [joining, snapshot(1)].map(|all| all.iter().flat_map(frame).collect());
     fuzz("peer", seeds.into(), |mut bytes| {
         in_virtual_time(async {
             let mut letters = vec![];
             while let Some(frame) = tcp::read(&mut bytes).await? {
-                letters.push(Letter::decode(frame).map_err(std::io::Error::other)?);
+                letters.push(PeerMessage::decode(frame).map_err(std::io::Error::other)?);
             }
             let (sent, installed) = reaction(letters).await;
             std::io::Result::Ok(format!("{installed} {}", ".".repeat(sent.len())))

@@ -3,7 +3,9 @@
 mod damage;
 
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
-use luthier_store::{ErrorKind, Keys, Put, RangeRequest, Revision, State, Store, StoreExt, Txn};
+use luthier_store::{
+    ErrorKind, KeyRange, Put, RangeRequest, Revision, State, Store, StoreExt, Txn,
+};
 use luthier_store_raft::{Options, RaftStore};
 use std::{
     collections::BTreeMap,
@@ -177,7 +179,7 @@ async fn checkpoints_keep_the_log_short_and_history_whole() {
         .await
         .expect("opens");
     for at in [2, 1000, 2001] {
-        let then = RangeRequest::new(Keys::all()).with_revision(Revision(at));
+        let then = RangeRequest::new(KeyRange::all()).with_revision(Revision(at));
         let then = store.range(then).await.expect("never compacted");
         assert_eq!(then.kvs.len() as u64, (at - 1).min(10));
     }
@@ -456,7 +458,7 @@ async fn no_damage_loses_anything_without_a_word() {
             std::fs::write(&file, data).expect("writes");
             match RaftStore::read(&env, dir.path()).await {
                 Ok(found) => {
-                    let now = found.state.range(&RangeRequest::new(Keys::all()));
+                    let now = found.state.range(&RangeRequest::new(KeyRange::all()));
                     assert_eq!(
                         now.expect("reads").kvs,
                         all.1,

@@ -3,7 +3,7 @@
 use crate::{LONG, MASTERS, tls, transport};
 use luthier_env::Env;
 use luthier_pki::Authority;
-use luthier_store_raft::{Letter, Peer, Transport};
+use luthier_store_raft::{Peer, PeerMessage, Transport};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -20,7 +20,7 @@ async fn the_end_of_an_idle_connection_is_noticed_before_the_next_letter() {
         ..Peer::default()
     };
     let sender = transport(&env, tls.clone()).await;
-    sender.send(&peer, Letter::default());
+    sender.send(&peer, PeerMessage::default());
     let (stream, _) = listener.accept().await.unwrap();
     let mut stream = TlsAcceptor::from(tls.server).accept(stream).await.unwrap();
     stream.read_u32_le().await.unwrap();

@@ -4,7 +4,7 @@ use super::{MASTERS, NAME, open, tls, until, voters};
 use luthier_env::{Env, Rng};
 use luthier_pki::Authority;
 use luthier_store::StoreExt;
-use luthier_store_raft::Letter;
+use luthier_store_raft::PeerMessage;
 use rustls_pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -35,7 +35,7 @@ async fn garbage_at_the_peer_port_disturbs_nobody() {
     let (name, mut hello) = (ServerName::try_from(NAME).unwrap(), vec![]);
     let client = rustls::ClientConnection::new(tls.client.clone(), name.clone());
     client.unwrap().write_tls(&mut hello).unwrap();
-    let mut letter = Letter::default();
+    let mut letter = PeerMessage::default();
     (letter.cluster, letter.from, letter.to) = (a.cluster() ^ 0xffff_ffff, 2, a.member());
     let letter = letter.encode();
     let frames = [&(letter.len() as u32).to_le_bytes(), &letter[..]]

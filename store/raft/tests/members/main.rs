@@ -7,7 +7,7 @@ mod operations;
 use luthier_env::{Env, RealDisk};
 use luthier_pki::{Authority, Directory, ServerIdentity, Subject, Template};
 use luthier_store::{
-    ErrorKind, Keys, MemberRefusal, Membership, RangeRequest, Revision, Store, StoreExt,
+    ErrorKind, KeyRange, MemberRefusal, Membership, RangeRequest, Revision, Store, StoreExt,
     WatchRequest,
 };
 use luthier_store_raft::{Network, Options, RaftStore, TcpTransport, Tls};
@@ -124,7 +124,7 @@ async fn one_member_becomes_three_and_one_again_while_it_serves() {
     let (c, _) = open(&env, &path("c"), tls(), &[first]).await;
     let count = writer.await.expect("it wrote");
     let all = |store: Arc<RaftStore>| async move {
-        let all = store.range(RangeRequest::new(Keys::all())).await;
+        let all = store.range(RangeRequest::new(KeyRange::all())).await;
         all.expect("reads").kvs
     };
     assert_eq!(

@@ -294,7 +294,7 @@ async fn a_member_that_died_while_joining_finds_the_cluster_by_itself() {
     first.kill();
     assert_eq!(a.members().await.expect("runs").len(), 1);
 
-    world.wires.mend("b", "a");
+    world.wires.heal("b", "a");
     let _b = world.open(&world.disks[1], world.at("b")).await;
     until(&world.env, "both vote", async || voters(&a).await == 2).await;
 }
@@ -314,7 +314,7 @@ async fn without_a_majority_leases_wait_and_stale_reads_go_on() {
     a.txn(Txn::new().then(read.clone())).await.unwrap_err();
     a.txn(Txn::new().then(read.with_stale())).await.unwrap();
 
-    links().for_each(|(from, to)| world.wires.mend(from, to));
+    links().for_each(|(from, to)| world.wires.heal(from, to));
     world.env.sleep(ttl).await;
     assert!(a.get("lock").await.unwrap().is_some());
     world.env.sleep(ttl).await;
@@ -349,8 +349,8 @@ async fn a_leader_that_is_elected_again_while_it_ends_a_lease_gives_the_others_t
     world.env.sleep(Duration::from_secs(7)).await;
     // of these two it has the longer log
     let (own, other) = (NAMES[i], NAMES[(i + 1) % 3]);
-    world.wires.mend(own, other);
-    world.wires.mend(other, own);
+    world.wires.heal(own, other);
+    world.wires.heal(other, own);
     world.env.sleep(Duration::from_secs(4)).await;
     assert_eq!(leader(&all[i]).await, i);
     assert!(all[i].get("lock").await.unwrap().is_some());
@@ -438,7 +438,7 @@ async fn a_member_that_is_removed_before_its_first_state_came_is_told_and_stays_
             .expect("removed");
         world.env.sleep(LONG).await;
         assert_eq!(members().await.len(), 1);
-        world.wires.mend("a", "b");
+        world.wires.heal("a", "b");
     };
     let (opened, ()) = futures::join!(world.env.timeout(LONG * 2, joins), remove);
     let why = opened.expect("it is told").expect_err("it is no member");

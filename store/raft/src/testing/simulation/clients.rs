@@ -4,10 +4,12 @@
 use super::{BURST, World, hosts::address};
 use crate::{
     RaftStore,
-    testing::history::{Answer, Operation, Request},
+    testing::history::{Operation, Request, Response},
 };
 use luthier_env::Rng;
-use luthier_store::{Compare, Delete, ErrorKind, Keys, Put, RangeRequest, Revision, Store, Txn};
+use luthier_store::{
+    Compare, Delete, ErrorKind, KeyRange, Put, RangeRequest, Revision, Store, Txn,
+};
 use std::{sync::Arc, time::Duration};
 
 /// Few, so that operations conflict.
@@ -79,7 +81,7 @@ impl World {
             .await;
         let last = self.state().known.newest;
         for i in 0..self.hosts.len() {
-            self.insist(i, Request::Range(RangeRequest::new(Keys::all())))
+            self.insist(i, Request::Range(RangeRequest::new(KeyRange::all())))
                 .await;
         }
         last
@@ -106,9 +108,9 @@ impl World {
             history.operations.len() - 1
         });
         let answer = match (request, self.setup.planted) {
-            (Request::Txn(t), _) => store.txn(t).await.map(Answer::Txn),
-            (Request::Range(r), None) => store.range(r).await.map(Answer::Range),
-            (Request::Range(r), Some(p)) => store.range(p.range(r)).await.map(Answer::Range),
+            (Request::Txn(t), _) => store.txn(t).await.map(Response::Txn),
+            (Request::Range(r), None) => store.range(r).await.map(Response::Range),
+            (Request::Range(r), Some(p)) => store.range(p.range(r)).await.map(Response::Range),
         };
         match &answer {
             Ok(_) => self.served.notify_waiters(),
@@ -116,7 +118,7 @@ impl World {
             Err(_) => {}
         }
         let succeeded = answer.is_ok();
-        let answer = answer.unwrap_or_else(Answer::Refused);
+        let answer = answer.unwrap_or_else(Response::Refused);
         self.record(|history, at| history.operations[index].ended = Some((at, answer)));
         succeeded.then_some(index)
     }
@@ -131,16 +133,16 @@ impl Knowledge {
         self.requests += 1;
         let (name, other) = (KEYS[key], KEYS[(key + 1) % KEYS.len()]);
         let put = |key| Put::new(key, self.requests.to_string());
-        let (txn, all) = (Txn::new(), RangeRequest::new(Keys::all()));
+        let (txn, all) = (Txn::new(), RangeRequest::new(KeyRange::all()));
         Request::Txn(match chance.below(20) {
             0..7 => txn.then(put(name)),
             7..11 => txn
                 .when(Compare::modified(name, self.modified[key]))
                 .then(put(name).with_prev())
                 .otherwise(RangeRequest::new(name)),
-            11..13 => txn.then(Delete::new(Keys::one(name)).with_prev()),
+            11..13 => txn.then(Delete::new(KeyRange::one(name)).with_prev()),
             13 => txn.then(put(name)).then(all).then(put(other)),
-            14 => txn.then(Delete::new(Keys::Between("k2".into(), "k4".into()))),
+            14 => txn.then(Delete::new(KeyRange::Between("k2".into(), "k4".into()))),
             15 => txn.then(RangeRequest::new(name)),
             16 => return Request::Range(all.with_revision(shortly_before(self.newest, chance))),
             17 => return Request::Range(RangeRequest::new(name)),
@@ -149,7 +151,7 @@ impl Knowledge {
     }
 
     fn learn(&mut self, key: usize, operation: &Operation) {
-        if let Some((_, Answer::Txn(t))) = &operation.ended {
+        if let Some((_, Response::Txn(t))) = &operation.ended {
             self.newest = self.newest.max(t.revision);
             self.modified[key] = match t.succeeded {
                 true => t.revision,

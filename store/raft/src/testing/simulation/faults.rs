@@ -150,7 +150,7 @@ impl World {
             let (from, to) = (address(from), address(to));
             self.note(format!("{from} does not reach {to}"));
             self.network.cut(&from, &to);
-            self.later(length, move |world| world.network.mend(&from, &to));
+            self.later(length, move |world| world.network.heal(&from, &to));
         }
     }
 

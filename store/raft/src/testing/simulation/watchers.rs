@@ -3,11 +3,11 @@
 use super::{World, clients::KEYS, millis_below};
 use crate::{
     RaftStore,
-    testing::history::{Seen, Watched},
+    testing::history::{Observation, WatchHistory},
 };
 use futures::StreamExt;
 use luthier_env::Rng;
-use luthier_store::{ErrorKind, Keys, Result, Revision, Store, WatchRequest};
+use luthier_store::{ErrorKind, KeyRange, Result, Revision, Store, WatchRequest};
 use std::{sync::Arc, time::Duration};
 
 struct Watcher {
@@ -20,10 +20,12 @@ struct Watcher {
 impl World {
     pub(super) fn start_watchers(self: &Arc<Self>) {
         let requests = [
-            WatchRequest::new(Keys::all()).with_prev().with_progress(),
-            WatchRequest::new(Keys::all()).with_progress(),
+            WatchRequest::new(KeyRange::all())
+                .with_prev()
+                .with_progress(),
+            WatchRequest::new(KeyRange::all()).with_progress(),
             WatchRequest::new(KEYS[2]).with_prev(),
-            WatchRequest::new(Keys::Between(KEYS[3].into(), KEYS[5].into())).with_progress(),
+            WatchRequest::new(KeyRange::Between(KEYS[3].into(), KEYS[5].into())).with_progress(),
         ];
         for (number, request) in requests.into_iter().enumerate() {
             let (name, request) = (format!("watcher {number}"), request.with_after(Revision(1)));
@@ -31,7 +33,7 @@ impl World {
             self.state()
                 .history
                 .watched
-                .push(Watched::new(&name, request.clone()));
+                .push(WatchHistory::new(&name, request.clone()));
             let watcher = Watcher {
                 world: self.clone(),
                 number,
@@ -58,7 +60,7 @@ impl Watcher {
         if let Err(e) = self.follow(&store).await
             && let ErrorKind::Compacted { oldest } = e.kind()
         {
-            self.saw(Seen::Compacted(*oldest, *oldest), *oldest);
+            self.saw(Observation::Compacted(*oldest, *oldest), *oldest);
         }
     }
 
@@ -81,12 +83,12 @@ impl Watcher {
                 break;
             };
             let revision = changes.revision;
-            self.saw(Seen::Changes(changes), revision);
+            self.saw(Observation::Changes(changes), revision);
         }
         Ok(())
     }
 
-    fn saw(&mut self, seen: Seen, revision: Revision) {
+    fn saw(&mut self, seen: Observation, revision: Revision) {
         self.request.after = Some(revision);
         self.world.state().watched[self.number] = revision;
         self.world
