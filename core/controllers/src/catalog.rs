@@ -19,13 +19,13 @@ pub(crate) struct Served {
     pub(crate) namespaced: bool,
     /// Every `apiVersion` in which the kind is served.
     pub(crate) api_versions: Vec<String>,
-    verbs: Vec<String>,
+    verbs: BTreeSet<String>,
 }
 
 impl Served {
     /// Returns whether all these verbs are served.
     pub(crate) fn can(&self, verbs: &[&str]) -> bool {
-        verbs.iter().all(|v| self.verbs.iter().any(|has| has == v))
+        verbs.iter().all(|v| self.verbs.contains(*v))
     }
 
     /// Returns resource and group, which identify the kind: `deployments.apps`, `pods.`
@@ -153,7 +153,7 @@ impl Builder {
             resource: ApiResource::from_gvk_with_plural(&at.clone().with_kind(&kind), &plural),
             namespaced,
             api_versions: vec![],
-            verbs,
+            verbs: verbs.into_iter().collect(),
         });
         served.api_versions.push(at.api_version());
     }

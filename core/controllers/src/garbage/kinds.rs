@@ -138,7 +138,13 @@ impl Kinds {
                 new.remove(&name);
             } else {
                 kind.stop.cancel();
-                informers.forget(&kind.served.resource);
+                // Other controllers share the watch, so it ends only with its version.
+                if new
+                    .get(&name)
+                    .is_none_or(|s| s.resource != kind.served.resource)
+                {
+                    informers.forget(&kind.served.resource);
+                }
             }
             keep
         });
