@@ -3,8 +3,13 @@
 
 mod collection;
 mod endpoints;
+mod faults;
 mod local_path;
 mod nodes;
+mod outages;
+mod ownership;
+mod reclaiming;
 mod storage;
+mod workload_faults;
 mod workloads;
 mod world;

@@ -76,6 +76,7 @@ impl World {
         let env = Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
         let server = ApiServer::builder(env.clone(), store)
+            .with_pod_groups()
             .build()
             .await
             .unwrap();
