@@ -8,6 +8,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+#[allow(deprecated)]
+pub use crate::compat::cgroup::Group;
+
 const MAX_CREATE_ATTEMPTS: u32 = 8;
 
 /// One tree of control groups.
@@ -22,7 +25,7 @@ struct Tree {
 
 /// A group of the same name in each tree that this machine has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Group {
+pub struct Cgroup {
     trees: Vec<Tree>,
     name: PathBuf,
 }
@@ -37,7 +40,7 @@ pub(crate) struct Usage {
     pub(crate) pids: u64,
 }
 
-impl Group {
+impl Cgroup {
     /// The group of that name, which need not exist. `None` where there are no control groups.
     pub fn find(name: impl Into<PathBuf>) -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -372,14 +375,14 @@ mod tests {
     }
 
     /// Plain folders in place of the kernel's: files that it would make are made here.
-    fn group(lines: &[(&str, &str, &str)], dir: &Path) -> Group {
+    fn group(lines: &[(&str, &str, &str)], dir: &Path) -> Cgroup {
         let mut mounts = String::new();
         for (name, fstype, options) in lines {
             fs::create_dir_all(dir.join(name)).unwrap();
             let at = dir.join(name).display().to_string();
             mounts += &format!("1 2 0:3 / {at} rw,nosuid - {fstype} cgroup rw,{options}\n");
         }
-        Group::among(&mounts, "luthier-1/pod/c".into()).unwrap()
+        Cgroup::among(&mounts, "luthier-1/pod/c".into()).unwrap()
     }
 
     #[test]

@@ -247,14 +247,14 @@ impl Resources {
 pub struct ExecOutput {
     /// Its exit code; 128 and the signal's number when it was killed.
     pub code: i32,
-    /// The first [`EXEC_OUTPUT_LIMIT`] bytes of its standard output.
+    /// The first [`MAX_EXEC_OUTPUT_BYTES`] bytes of its standard output.
     pub stdout: Vec<u8>,
-    /// The first [`EXEC_OUTPUT_LIMIT`] bytes of its standard error.
+    /// The first [`MAX_EXEC_OUTPUT_BYTES`] bytes of its standard error.
     pub stderr: Vec<u8>,
 }
 
 /// How much of each output [`exec_sync`](crate::ContainerRuntime::exec_sync) keeps; the rest is read and dropped.
-pub const EXEC_OUTPUT_LIMIT: usize = 16 << 20;
+pub const MAX_EXEC_OUTPUT_BYTES: usize = 16 << 20;
 
 /// The grace period that makes [`stop`](crate::ContainerRuntime::stop) kill at once.
-pub const NOW: Duration = Duration::ZERO;
+pub const NO_GRACE: Duration = Duration::ZERO;

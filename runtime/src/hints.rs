@@ -14,7 +14,7 @@ use std::{
 ///
 /// A subscriber that is slow holds one entry a pod, however often the pod changed.
 #[derive(Clone, Debug, Default)]
-pub struct Hints(Arc<Mutex<Vec<Weak<Mutex<Pending>>>>>);
+pub struct HintBroadcaster(Arc<Mutex<Vec<Weak<Mutex<Pending>>>>>);
 
 #[derive(Debug, Default)]
 struct Pending {
@@ -23,7 +23,7 @@ struct Pending {
     waker: Option<Waker>,
 }
 
-impl Hints {
+impl HintBroadcaster {
     /// A subscription; it begins with [`Hint::Resync`].
     pub fn subscribe(&self) -> BoxStream<'static, Hint> {
         let mine = Arc::new(Mutex::new(Pending {
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_subscriber_gets_one_hint_a_pod() {
-        let hints = Hints::default();
+        let hints = HintBroadcaster::default();
         let mut s = hints.subscribe();
         assert_eq!(s.next().await, Some(Hint::Resync));
         for _ in 0..100 {

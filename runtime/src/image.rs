@@ -87,7 +87,7 @@ impl OnProgress {
         Self(Arc::new(f))
     }
     /// Tells it.
-    pub fn tell(&self, progress: Progress) {
+    pub fn report(&self, progress: Progress) {
         (self.0)(progress);
     }
 }

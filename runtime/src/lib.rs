@@ -2,7 +2,7 @@
 //!
 //! The trait has the verbs of Kubernetes' Container Runtime Interface, and no type of Kubernetes. How runtimes differ is data
 //! ([`Capabilities`]), not other verbs. What happened is never told by events: [`hints`](ContainerRuntime::hints) say that a
-//! look is worth while, and a [`PodView`] is the whole state of one pod. So whoever watches may miss any number of hints, or
+//! look is worth while, and a [`PodStatus`] is the whole state of one pod. So whoever watches may miss any number of hints, or
 //! be restarted, and still do the right thing.
 //!
 //! ```
@@ -46,6 +46,7 @@
 
 #[cfg(feature = "process")]
 pub mod cgroup;
+mod compat;
 #[cfg(feature = "process")]
 pub mod confine;
 mod container;
@@ -73,18 +74,22 @@ mod stream;
 pub mod testing;
 mod view;
 
+#[allow(deprecated)]
+pub use compat::root::*;
 pub use container::{
-    AppArmor, ContainerConfig, ContainerId, Device, EXEC_OUTPUT_LIMIT, ExecOutput, Mount, NOW,
-    Propagation, Resources, SeLinux, Seccomp, User,
+    AppArmor, ContainerConfig, ContainerId, Device, ExecOutput, MAX_EXEC_OUTPUT_BYTES, Mount,
+    NO_GRACE, Propagation, Resources, SeLinux, Seccomp, User,
 };
 pub use error::{Error, ErrorKind, ImageFailure, Result};
 pub use feature::Feature;
-pub use hints::Hints;
+pub use hints::HintBroadcaster;
 pub use image::{
     Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,
 };
 #[cfg(feature = "process")]
-pub use process::{Kind, Prepared, Preparing, ProcessOptions, ProcessRuntime};
+pub use process::{
+    ContainerBackend, PrepareContext, PreparedContainer, ProcessOptions, ProcessRuntime,
+};
 pub use runtime::{
     Capabilities, ContainerRuntime, ContainerRuntimeExt, NetworkOwner, RuntimeStatus,
 };
@@ -93,5 +98,7 @@ pub use sandbox::{Dns, IdRange, Sandbox, SandboxConfig, SandboxId, SandboxNetwor
 pub use shim::Shim;
 #[cfg(feature = "simulated")]
 pub use simulated::{Program, Simulated};
-pub use stream::{Command, Far, Input, Output, Outputs, Session, StreamRequest};
-pub use view::{ContainerStats, ContainerView, Exit, Hint, PodStats, PodView, SandboxView, State};
+pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};
+pub use view::{
+    ContainerStats, ContainerStatus, Exit, Hint, PodStats, PodStatus, SandboxStatus, State,
+};

@@ -14,11 +14,11 @@ mod shims;
 mod table;
 mod verbs;
 
-pub use kind::{Kind, Prepared, Preparing};
+pub use kind::{ContainerBackend, PrepareContext, PreparedContainer};
 
 use crate::{
-    Capabilities, Error, ErrorKind, Feature, Hints, NetworkOwner, Result, SandboxId, Shim,
-    options::options, os, shim::ShimProgram,
+    Capabilities, Error, ErrorKind, Feature, HintBroadcaster, NetworkOwner, Result, SandboxId,
+    Shim, options::options, os, shim::ShimProgram,
 };
 use kind::AllImages;
 use luthier_env::Env;
@@ -52,7 +52,7 @@ options! {
     }
 }
 
-/// Runs programs of the host as containers, and what other [`Kind`]s it is given. Clones are the same runtime.
+/// Runs programs of the host as containers, and what other [`ContainerBackend`]s it is given. Clones are the same runtime.
 ///
 /// The image `host:/bin/sh` is the program `/bin/sh`; command, arguments, environment, working directory, user and limits
 /// are as in any container. It has the host's files and processes, and its sandbox's network. As root its limits are control groups and its mounts are
@@ -93,9 +93,9 @@ struct Inner {
     /// Whether this process may create namespaces.
     may_isolate: bool,
     shim: Arc<ShimProgram>,
-    kinds: Arc<[Arc<dyn Kind>]>,
+    kinds: Arc<[Arc<dyn ContainerBackend>]>,
     images: AllImages,
-    hints: Hints,
+    hints: HintBroadcaster,
     table: Mutex<Table>,
     /// What changes a pod is done one after the other.
     turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
@@ -121,7 +121,7 @@ impl ProcessRuntime {
     pub async fn open_with(
         env: Env,
         options: ProcessOptions,
-        kinds: Vec<Arc<dyn Kind>>,
+        kinds: Vec<Arc<dyn ContainerBackend>>,
     ) -> Result<Self> {
         let dir = options.run_dir.clone();
         let subject = dir.display().to_string();
@@ -186,9 +186,9 @@ impl ProcessRuntime {
             let refused = &mut capabilities.refused_images;
             refused.insert(programs::SCHEME.into(), programs::DENIED.into());
         }
-        let kinds: Arc<[Arc<dyn Kind>]> = kinds
+        let kinds: Arc<[Arc<dyn ContainerBackend>]> = kinds
             .into_iter()
-            .chain([Arc::new(HostPrograms { mounts, denied }) as Arc<dyn Kind>])
+            .chain([Arc::new(HostPrograms { mounts, denied }) as Arc<dyn ContainerBackend>])
             .collect();
         let runtime = Self {
             inner: Arc::new(Inner {
@@ -200,7 +200,7 @@ impl ProcessRuntime {
                 may_isolate,
                 images: AllImages(kinds.clone()),
                 kinds,
-                hints: Hints::default(),
+                hints: HintBroadcaster::default(),
                 table: Mutex::default(),
                 turns: Mutex::default(),
             }),

@@ -1,6 +1,6 @@
 use crate::{
     ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
-    PodStats, PodView, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
+    PodStats, PodStatus, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
     StreamRequest,
 };
 use async_trait::async_trait;
@@ -77,10 +77,10 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
     }
 
     /// One pod as it is now; an empty view for one that is not known.
-    async fn view(&self, pod_uid: &str) -> Result<PodView>;
+    async fn view(&self, pod_uid: &str) -> Result<PodStatus>;
 
     /// All pods as they are now, also those that an earlier agent left.
-    async fn views(&self) -> Result<Vec<PodView>>;
+    async fn views(&self) -> Result<Vec<PodStatus>>;
 
     /// Says when to look again. Each call is a subscription of its own and begins with [`Hint::Resync`], which also comes
     /// when hints were lost. Hints for one pod may be joined into one.
@@ -304,7 +304,7 @@ pub trait ContainerRuntimeExt: ContainerRuntime {
     async fn until<T: Send>(
         &self,
         pod_uid: &str,
-        mut f: impl for<'v> FnMut(&'v PodView) -> Option<T> + Send,
+        mut f: impl for<'v> FnMut(&'v PodStatus) -> Option<T> + Send,
     ) -> Result<T> {
         let mut hints = self.hints();
         while let Some(hint) = hints.next().await {
@@ -355,10 +355,10 @@ macro_rules! forward {
             async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
                 (**self).update(id, resources).await
             }
-            async fn view(&self, pod_uid: &str) -> Result<PodView> {
+            async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
                 (**self).view(pod_uid).await
             }
-            async fn views(&self) -> Result<Vec<PodView>> {
+            async fn views(&self) -> Result<Vec<PodStatus>> {
                 (**self).views().await
             }
             fn hints(&self) -> BoxStream<'static, Hint> {

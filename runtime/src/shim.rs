@@ -20,13 +20,15 @@ mod program;
 mod supervisor;
 pub(crate) mod wire;
 
+#[allow(deprecated)]
+pub use crate::compat::shim::{Place, Started, fresh_signals};
 pub(crate) use host::HostSpec;
 pub(crate) use mounts::HostMount;
 pub use namespaces::Namespaces;
 pub use pipes::{chown_pipes, is_pipe};
 pub(crate) use program::ShimProgram;
 
-use crate::{cgroup::Group, os};
+use crate::{cgroup::Cgroup, os};
 use nix::sys::{
     signal::{SigSet, Signal},
     stat::{Mode, umask},
@@ -113,16 +115,16 @@ fn become_shim(
 /// Starts containers of one kind, inside the shim.
 ///
 /// Each process that it starts must be a child of this one, lead a session of its own, and have called
-/// [`fresh_signals`] before its program begins.
+/// [`reset_signals`] before its program begins.
 pub trait Launcher: Debug {
-    /// Told apart by this; [`Prepared::kind`](crate::Prepared) names it.
+    /// Told apart by this; [`PreparedContainer::kind`](crate::PreparedContainer) names it.
     fn kind(&self) -> &'static str;
 
     /// Starts the container's own program.
     ///
     /// # Errors
     /// Why it cannot be started, for people.
-    fn start(&mut self, place: &Place<'_>, io: Io) -> Result<Started, String>;
+    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String>;
 
     /// Starts another program in the container whose first process is `main`.
     ///
@@ -130,14 +132,14 @@ pub trait Launcher: Debug {
     /// Why it cannot be started, for people.
     fn exec(
         &mut self,
-        place: &Place<'_>,
+        place: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
-    ) -> Result<Started, String>;
+    ) -> Result<StartedProcess, String>;
 
     /// Gives back what [`start`](Self::start) took, once all processes have ended. Also called when a start failed.
-    fn clean(&mut self, place: &Place<'_>) {
+    fn clean(&mut self, place: &LaunchContext<'_>) {
         let _ = place;
     }
 }
@@ -145,15 +147,15 @@ pub trait Launcher: Debug {
 /// What a [`Launcher`] is told of a container.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Place<'a> {
+pub struct LaunchContext<'a> {
     /// The container's id.
     pub id: &'a str,
     /// A folder of its own.
     pub dir: &'a Path,
-    /// What was [prepared](crate::Prepared::spec).
+    /// What was [prepared](crate::PreparedContainer::spec).
     pub spec: &'a str,
     /// The control group that its processes join before their programs begin. It exists.
-    pub group: Option<&'a Group>,
+    pub group: Option<&'a Cgroup>,
     /// See [`set_oom_score`].
     pub oom_score_adj: Option<i32>,
     /// In bytes; each process keeps to it by itself where there is no group.
@@ -176,7 +178,7 @@ pub enum Io {
 /// A process that runs.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Started {
+pub struct StartedProcess {
     /// Its number.
     pub pid: i32,
     /// The outer end of its terminal, if it was to have one.
@@ -185,7 +187,7 @@ pub struct Started {
     pub notices: Vec<String>,
 }
 
-impl Started {
+impl StartedProcess {
     /// Without a notice.
     pub fn new(pid: i32, terminal: Option<OwnedFd>) -> Self {
         Self {
@@ -200,7 +202,7 @@ impl Started {
 ///
 /// # Errors
 /// The system's.
-pub fn fresh_signals() -> std::io::Result<()> {
+pub fn reset_signals() -> std::io::Result<()> {
     SigSet::empty().thread_set_mask()?;
     let fixed = [Signal::SIGKILL as i32, Signal::SIGSTOP as i32];
     let mut all = (1..=LAST_SIGNAL).filter(|number| !fixed.contains(number));

@@ -5,8 +5,8 @@ mod verbs;
 pub use program::Program;
 
 use crate::{
-    Capabilities, ContainerConfig, ContainerId, ContainerView, Error, ErrorKind, ExecOutput, Exit,
-    Feature, Hints, NetworkOwner, PodView, SandboxId, State,
+    Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, ExecOutput,
+    Exit, Feature, HintBroadcaster, NetworkOwner, PodStatus, SandboxId, State,
 };
 use images::Images;
 use luthier_env::{Env, Mono, Wall};
@@ -52,7 +52,7 @@ pub struct Simulated {
 #[derive(Debug, Default)]
 struct Inner {
     pods: Mutex<Pods>,
-    hints: Hints,
+    hints: HintBroadcaster,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ struct Pods {
     next: u64,
     /// Counts all changes; a pod's generation is the count at its last one.
     changes: u64,
-    pods: BTreeMap<String, PodView>,
+    pods: BTreeMap<String, PodStatus>,
     sandboxes: BTreeMap<SandboxId, String>,
     containers: BTreeMap<ContainerId, Running>,
 }
@@ -183,7 +183,7 @@ impl Inner {
     fn change(
         &self,
         id: &ContainerId,
-        f: impl FnOnce(&mut ContainerView, &mut Running) -> bool,
+        f: impl FnOnce(&mut ContainerStatus, &mut Running) -> bool,
     ) -> Option<bool> {
         let mut guard = self.lock();
         let pods = &mut *guard;

@@ -39,7 +39,7 @@ pub enum StreamRequest {
 
 /// Bytes both ways, with a half-close, window sizes and an end that says how it ended.
 ///
-/// Implementors make one with [`Session::new`] and keep the other end. Both directions hold at most [`Session::DEPTH`]
+/// Implementors make one with [`Session::new`] and keep the other end. Both directions hold at most [`Session::CHANNEL_CAPACITY`]
 /// pieces; whoever is faster waits.
 #[derive(Debug)]
 pub struct Session {
@@ -51,7 +51,7 @@ pub struct Session {
 
 /// The runtime's end of a [`Session`].
 #[derive(Debug)]
-pub struct Far {
+pub struct SessionPeer {
     /// What comes from the caller; `None` once the caller closed or dropped its input.
     pub input: mpsc::Receiver<Command>,
     /// What goes to the caller; fails once the caller is gone.
@@ -89,18 +89,18 @@ pub enum Output {
 
 impl Session {
     /// How many pieces wait in each direction.
-    pub const DEPTH: usize = 16;
+    pub const CHANNEL_CAPACITY: usize = 16;
 
     /// A session and its far end.
-    pub fn new() -> (Self, Far) {
-        let (to, input) = mpsc::channel(Self::DEPTH);
-        let (output, from) = mpsc::channel(Self::DEPTH);
+    pub fn new() -> (Self, SessionPeer) {
+        let (to, input) = mpsc::channel(Self::CHANNEL_CAPACITY);
+        let (output, from) = mpsc::channel(Self::CHANNEL_CAPACITY);
         (
             Self {
                 input: Input(to),
                 output: Outputs(from),
             },
-            Far { input, output },
+            SessionPeer { input, output },
         )
     }
 

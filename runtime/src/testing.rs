@@ -1,20 +1,22 @@
 //! The contract of [`ContainerRuntime`] as clauses that any implementation can be held against.
 //!
-//! Give a [`Fixture`] to [`check`]; it answers a [`Verdict`] for each clause. A clause that needs what the fixture does
-//! not have is [`Verdict::NotClaimed`]. That each clause bites is shown by [`lying`]: the same fixture, whose runtime breaks it.
+//! Give a [`Fixture`] to [`check`]; it answers a [`TestResult`] for each clause. A clause that needs what the fixture does
+//! not have is [`TestResult::NotClaimed`]. That each clause bites is shown by [`lying`]: the same fixture, whose runtime breaks it.
 
-mod clauses;
 mod isolation;
 mod liar;
 #[cfg(feature = "simulated")]
 mod pretend;
 mod shell;
+mod test_cases;
 
-pub use clauses::clauses;
-pub use liar::{Lie, lying};
+#[allow(deprecated)]
+pub use crate::compat::testing::{Clause, Lie, Verdict, clauses, lying};
+pub use liar::{Fault, inject_fault};
 #[cfg(feature = "simulated")]
 pub use pretend::SimulatedFixture;
 pub use shell::ShellFixture;
+pub use test_cases::test_cases;
 
 use crate::{ContainerConfig, ContainerId, ContainerRuntime, Error, SandboxConfig, SandboxId};
 use async_trait::async_trait;
@@ -98,20 +100,20 @@ impl Script {
 /// One promise of the contract.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Clause {
+pub struct TestCase {
     /// What must hold.
     pub name: &'static str,
     /// What part of the contract it belongs to: `core`, `exec`, `streams`, `logs`, `restart`, `images`
     /// or `isolation`.
     pub level: &'static str,
     /// How a runtime breaks it.
-    pub lie: Lie,
+    pub lie: Fault,
     run: fn(Arc<dyn Fixture>) -> BoxFuture<'static, Outcome>,
 }
 
 /// How an implementation stands to a clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TestResult {
     /// It holds.
     Passed,
     /// It does not, for this reason.
@@ -137,23 +139,23 @@ impl From<Error> for Stop {
 /// A clause may take this long.
 const LIMIT: Duration = Duration::from_secs(120);
 
-impl Clause {
+impl TestCase {
     /// Holds the fixture's runtime against it.
-    pub async fn check(&self, fixture: Arc<dyn Fixture>) -> Verdict {
+    pub async fn check(&self, fixture: Arc<dyn Fixture>) -> TestResult {
         let env = fixture.env().clone();
         match env.timeout(LIMIT, (self.run)(fixture)).await {
-            Ok(Ok(())) => Verdict::Passed,
-            Ok(Err(Stop::Failed(why))) => Verdict::Failed(why),
-            Ok(Err(Stop::NotClaimed)) => Verdict::NotClaimed,
-            Err(_) => Verdict::Failed(format!("not done after {LIMIT:?}")),
+            Ok(Ok(())) => TestResult::Passed,
+            Ok(Err(Stop::Failed(why))) => TestResult::Failed(why),
+            Ok(Err(Stop::NotClaimed)) => TestResult::NotClaimed,
+            Err(_) => TestResult::Failed(format!("not done after {LIMIT:?}")),
         }
     }
 }
 
 /// Holds a runtime against all clauses, one after the other. `fixture` is asked for a new one each time.
-pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(Clause, Verdict)> {
+pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCase, TestResult)> {
     let mut verdicts = Vec::new();
-    for clause in clauses() {
+    for clause in test_cases() {
         let verdict = clause.check(fixture()).await;
         verdicts.push((clause, verdict));
     }

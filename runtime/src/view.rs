@@ -5,18 +5,18 @@ use std::{collections::BTreeMap, path::PathBuf};
 /// All that a runtime knows of one pod, at one moment. Empty for a pod it does not know.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
-pub struct PodView {
+pub struct PodStatus {
     /// The pod's UID.
     pub pod_uid: String,
     /// Grows with every change of this pod's view, as long as the runtime value lives. Not comparable between pods.
     pub generation: u64,
     /// Oldest attempt first.
-    pub sandboxes: Vec<SandboxView>,
+    pub sandboxes: Vec<SandboxStatus>,
     /// In the order in which they were created.
-    pub containers: Vec<ContainerView>,
+    pub containers: Vec<ContainerStatus>,
 }
 
-impl PodView {
+impl PodStatus {
     /// An empty one.
     pub fn new(pod_uid: impl Into<String>) -> Self {
         Self {
@@ -26,12 +26,12 @@ impl PodView {
     }
 
     /// The newest sandbox.
-    pub fn sandbox(&self) -> Option<&SandboxView> {
+    pub fn sandbox(&self) -> Option<&SandboxStatus> {
         self.sandboxes.iter().max_by_key(|s| s.attempt)
     }
 
     /// The newest container of that name.
-    pub fn container(&self, name: &str) -> Option<&ContainerView> {
+    pub fn container(&self, name: &str) -> Option<&ContainerStatus> {
         self.containers
             .iter()
             .filter(|c| c.name == name)
@@ -39,7 +39,7 @@ impl PodView {
     }
 
     /// The container with that id.
-    pub fn by_id(&self, id: &ContainerId) -> Option<&ContainerView> {
+    pub fn by_id(&self, id: &ContainerId) -> Option<&ContainerStatus> {
         self.containers.iter().find(|c| c.id == *id)
     }
 }
@@ -47,7 +47,7 @@ impl PodView {
 /// A sandbox as it is.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct SandboxView {
+pub struct SandboxStatus {
     /// Its id.
     pub id: SandboxId,
     /// Of its config.
@@ -68,7 +68,7 @@ pub struct SandboxView {
     pub annotations: BTreeMap<String, String>,
 }
 
-impl SandboxView {
+impl SandboxStatus {
     /// A ready one without labels.
     pub fn new(id: SandboxId, attempt: u32, network: SandboxNetwork, created: Wall) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl SandboxView {
 /// A container as it is.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct ContainerView {
+pub struct ContainerStatus {
     /// Its id.
     pub id: ContainerId,
     /// Where it runs.
@@ -116,7 +116,7 @@ pub struct ContainerView {
     pub annotations: BTreeMap<String, String>,
 }
 
-impl ContainerView {
+impl ContainerStatus {
     /// One that was just created.
     pub fn new(
         id: ContainerId,

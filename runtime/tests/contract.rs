@@ -6,27 +6,30 @@ mod place;
 
 use luthier_runtime::{
     ContainerRuntime, ProcessRuntime,
-    testing::{Clause, Fixture, ShellFixture, SimulatedFixture, Verdict, check, clauses, lying},
+    testing::{
+        Fixture, ShellFixture, SimulatedFixture, TestCase, TestResult, check, inject_fault,
+        test_cases,
+    },
 };
 use place::Place;
 use std::sync::Arc;
 
-fn failures(verdicts: &[(Clause, Verdict)]) -> Vec<String> {
+fn failures(verdicts: &[(TestCase, TestResult)]) -> Vec<String> {
     let failed = verdicts
         .iter()
         .filter_map(|(clause, verdict)| match verdict {
-            Verdict::Failed(why) => Some(format!("{}: {why}", clause.name)),
+            TestResult::Failed(why) => Some(format!("{}: {why}", clause.name)),
             _ => None,
         });
     failed.collect()
 }
 
 /// For `cargo xtask contract --table`.
-fn tell(implementation: &str, clause: &Clause, verdict: &Verdict) {
+fn tell(implementation: &str, clause: &TestCase, verdict: &TestResult) {
     let verdict = match verdict {
-        Verdict::Passed => "yes",
-        Verdict::Failed(_) => "NO",
-        Verdict::NotClaimed => "-",
+        TestResult::Passed => "yes",
+        TestResult::Failed(_) => "NO",
+        TestResult::NotClaimed => "-",
     };
     eprintln!(
         "CLAUSE ContainerRuntime | {implementation} | {verdict} | {}",
@@ -35,16 +38,18 @@ fn tell(implementation: &str, clause: &Clause, verdict: &Verdict) {
 }
 
 /// Holds the clause against a liar.
-async fn catch(clause: &Clause, honest: Arc<dyn Fixture>) {
-    let verdict = clause.check(lying(honest, clause.lie)).await;
-    let caught = matches!(verdict, Verdict::Failed(_));
+async fn catch(clause: &TestCase, honest: Arc<dyn Fixture>) {
+    let verdict = clause.check(inject_fault(honest, clause.lie)).await;
+    let caught = matches!(verdict, TestResult::Failed(_));
     let (name, lie) = (clause.name, clause.lie);
     assert!(caught, "{name}: {lie:?} got away with {verdict:?}");
     eprintln!("CLAUSE ContainerRuntime | liar | caught | {name}");
 }
 
-fn claimed(verdicts: &[(Clause, Verdict)]) -> usize {
-    let claimed = verdicts.iter().filter(|(_, v)| *v != Verdict::NotClaimed);
+fn claimed(verdicts: &[(TestCase, TestResult)]) -> usize {
+    let claimed = verdicts
+        .iter()
+        .filter(|(_, v)| *v != TestResult::NotClaimed);
     claimed.count()
 }
 
@@ -61,7 +66,7 @@ async fn the_simulated_runtime_keeps_the_contract() {
 #[tokio::test(start_paused = true)]
 async fn every_clause_of_the_contract_that_a_simulation_claims_catches_its_liar() {
     for (clause, verdict) in check(|| Arc::new(SimulatedFixture::new(1))).await {
-        if verdict != Verdict::NotClaimed {
+        if verdict != TestResult::NotClaimed {
             catch(&clause, Arc::new(SimulatedFixture::new(1))).await;
         }
     }
@@ -83,11 +88,11 @@ async fn shells(place: &Place) -> Arc<dyn Fixture> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_process_runtime_keeps_the_contract() {
     let mut failed = Vec::new();
-    for clause in clauses() {
+    for clause in test_cases() {
         let place = Place::new();
         let verdict = clause.check(shells(&place).await).await;
         tell("process", &clause, &verdict);
-        if verdict != Verdict::Passed {
+        if verdict != TestResult::Passed {
             failed.push((clause.name, verdict));
         }
     }
@@ -102,7 +107,10 @@ fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
     let simulated = paused.block_on(check(|| Arc::new(SimulatedFixture::new(1))));
     let real = tokio::runtime::Runtime::new().unwrap();
     real.block_on(async {
-        for (clause, _) in simulated.iter().filter(|(_, v)| *v == Verdict::NotClaimed) {
+        for (clause, _) in simulated
+            .iter()
+            .filter(|(_, v)| *v == TestResult::NotClaimed)
+        {
             let place = Place::new();
             catch(clause, shells(&place).await).await;
         }

@@ -4,9 +4,9 @@
 mod place;
 
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Kind,
-    Mount, Output, Prepared, Preparing, ProcessRuntime, Resources, Result, SandboxConfig,
-    SandboxId, SeLinux, Seccomp, StreamRequest,
+    ContainerBackend, ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt,
+    ErrorKind, Exit, Mount, Output, PrepareContext, PreparedContainer, ProcessRuntime, Resources,
+    Result, SandboxConfig, SandboxId, SeLinux, Seccomp, StreamRequest,
 };
 use place::Place;
 use std::{fs, os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
@@ -409,13 +409,13 @@ async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
 struct Future;
 
 #[async_trait::async_trait]
-impl Kind for Future {
+impl ContainerBackend for Future {
     fn takes(&self, image: &str) -> bool {
         image == "future"
     }
 
-    async fn prepare(&self, _: &Preparing<'_>) -> Result<Prepared> {
-        let mut prepared = Prepared::new("host", "", "future");
+    async fn prepare(&self, _: &PrepareContext<'_>) -> Result<PreparedContainer> {
+        let mut prepared = PreparedContainer::new("host", "", "future");
         prepared.min_shim_version = u32::MAX;
         Ok(prepared)
     }

@@ -13,8 +13,8 @@ use crate::{
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_runtime::{
-    Error, Feature, FsUsage, Image, ImageFailure, ImageReference, ImageService, Kind, Prepared,
-    Preparing, PullRequest, Result,
+    ContainerBackend, Error, Feature, FsUsage, Image, ImageFailure, ImageReference, ImageService,
+    PrepareContext, PreparedContainer, PullRequest, Result,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::{
@@ -24,7 +24,7 @@ use std::{
     sync::Arc,
 };
 
-/// The images of this machine, and the [`Kind`] that makes containers of them. Clones share them.
+/// The images of this machine, and the [`ContainerBackend`] that makes containers of them. Clones share them.
 ///
 /// They come from [`import`](Self::import), from a directory of archives and, after
 /// [`with_registries`](Self::with_registries), from registries.
@@ -163,7 +163,7 @@ impl Images {
 }
 
 #[async_trait]
-impl Kind for Images {
+impl ContainerBackend for Images {
     fn takes(&self, image: &str) -> bool {
         !image.starts_with("host:")
     }
@@ -172,7 +172,7 @@ impl Kind for Images {
         Some(prepare::features())
     }
 
-    async fn prepare(&self, p: &Preparing<'_>) -> Result<Prepared> {
+    async fn prepare(&self, p: &PrepareContext<'_>) -> Result<PreparedContainer> {
         let name = &p.container.image;
         let id = &p.container.image_id;
         let wanted = if id.is_empty() { name } else { id };

@@ -18,7 +18,7 @@ use libcontainer::{
 };
 use luthier_runtime::{
     confine::SeccompFilter,
-    shim::{Io, Launcher, Place, Started, chown_pipes, set_oom_score},
+    shim::{Io, LaunchContext, Launcher, StartedProcess, chown_pipes, set_oom_score},
 };
 use nix::sched::{CloneFlags, unshare};
 use rootfs::{Detour, SharedMemory};
@@ -68,7 +68,7 @@ impl Launcher for Oci {
         "oci"
     }
 
-    fn start(&mut self, place: &Place<'_>, io: Io) -> Result<Started, String> {
+    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
         let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
         let shared_memory = match &mut self.shared_memory {
             Some(created) => created,
@@ -127,16 +127,16 @@ impl Launcher for Oci {
 
     fn exec(
         &mut self,
-        place: &Place<'_>,
+        place: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
-    ) -> Result<Started, String> {
+    ) -> Result<StartedProcess, String> {
         let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
         exec::run(place, main, command, io, bundle.seccomp)
     }
 
-    fn clean(&mut self, place: &Place<'_>) {
+    fn clean(&mut self, place: &LaunchContext<'_>) {
         let _ = fs::remove_dir_all(place.dir.join("state"));
     }
 }
@@ -155,7 +155,7 @@ fn confine_unified(group: &Path, spec: &Spec) -> Result<(), String> {
 }
 
 /// Moves the shim, and so all containers that it starts, into the pod's namespaces.
-fn enter_pod(place: &Place<'_>, bundle: &Bundle) -> io::Result<()> {
+fn enter_pod(place: &LaunchContext<'_>, bundle: &Bundle) -> io::Result<()> {
     if place.namespaces.are_created() {
         return place.namespaces.join();
     }
@@ -175,7 +175,7 @@ fn enter_pod(place: &Place<'_>, bundle: &Bundle) -> io::Result<()> {
 
 /// Makes `spec` join the user and PID namespaces that the shim holds but is not in. Returns
 /// whether there are any.
-fn add_shared_namespaces(place: &Place<'_>, spec: &mut Spec) -> bool {
+fn add_shared_namespaces(place: &LaunchContext<'_>, spec: &mut Spec) -> bool {
     let user = place.namespaces.user().map(|(fd, _)| fd);
     let linux = spec.linux_mut().get_or_insert_default();
     let namespaces = linux.namespaces_mut().get_or_insert_default();
@@ -198,7 +198,7 @@ fn add_shared_namespaces(place: &Place<'_>, spec: &mut Spec) -> bool {
 
 /// Creates the container's process, which waits to be started.
 fn create(
-    place: &Place<'_>,
+    place: &LaunchContext<'_>,
     io: Io,
     uid: u32,
     program: program::Program,
@@ -231,18 +231,18 @@ fn create(
 
 /// Applies what is set from outside, then lets the created process run its program.
 fn begin(
-    place: &Place<'_>,
+    place: &LaunchContext<'_>,
     container: &mut Container,
     pid: i32,
     console: Option<Console>,
     uid: u32,
-) -> Result<Started, String> {
+) -> Result<StartedProcess, String> {
     let terminal = console.map(Console::receive).transpose();
     let terminal = terminal.context("its terminal")?;
     if let Some(terminal) = &terminal {
         stdio::chown_terminal(terminal, uid).context("chown the terminal")?;
     }
-    let mut started = Started::new(pid, terminal);
+    let mut started = StartedProcess::new(pid, terminal);
     if let Some(group) = place.group {
         group.join(pid).context("its control group")?;
     }
@@ -254,7 +254,7 @@ fn begin(
 }
 
 /// Returns the ID that the container's user has on the node.
-fn host_uid(place: &Place<'_>, spec: &Spec) -> u32 {
+fn host_uid(place: &LaunchContext<'_>, spec: &Spec) -> u32 {
     let uid = spec.process().as_ref().map_or(0, |p| p.user().uid());
     let first = place.namespaces.user().map(|(_, ids)| ids.first_host_id);
     first.unwrap_or(0) + uid

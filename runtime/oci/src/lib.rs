@@ -162,7 +162,7 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     if let Some(registries) = options.registries {
         images = images.with_registries(registries);
     }
-    let kinds: Vec<Arc<dyn luthier_runtime::Kind>> = vec![Arc::new(images.clone())];
+    let kinds: Vec<Arc<dyn luthier_runtime::ContainerBackend>> = vec![Arc::new(images.clone())];
     let runtime = ProcessRuntime::open_with(env.clone(), process, kinds).await?;
     let pods = runtime.views().await?;
     let containers = pods.iter().flat_map(|pod| &pod.containers);

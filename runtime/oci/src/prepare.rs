@@ -9,7 +9,7 @@ use crate::{
     spec::{CGROUPS, Known, spec, volumes, working_dir},
 };
 use luthier_runtime::{
-    Error, ErrorKind, Feature, Prepared, Preparing, Propagation, Result,
+    Error, ErrorKind, Feature, PrepareContext, PreparedContainer, Propagation, Result,
     confine::{CapabilitySet, SeccompFilter},
 };
 use std::{
@@ -57,7 +57,7 @@ pub(crate) fn features() -> BTreeSet<Feature> {
 }
 
 /// Writes the container's bundle and creates the directories of its root file system.
-pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
+pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<PreparedContainer> {
     let c = p.container;
     let invalid = |why: String| Error::new(ErrorKind::InvalidConfig(why), "create", &c.name);
     let broken = |e: io::Error| Error::failed("create", &c.name, e);
@@ -139,7 +139,7 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
         seccomp,
     };
     let bundle = serde_json::to_string(&bundle).expect("a bundle is plain data");
-    let mut prepared = Prepared::new("oci", bundle, &image.id);
+    let mut prepared = PreparedContainer::new("oci", bundle, &image.id);
     prepared.stop_signal = execution.stop_signal.unwrap_or_default();
     prepared.min_shim_version = if needs_current_shim { 3 } else { 1 };
     prepared.writable_layer = writable_layer;
@@ -147,7 +147,7 @@ pub(crate) fn container(p: &Preparing<'_>, image: Source) -> Result<Prepared> {
 }
 
 /// Rejects a configuration that cannot be carried out.
-fn check(p: &Preparing<'_>, identity: &Identity) -> std::result::Result<(), String> {
+fn check(p: &PrepareContext<'_>, identity: &Identity) -> std::result::Result<(), String> {
     let c = p.container;
     for mount in &c.mounts {
         let (source, target) = (mount.host_path.display(), mount.container_path.display());
@@ -182,7 +182,7 @@ fn check(p: &Preparing<'_>, identity: &Identity) -> std::result::Result<(), Stri
 }
 
 /// Writes the files that the pod's containers share, once.
-fn share(p: &Preparing<'_>) -> io::Result<()> {
+fn share(p: &PrepareContext<'_>) -> io::Result<()> {
     let s = p.sandbox;
     let of_node = |path| fs::read_to_string(path).unwrap_or_default();
     let hosts = match p.own_network {
@@ -216,7 +216,7 @@ fn share(p: &Preparing<'_>) -> io::Result<()> {
 
 /// Returns the sysctls that a shim of protocol version 1 sets at the first start. Its pods have
 /// an IPC namespace only.
-fn sysctls(p: &Preparing<'_>) -> std::result::Result<Vec<(String, String)>, String> {
+fn sysctls(p: &PrepareContext<'_>) -> std::result::Result<Vec<(String, String)>, String> {
     if p.isolated {
         return Ok(Vec::new());
     }

@@ -189,7 +189,7 @@ impl Puller {
                 let received = ahead.iter().map(|(_, download)| download.received());
                 let done = received.fold(finished, u64::saturating_add).min(total);
                 if let Some(progress) = progress {
-                    progress.tell(Progress { done, total });
+                    progress.report(Progress { done, total });
                 }
             };
             report();

@@ -1,7 +1,9 @@
 //! The runtime specification's `config.json` for a container: a pure function of what is known of it.
 
 use crate::{config::Execution, devices::Node, identity::Identity};
-use luthier_runtime::{ContainerConfig, Mount, Preparing, Propagation, confine::CapabilitySet};
+use luthier_runtime::{
+    ContainerConfig, Mount, PrepareContext, Propagation, confine::CapabilitySet,
+};
 use serde_json::{Value, json};
 use std::path::{Component, Path, PathBuf};
 
@@ -64,7 +66,7 @@ pub(crate) fn command(c: &ContainerConfig, image: &Execution) -> Vec<String> {
 }
 
 /// The `config.json`.
-pub(crate) fn spec(p: &Preparing<'_>, known: &Known) -> Value {
+pub(crate) fn spec(p: &PrepareContext<'_>, known: &Known) -> Value {
     let c = p.container;
     // Also for other users than root: exec clears them, but with no_new_privs a file's
     // capabilities are granted only if they were permitted before
@@ -140,7 +142,7 @@ pub(crate) fn working_dir(c: &ContainerConfig, image: &Execution) -> String {
     first.map_or("/", |dir| dir).to_owned()
 }
 
-fn environment(p: &Preparing<'_>, known: &Known) -> Vec<String> {
+fn environment(p: &PrepareContext<'_>, known: &Known) -> Vec<String> {
     let mut env = vec![
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
         format!("HOME={}", known.identity.home),
@@ -179,7 +181,7 @@ pub(crate) const SHARED: [(&str, &str); 4] = [
 ];
 
 /// Returns the shared files and the container's own mounts, parents first.
-pub(crate) fn volumes(p: &Preparing<'_>) -> Vec<Mount> {
+pub(crate) fn volumes(p: &PrepareContext<'_>) -> Vec<Mount> {
     let own = &p.container.mounts;
     let is_given = |at: &str| own.iter().any(|m| m.container_path == Path::new(at));
     let shared = SHARED.iter().filter(|(_, at)| !is_given(at));
@@ -195,7 +197,7 @@ pub(crate) fn volumes(p: &Preparing<'_>) -> Vec<Mount> {
     volumes
 }
 
-fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
+fn mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
     let mut mounts = system_mounts(p, known);
     mounts.extend(known.volumes.iter().map(|m| {
         let propagation = match m.propagation {
@@ -213,7 +215,7 @@ fn mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
     mounts
 }
 
-fn system_mounts(p: &Preparing<'_>, known: &Known) -> Vec<Value> {
+fn system_mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
     let system = |at: &str, kind: &str, options: &[&str]| json!({ "destination": at, "type": kind, "source": kind, "options": options });
     let access = if p.container.privileged { "rw" } else { "ro" };
     let plain = ["nosuid", "noexec", "nodev"];

@@ -12,9 +12,10 @@ mod process;
 
 use luthier_env::Env;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, Exit, Mount, NOW,
-    Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim, StreamRequest, User,
-    testing::{Fixture, ShellFixture, Verdict, clauses},
+    ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, Exit, Mount,
+    NO_GRACE, Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim,
+    StreamRequest, User,
+    testing::{Fixture, ShellFixture, TestResult, test_cases},
 };
 use luthier_runtime_oci::{Options, open, purge};
 use ring::digest::{SHA256, digest};
@@ -199,7 +200,7 @@ fn said(place: &Place) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_of_images_keep_the_contract() {
     let mut failed = Vec::new();
-    for clause in clauses() {
+    for clause in test_cases() {
         let Some(place) = Place::new() else { return };
         let (env, options) = (place.env.clone(), place.options());
         let open = move || -> futures::future::BoxFuture<'static, _> {
@@ -213,12 +214,12 @@ async fn containers_of_images_keep_the_contract() {
         let fixture: Arc<dyn Fixture> = Arc::new(fixture.await.unwrap());
         let verdict = clause.check(fixture).await;
         let word = match &verdict {
-            Verdict::Passed => "yes",
-            Verdict::Failed(_) => "NO",
-            Verdict::NotClaimed => "-",
+            TestResult::Passed => "yes",
+            TestResult::Failed(_) => "NO",
+            TestResult::NotClaimed => "-",
         };
         eprintln!("CLAUSE ContainerRuntime | oci | {word} | {}", clause.name);
-        if verdict != Verdict::Passed {
+        if verdict != TestResult::Passed {
             failed.push((clause.name, verdict));
         }
     }
@@ -354,7 +355,7 @@ async fn programs_of_the_host_run_beside_containers_in_one_pod() {
     let host = runtime.create(&sandbox, &host).await.unwrap();
     runtime.start(&host).await.unwrap();
     assert_eq!(ended(&runtime, &host).await.code, 6);
-    runtime.stop(&id, NOW).await.unwrap();
+    runtime.stop(&id, NO_GRACE).await.unwrap();
     assert_eq!(ended(&runtime, &id).await.code, 137);
 }
 

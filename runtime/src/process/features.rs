@@ -2,7 +2,7 @@
 
 use crate::{
     Feature,
-    cgroup::Group,
+    cgroup::Cgroup,
     confine::{CapabilitySet, SeccompFilter},
     os,
 };
@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, io, path::Path};
 
 /// Creates a cgroup below `root`, and returns the limits that it offers.
 pub(super) fn probe_limits(root: &Path) -> io::Result<BTreeSet<Feature>> {
-    let group = Group::find(root.join("probe"));
+    let group = Cgroup::find(root.join("probe"));
     let group = group.ok_or_else(|| io::Error::other("this machine has none"))?;
     group.create()?;
     let limits = group.enforceable();

@@ -16,7 +16,7 @@ use std::{
 ///
 /// All else is the same for all kinds: state, logs, streams, limits, restarts of the agent.
 #[async_trait]
-pub trait Kind: Debug + Send + Sync + 'static {
+pub trait ContainerBackend: Debug + Send + Sync + 'static {
     /// Whether images of this name are its own. Kinds are asked in order.
     fn takes(&self, image: &str) -> bool;
 
@@ -28,7 +28,7 @@ pub trait Kind: Debug + Send + Sync + 'static {
     }
 
     /// Makes a container ready to be started.
-    async fn prepare(&self, container: &Preparing<'_>) -> Result<Prepared>;
+    async fn prepare(&self, container: &PrepareContext<'_>) -> Result<PreparedContainer>;
 
     /// Gives back what was prepared in this folder, which is then removed. Does nothing twice.
     async fn release(&self, dir: &Path) -> Result<()> {
@@ -43,7 +43,7 @@ pub trait Kind: Debug + Send + Sync + 'static {
 /// A container to prepare.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Preparing<'a> {
+pub struct PrepareContext<'a> {
     /// The pod.
     pub sandbox: &'a SandboxConfig,
     /// The container.
@@ -66,7 +66,7 @@ pub struct Preparing<'a> {
 /// A container that is ready to be started.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Prepared {
+pub struct PreparedContainer {
     /// The launcher that starts it.
     pub kind: String,
     /// What that launcher needs to know.
@@ -80,11 +80,11 @@ pub struct Prepared {
     /// The oldest version of the shim's protocol that enforces all of `spec`. Shims outlive an
     /// upgrade, and ignore the fields that they do not know.
     pub min_shim_version: u32,
-    /// See [`ContainerView::writable_layer`](crate::ContainerView::writable_layer).
+    /// See [`ContainerStatus::writable_layer`](crate::ContainerStatus::writable_layer).
     pub writable_layer: Option<PathBuf>,
 }
 
-impl Prepared {
+impl PreparedContainer {
     /// Without signal and notices.
     pub fn new(
         kind: impl Into<String>,
@@ -102,7 +102,7 @@ impl Prepared {
 
 /// The images of all kinds: each name goes to the kind that takes it.
 #[derive(Clone, Debug)]
-pub(super) struct AllImages(pub(super) Arc<[Arc<dyn Kind>]>);
+pub(super) struct AllImages(pub(super) Arc<[Arc<dyn ContainerBackend>]>);
 
 impl AllImages {
     fn of(&self, image: &str) -> Result<&dyn ImageService> {

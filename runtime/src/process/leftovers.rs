@@ -2,7 +2,7 @@
 
 use super::{client, group_root, record};
 use crate::{
-    cgroup::{Group, Usage},
+    cgroup::{Cgroup, Usage},
     marked::{kill_all, marked, shims},
     procfs::Stat,
     shim::wire::{Ended, Request, Statuses},
@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 pub(super) async fn settle(env: &Env, dir: &Path, group: &Path) -> Statuses {
     let group = match group.as_os_str().is_empty() {
         true => None,
-        false => Group::find(group),
+        false => Cgroup::find(group),
     };
     let file = dir.join("statuses.json");
     let mut statuses: Statuses = match record::load(&file) {
@@ -66,7 +66,7 @@ pub(super) async fn settle(env: &Env, dir: &Path, group: &Path) -> Statuses {
 }
 
 /// Kills all processes of `dir` and `group` until there are none, then removes the group.
-async fn clear(env: &Env, dir: &Path, group: Option<Group>) -> io::Result<()> {
+async fn clear(env: &Env, dir: &Path, group: Option<Cgroup>) -> io::Result<()> {
     let dir = dir.to_owned();
     let until = env.now() + LIMIT;
     loop {
@@ -74,7 +74,7 @@ async fn clear(env: &Env, dir: &Path, group: Option<Group>) -> io::Result<()> {
         let cleared = env.blocking(move || {
             let mut left = shims(&dir);
             left.extend(marked(&dir));
-            left.extend(group.iter().flat_map(Group::members));
+            left.extend(group.iter().flat_map(Cgroup::members));
             kill_all(&left);
             if !left.is_empty() {
                 return Err(io::Error::other(format!("processes {left:?} do not end")));
@@ -102,7 +102,7 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
         })
     });
     futures::future::join_all(asked).await;
-    clear(env, run_dir, Group::find(group_root(run_dir))).await?;
+    clear(env, run_dir, Cgroup::find(group_root(run_dir))).await?;
     for (_, dir) in record::folders(run_dir) {
         record::remove_pod(&dir)?;
     }
@@ -111,7 +111,7 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
 
 /// What a container's processes use.
 pub(super) fn usage(dir: &Path, group: &Path) -> Usage {
-    let group = Group::find(group).and_then(|g| g.usage());
+    let group = Cgroup::find(group).and_then(|g| g.usage());
     group.unwrap_or_else(|| {
         let mut sum = Usage::default();
         for stat in marked(dir).into_iter().flat_map(Stat::read) {

@@ -1,15 +1,15 @@
 //! Sandboxes and containers come and go. All of this is done in turn for each pod.
 
 use super::{
-    Prepared, Preparing, ProcessRuntime, client, group_root, isolation, leftovers, missing, netns,
-    programs, record,
+    PrepareContext, PreparedContainer, ProcessRuntime, client, group_root, isolation, leftovers,
+    missing, netns, programs, record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
 };
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind,
     ImageFailure, Propagation, Resources, Result, Sandbox, SandboxConfig, SandboxId,
-    cgroup::Group,
+    cgroup::Cgroup,
     shim::{
         LAST_SIGNAL,
         wire::{Launch, Reply, Request, VERSION},
@@ -185,7 +185,7 @@ impl ProcessRuntime {
             true => PathBuf::new(),
             false => entry.record.group.join(&id.0),
         };
-        let preparing = Preparing {
+        let preparing = PrepareContext {
             sandbox: &entry.config,
             container: &config,
             id: &id.0,
@@ -263,7 +263,7 @@ impl ProcessRuntime {
         config: &ContainerConfig,
         dir: &Path,
         group: PathBuf,
-        prepared: Prepared,
+        prepared: PreparedContainer,
     ) -> Result<ContainerRecord> {
         let signal = match config.stop_signal.is_empty() {
             true => &prepared.stop_signal,
@@ -341,7 +341,7 @@ impl ProcessRuntime {
 
 /// Creates the pod's cgroup with the limits for all its containers together.
 fn limit_pod(name: &Path, resources: &Resources) -> io::Result<()> {
-    let group = Group::find(name).ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
+    let group = Cgroup::find(name).ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
     group.create()?;
     // Each container reports a missing CPU controller itself
     let set = group.limit(&resources.into());

@@ -1,4 +1,4 @@
-use super::kind::{Kind, Prepared, Preparing};
+use super::kind::{ContainerBackend, PrepareContext, PreparedContainer};
 use crate::{
     ContainerConfig, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, Mount,
     PullRequest, Result,
@@ -28,12 +28,12 @@ pub(super) const SCHEME: &str = "host:";
 pub(super) const DENIED: &str = "host programs are turned off on this node";
 
 #[async_trait]
-impl Kind for HostPrograms {
+impl ContainerBackend for HostPrograms {
     fn takes(&self, image: &str) -> bool {
         image.starts_with(SCHEME)
     }
 
-    async fn prepare(&self, p: &Preparing<'_>) -> Result<Prepared> {
+    async fn prepare(&self, p: &PrepareContext<'_>) -> Result<PreparedContainer> {
         let c = p.container;
         let program = program(&c.image)?;
         if let Some(key) = c.extensions.keys().next() {
@@ -86,7 +86,7 @@ impl Kind for HostPrograms {
             || spec.seccomp.is_some()
             || spec.mounts.iter().any(|m| m.recursive_read_only);
         let spec = serde_json::to_string(&spec).expect("a spec is plain data");
-        let mut prepared = Prepared::new("host", spec, &c.image);
+        let mut prepared = PreparedContainer::new("host", spec, &c.image);
         prepared.min_shim_version = if is_restricted { 3 } else { 1 };
         Ok(prepared)
     }
@@ -98,7 +98,7 @@ impl Kind for HostPrograms {
 
 /// Writes the sandbox's resolver configuration and returns its mount, unless the program is to see
 /// the node's file or a volume in its place.
-fn resolv_conf(p: &Preparing<'_>) -> io::Result<Option<Mount>> {
+fn resolv_conf(p: &PrepareContext<'_>) -> io::Result<Option<Mount>> {
     let at = Path::new("/etc/resolv.conf");
     let mut mounts = p.container.mounts.iter();
     // A mount point behind a dangling link would be created on the node
@@ -113,7 +113,7 @@ fn resolv_conf(p: &Preparing<'_>) -> io::Result<Option<Mount>> {
     Ok(Some(Mount::new(file, at)))
 }
 
-fn environment(p: &Preparing<'_>) -> Vec<(String, String)> {
+fn environment(p: &PrepareContext<'_>) -> Vec<(String, String)> {
     let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     let mut env = vec![("PATH".to_owned(), path.to_owned())];
     let mut say = |name: &str, value: &str| env.push((name.to_owned(), value.to_owned()));

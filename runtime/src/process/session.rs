@@ -2,7 +2,7 @@
 
 use super::client;
 use crate::{
-    Command, Error, ErrorKind, Far, Output, os,
+    Command, Error, ErrorKind, Output, SessionPeer, os,
     shim::wire::{Kind, Reply, decode, encode},
 };
 use bytes::Bytes;
@@ -26,14 +26,19 @@ fn broken(what: &'static str, e: io::Error) -> Output {
 }
 
 /// A program whose pipes (output, error, perhaps input) or terminal came with the shim's answer on `stream`.
-pub(super) async fn program(far: Far, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream) {
+pub(super) async fn program(far: SessionPeer, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream) {
     let output = far.output.clone();
     if let Err(e) = run_program(far, fds, tty, stream).await {
         let _ = output.send(broken("program", e)).await;
     }
 }
 
-async fn run_program(far: Far, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream) -> io::Result<()> {
+async fn run_program(
+    far: SessionPeer,
+    fds: Vec<OwnedFd>,
+    tty: bool,
+    stream: UnixStream,
+) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     let mut stream = tokio::net::UnixStream::from_std(stream)?;
     let mut files = Vec::new();
@@ -48,7 +53,7 @@ async fn run_program(far: Far, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream)
         files.get(2).cloned()
     };
     drop(files);
-    let Far { input, output } = far;
+    let SessionPeer { input, output } = far;
     let ended = async {
         let (mut inbox, mut buffer) = (Vec::new(), [0; 4096]);
         loop {
@@ -149,8 +154,8 @@ async fn feed(mut from: mpsc::Receiver<Command>, to: Option<Arc<AsyncFd<File>>>,
 }
 
 /// The input and output of a container's own program, which the shim passes on over `stream`.
-pub(super) async fn attached(far: Far, stream: UnixStream) {
-    let Far { input, output } = far;
+pub(super) async fn attached(far: SessionPeer, stream: UnixStream) {
+    let SessionPeer { input, output } = far;
     let run = async {
         stream.set_nonblocking(true)?;
         let (mut from, to) = tokio::net::UnixStream::from_std(stream)?.into_split();
@@ -215,8 +220,8 @@ async fn send_input(mut from: mpsc::Receiver<Command>, mut to: OwnedWriteHalf) {
 }
 
 /// Copies bytes between a session and a connection.
-pub(super) async fn pump(far: Far, stream: TcpStream) {
-    let Far { mut input, output } = far;
+pub(super) async fn pump(far: SessionPeer, stream: TcpStream) {
+    let SessionPeer { mut input, output } = far;
     let (mut from, mut to) = stream.into_split();
     let reading = async {
         let mut buffer = vec![0; PIECE];

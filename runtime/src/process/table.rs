@@ -5,7 +5,8 @@ use super::{
     record::{ContainerRecord, SandboxRecord},
 };
 use crate::{
-    ContainerId, ContainerView, PodView, SandboxConfig, SandboxId, SandboxNetwork, SandboxView,
+    ContainerId, ContainerStatus, PodStatus, SandboxConfig, SandboxId, SandboxNetwork,
+    SandboxStatus,
     shim::wire::{Status, Statuses},
 };
 use luthier_env::Wall;
@@ -121,13 +122,13 @@ impl Table {
         self.generations.insert(pod_uid.to_owned(), self.changes);
     }
 
-    pub(super) fn view(&self, pod_uid: &str) -> PodView {
-        let mut view = PodView::new(pod_uid);
+    pub(super) fn view(&self, pod_uid: &str) -> PodStatus {
+        let mut view = PodStatus::new(pod_uid);
         view.generation = *self.generations.get(pod_uid).unwrap_or(&self.changes);
         for (id, entry) in self.entries(Some(pod_uid)) {
             let c = &entry.config;
             let created = Wall(entry.record.created);
-            let mut s = SandboxView::new(id.clone(), c.attempt, entry.network(), created);
+            let mut s = SandboxStatus::new(id.clone(), c.attempt, entry.network(), created);
             s.ready = entry.ready;
             s.namespace.clone_from(&c.namespace);
             s.name.clone_from(&c.name);
@@ -154,8 +155,8 @@ fn container_view(
     id: &ContainerId,
     record: &ContainerRecord,
     status: Status,
-) -> ContainerView {
-    let mut view = ContainerView::new(
+) -> ContainerStatus {
+    let mut view = ContainerStatus::new(
         id.clone(),
         sandbox.clone(),
         &record.name,

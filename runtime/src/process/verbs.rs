@@ -2,10 +2,10 @@
 
 use super::{ProcessRuntime, leftovers, missing, netns, record, session};
 use crate::{
-    Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
-    EXEC_OUTPUT_LIMIT, Error, ErrorKind, ExecOutput, Hint, ImageService, Output, PodStats, PodView,
-    Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork, Session,
-    State, StreamRequest, cgroup::Group, shim::wire::Request,
+    Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
+    ExecOutput, Hint, ImageService, MAX_EXEC_OUTPUT_BYTES, Output, PodStats, PodStatus, Resources,
+    Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork, Session, State,
+    StreamRequest, cgroup::Cgroup, shim::wire::Request,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -195,7 +195,7 @@ impl ContainerRuntime for ProcessRuntime {
             .map(|e| e.record.group.join(&id.0));
         let limits = resources.into();
         let set = self.blocking(move || {
-            let group = group.and_then(Group::find);
+            let group = group.and_then(Cgroup::find);
             let group = group.ok_or_else(|| std::io::Error::other("its cgroup is gone"))?;
             group.limit(&limits).map_err(std::io::Error::other)
         });
@@ -206,11 +206,11 @@ impl ContainerRuntime for ProcessRuntime {
         Ok(())
     }
 
-    async fn view(&self, pod_uid: &str) -> Result<PodView> {
+    async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         Ok(self.table().view(pod_uid))
     }
 
-    async fn views(&self) -> Result<Vec<PodView>> {
+    async fn views(&self) -> Result<Vec<PodStatus>> {
         let table = self.table();
         Ok(table.pods().iter().map(|uid| table.view(uid)).collect())
     }
@@ -235,7 +235,7 @@ impl ContainerRuntime for ProcessRuntime {
             let mut session = self.open(request).await?;
             let mut done = ExecOutput::default();
             let keep = |kept: &mut Vec<u8>, piece: &[u8]| {
-                let room = EXEC_OUTPUT_LIMIT - kept.len();
+                let room = MAX_EXEC_OUTPUT_BYTES - kept.len();
                 kept.extend_from_slice(&piece[..piece.len().min(room)]);
             };
             while let Some(output) = session.output.next().await {

@@ -1,7 +1,7 @@
 //! What the shim does when an agent asks.
 
 use super::{
-    Io, Launcher, Namespaces, Started,
+    Io, Launcher, Namespaces, StartedProcess,
     connection::{Connection, Role},
     container::{Container, pipes, read_launch},
     log::Log,
@@ -272,7 +272,7 @@ impl Supervisor {
 fn launch_container(
     new: &mut Container,
     launchers: &mut [Box<dyn Launcher>],
-) -> Result<Started, String> {
+) -> Result<StartedProcess, String> {
     let kind = new.launch.kind.clone();
     let launcher = launchers.iter_mut().find(|l| l.kind() == kind);
     let launcher = launcher.ok_or_else(|| format!("this shim cannot start {kind}"))?;

@@ -1,10 +1,10 @@
 use super::{
-    Launcher, Namespaces, Place,
+    LaunchContext, Launcher, Namespaces,
     log::{Log, Stream},
     wire::{Ended, Launch, Status},
 };
 use crate::{
-    cgroup::Group,
+    cgroup::Cgroup,
     marked::{kill_all, marked},
     os,
 };
@@ -24,7 +24,7 @@ pub(super) struct Container {
     pub(super) dir: PathBuf,
     pub(super) launch: Launch,
     pub(super) status: Status,
-    pub(super) group: Option<Group>,
+    pub(super) group: Option<Cgroup>,
     /// Standard output and error, or a terminal and nothing.
     pub(super) outputs: [Option<OwnedFd>; 2],
     pub(super) input: Option<OwnedFd>,
@@ -61,8 +61,8 @@ impl Container {
         }
     }
 
-    pub(super) fn place(&self) -> Place<'_> {
-        Place {
+    pub(super) fn place(&self) -> LaunchContext<'_> {
+        LaunchContext {
             id: &self.id,
             dir: &self.dir,
             spec: &self.launch.spec,
@@ -86,7 +86,7 @@ impl Container {
         if self.launch.group.as_os_str().is_empty() {
             return Ok(());
         }
-        let group = Group::find(&self.launch.group).ok_or("no cgroups are mounted")?;
+        let group = Cgroup::find(&self.launch.group).ok_or("no cgroups are mounted")?;
         let group = self.group.insert(group);
         let created = group.create();
         created.map_err(|e| format!("create the cgroup {}: {e}", group.name().display()))?;

@@ -1,6 +1,6 @@
 use super::{
-    HostMount, Io, Launcher, Place, Started, chown_pipes, fresh_signals, mounts, privileges,
-    set_oom_score,
+    HostMount, Io, LaunchContext, Launcher, StartedProcess, chown_pipes, mounts, privileges,
+    reset_signals, set_oom_score,
 };
 use crate::{
     confine::{CapabilitySet, SeccompFilter},
@@ -59,7 +59,7 @@ impl Launcher for Host {
         "host"
     }
 
-    fn start(&mut self, place: &Place<'_>, io: Io) -> Result<Started, String> {
+    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
         let spec = read(place)?;
         let files = match spec.mounts.is_empty() {
             true => Files::Host,
@@ -70,11 +70,11 @@ impl Launcher for Host {
 
     fn exec(
         &mut self,
-        place: &Place<'_>,
+        place: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
-    ) -> Result<Started, String> {
+    ) -> Result<StartedProcess, String> {
         let spec = read(place)?;
         let files = match spec.mounts.is_empty() {
             true => Files::Host,
@@ -87,17 +87,17 @@ impl Launcher for Host {
     }
 }
 
-fn read(place: &Place<'_>) -> Result<HostSpec, String> {
+fn read(place: &LaunchContext<'_>) -> Result<HostSpec, String> {
     serde_json::from_str(place.spec).map_err(|e| format!("bad spec: {e}"))
 }
 
 fn run(
-    place: &Place<'_>,
+    place: &LaunchContext<'_>,
     spec: &HostSpec,
     command: &[String],
     files: Files,
     io: Io,
-) -> Result<Started, String> {
+) -> Result<StartedProcess, String> {
     let (program, args) = command.split_first().ok_or("no program given")?;
     let mut new = Command::new(program);
     new.args(args)
@@ -134,7 +134,7 @@ fn run(
     let memory = place.memory_limit.filter(|_| group.is_none());
     let ours = CapabilitySet::effective();
     os::before_exec(&mut new, move || {
-        fresh_signals()?;
+        reset_signals()?;
         nix::unistd::setsid()?;
         if on_terminal {
             os::take_terminal()?;
@@ -168,7 +168,7 @@ fn run(
         let reason = fs::read_to_string(&why);
         reason.unwrap_or_else(|_| format!("{program}: {e}"))
     })?;
-    let mut started = Started::new(child.id() as i32, terminal);
+    let mut started = StartedProcess::new(child.id() as i32, terminal);
     if let Some(score) = oom {
         started.notices.extend(set_oom_score(started.pid, score));
     }

@@ -1,7 +1,7 @@
 //! The namespaces of one pod: created by a short-lived child of the shim, and held by the shim.
 
 use super::{init, wire::Isolation};
-use crate::{IdRange, cgroup::Group, os};
+use crate::{IdRange, cgroup::Cgroup, os};
 use nix::{
     sched::{CloneFlags, setns, unshare},
     unistd::{Gid, Uid, setgroups, sethostname, setresgid, setresuid},
@@ -92,7 +92,7 @@ impl Namespaces {
         let created = created?;
         if let Some(init) = created.init
             && !isolation.group.as_os_str().is_empty()
-            && let Some(group) = Group::find(isolation.group.join("init"))
+            && let Some(group) = Cgroup::find(isolation.group.join("init"))
         {
             let joined = group.create().and_then(|()| group.join(init));
             joined.map_err(context("cgroup of the pod's init process"))?;

@@ -1,9 +1,9 @@
 use super::{Inner, Running, Simulated, exited, inside, killed, latency, missing, out_of_memory};
 use crate::{
     Capabilities, Command, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
-    ContainerView, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, NetworkOwner, Output,
-    PodStats, PodView, Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId,
-    SandboxNetwork, SandboxView, Session, State, StreamRequest,
+    ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, NetworkOwner, Output,
+    PodStats, PodStatus, Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId,
+    SandboxNetwork, SandboxStatus, Session, State, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -28,7 +28,7 @@ impl ContainerRuntime for Simulated {
         let pod = pods
             .pods
             .entry(config.pod_uid.clone())
-            .or_insert_with(|| PodView::new(&config.pod_uid));
+            .or_insert_with(|| PodStatus::new(&config.pod_uid));
         if let Some(old) = pod.sandboxes.iter().find(|s| s.attempt == config.attempt) {
             return Ok(Sandbox {
                 id: old.id.clone(),
@@ -42,7 +42,7 @@ impl ContainerRuntime for Simulated {
             NetworkOwner::Runtime => SandboxNetwork::Done(vec![[127, 0, 0, 1].into()]),
         };
         let mut view =
-            SandboxView::new(id.clone(), config.attempt, network.clone(), self.env.wall());
+            SandboxStatus::new(id.clone(), config.attempt, network.clone(), self.env.wall());
         view.namespace.clone_from(&config.namespace);
         view.name.clone_from(&config.name);
         view.labels.clone_from(&config.labels);
@@ -146,7 +146,7 @@ impl ContainerRuntime for Simulated {
         }
         pods.next += 1;
         let id = ContainerId(format!("c{:08x}", pods.next));
-        let mut view = ContainerView::new(
+        let mut view = ContainerStatus::new(
             id.clone(),
             sandbox.clone(),
             &config.name,
@@ -269,17 +269,17 @@ impl ContainerRuntime for Simulated {
         }
     }
 
-    async fn view(&self, pod_uid: &str) -> Result<PodView> {
+    async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         let pods = self.inner.lock();
         let known = pods.pods.get(pod_uid).cloned();
         Ok(known.unwrap_or_else(|| {
-            let mut nothing = PodView::new(pod_uid);
+            let mut nothing = PodStatus::new(pod_uid);
             nothing.generation = pods.changes;
             nothing
         }))
     }
 
-    async fn views(&self) -> Result<Vec<PodView>> {
+    async fn views(&self) -> Result<Vec<PodStatus>> {
         Ok(self.inner.lock().pods.values().cloned().collect())
     }
 

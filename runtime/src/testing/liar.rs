@@ -1,8 +1,8 @@
 use super::{Fixture, Script};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, Error, ErrorKind, ExecOutput,
-    Hint, ImageService, PodStats, PodView, PullRequest, Resources, Result, RuntimeStatus, Sandbox,
-    SandboxConfig, SandboxId, Session, State, StreamRequest,
+    Hint, ImageService, PodStats, PodStatus, PullRequest, Resources, Result, RuntimeStatus,
+    Sandbox, SandboxConfig, SandboxId, Session, State, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
@@ -20,7 +20,7 @@ use std::{
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the opposite of its clause")]
 #[non_exhaustive]
-pub enum Lie {
+pub enum Fault {
     SandboxTwice,
     ContainerTwice,
     StartsAgain,
@@ -59,10 +59,10 @@ pub enum Lie {
 }
 
 /// The same fixture, but its runtime tells one lie.
-pub fn lying(fixture: Arc<dyn Fixture>, lie: Lie) -> Arc<dyn Fixture> {
+pub fn inject_fault(fixture: Arc<dyn Fixture>, lie: Fault) -> Arc<dyn Fixture> {
     let runtime = match lie {
         // Told by the next agent
-        Lie::Forgetful => fixture.runtime(),
+        Fault::Forgetful => fixture.runtime(),
         _ => Arc::new(Liar::new(fixture.runtime(), lie)),
     };
     Arc::new(LyingFixture {
@@ -76,19 +76,19 @@ pub fn lying(fixture: Arc<dyn Fixture>, lie: Lie) -> Arc<dyn Fixture> {
 struct LyingFixture {
     fixture: Arc<dyn Fixture>,
     runtime: Mutex<Option<Arc<dyn ContainerRuntime>>>,
-    lie: Lie,
+    lie: Fault,
 }
 
 /// Another runtime, but for one lie.
 #[derive(Debug)]
 struct Liar {
     inner: Arc<dyn ContainerRuntime>,
-    lie: Lie,
+    lie: Fault,
     calls: AtomicU32,
 }
 
 impl Liar {
-    fn new(inner: Arc<dyn ContainerRuntime>, lie: Lie) -> Self {
+    fn new(inner: Arc<dyn ContainerRuntime>, lie: Fault) -> Self {
         Self {
             inner,
             lie,
@@ -96,7 +96,7 @@ impl Liar {
         }
     }
 
-    fn lies(&self, lie: Lie) -> bool {
+    fn lies(&self, lie: Fault) -> bool {
         self.lie == lie
     }
 }
@@ -147,22 +147,22 @@ impl ContainerRuntime for Liar {
     }
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
         let mut config = config.clone();
-        if self.lies(Lie::SandboxTwice) {
+        if self.lies(Fault::SandboxTwice) {
             config.attempt += self.calls.fetch_add(1, Relaxed);
         }
-        if self.lies(Lie::IgnoresPodLimits) {
+        if self.lies(Fault::IgnoresPodLimits) {
             config.resources = Resources::default();
         }
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
-        match self.lies(Lie::SandboxRunsOn) {
+        match self.lies(Fault::SandboxRunsOn) {
             true => Ok(()),
             false => self.inner.stop_sandbox(id).await,
         }
     }
     async fn remove_sandbox(&self, id: &SandboxId) -> Result<()> {
-        if self.lies(Lie::ComplainsOfGone) && self.calls.fetch_add(1, Relaxed) > 0 {
+        if self.lies(Fault::ComplainsOfGone) && self.calls.fetch_add(1, Relaxed) > 0 {
             return Err(Error::new(ErrorKind::NotFound, "remove", &id.0));
         }
         self.inner.remove_sandbox(id).await
@@ -170,21 +170,21 @@ impl ContainerRuntime for Liar {
     async fn create(&self, sandbox: &SandboxId, config: &ContainerConfig) -> Result<ContainerId> {
         let mut config = config.clone();
         match self.lie {
-            Lie::ContainerTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
-            Lie::TakesAnything => config.extensions.clear(),
-            Lie::NoLog => config.log_path = PathBuf::new(),
-            Lie::AllowsEscalation => config.no_new_privileges = false,
-            Lie::KeepsCapabilities => config.drop_capabilities.clear(),
-            Lie::IgnoresSeccomp => config.seccomp = crate::Seccomp::Unconfined,
-            Lie::IgnoresAppArmor => config.app_armor = crate::AppArmor::Unconfined,
-            Lie::WritableRoot => config.read_only_root = false,
-            Lie::WritableMounts => config.mounts.iter_mut().for_each(|m| m.read_only = false),
-            Lie::WritableSubmounts => {
+            Fault::ContainerTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
+            Fault::TakesAnything => config.extensions.clear(),
+            Fault::NoLog => config.log_path = PathBuf::new(),
+            Fault::AllowsEscalation => config.no_new_privileges = false,
+            Fault::KeepsCapabilities => config.drop_capabilities.clear(),
+            Fault::IgnoresSeccomp => config.seccomp = crate::Seccomp::Unconfined,
+            Fault::IgnoresAppArmor => config.app_armor = crate::AppArmor::Unconfined,
+            Fault::WritableRoot => config.read_only_root = false,
+            Fault::WritableMounts => config.mounts.iter_mut().for_each(|m| m.read_only = false),
+            Fault::WritableSubmounts => {
                 for mount in &mut config.mounts {
                     (mount.read_only, mount.recursive_read_only) = (false, false);
                 }
             }
-            Lie::IgnoresLimits => config.resources = Resources::default(),
+            Fault::IgnoresLimits => config.resources = Resources::default(),
             _ => {}
         }
         self.inner.create(sandbox, &config).await
@@ -192,17 +192,17 @@ impl ContainerRuntime for Liar {
     async fn start(&self, id: &ContainerId) -> Result<()> {
         self.calls.fetch_add(1, Relaxed);
         match self.inner.start(id).await {
-            Err(_) if self.lies(Lie::HidesFailure) => Ok(()),
+            Err(_) if self.lies(Fault::HidesFailure) => Ok(()),
             other => other,
         }
     }
     async fn stop(&self, id: &ContainerId, grace: Duration) -> Result<()> {
         let hour = Duration::from_secs(3600);
         let grace = match self.lie {
-            Lie::KillsAtOnce => Duration::ZERO,
-            Lie::NeverKills => hour,
-            Lie::FirstStopOnly if self.calls.fetch_add(1, Relaxed) > 1 => return Ok(()),
-            Lie::NeverEndsUnstarted => return Ok(()),
+            Fault::KillsAtOnce => Duration::ZERO,
+            Fault::NeverKills => hour,
+            Fault::FirstStopOnly if self.calls.fetch_add(1, Relaxed) > 1 => return Ok(()),
+            Fault::NeverEndsUnstarted => return Ok(()),
             _ => grace,
         };
         self.inner.stop(id, grace).await
@@ -213,20 +213,20 @@ impl ContainerRuntime for Liar {
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
         self.inner.update(id, resources).await
     }
-    async fn view(&self, pod_uid: &str) -> Result<PodView> {
+    async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         let mut view = self.inner.view(pod_uid).await?;
         match self.lie {
-            Lie::SameGeneration => view.generation = 1,
-            Lie::UnknownIsError if view.sandboxes.is_empty() => {
+            Fault::SameGeneration => view.generation = 1,
+            Fault::UnknownIsError if view.sandboxes.is_empty() => {
                 return Err(Error::new(ErrorKind::NotFound, "view", pod_uid));
             }
-            Lie::Forgetful => view.containers.clear(),
+            Fault::Forgetful => view.containers.clear(),
             _ => {}
         }
         for container in &mut view.containers {
             match &mut container.state {
-                State::Exited(exit) if self.lies(Lie::WrongCode) => exit.code = 0,
-                State::Running { started } if self.lies(Lie::StartsAgain) => {
+                State::Exited(exit) if self.lies(Fault::WrongCode) => exit.code = 0,
+                State::Running { started } if self.lies(Fault::StartsAgain) => {
                     *started = Wall(started.0 + u64::from(self.calls.load(Relaxed)));
                 }
                 _ => {}
@@ -234,14 +234,14 @@ impl ContainerRuntime for Liar {
         }
         Ok(view)
     }
-    async fn views(&self) -> Result<Vec<PodView>> {
-        match self.lies(Lie::HidesPods) {
+    async fn views(&self) -> Result<Vec<PodStatus>> {
+        match self.lies(Fault::HidesPods) {
             true => Ok(Vec::new()),
             false => self.inner.views().await,
         }
     }
     fn hints(&self) -> BoxStream<'static, Hint> {
-        match self.lies(Lie::Silent) {
+        match self.lies(Fault::Silent) {
             true => stream::once(async { Hint::Resync })
                 .chain(stream::pending())
                 .boxed(),
@@ -255,8 +255,8 @@ impl ContainerRuntime for Liar {
         limit: Duration,
     ) -> Result<ExecOutput> {
         match self.inner.exec_sync(id, command, limit).await {
-            Ok(_) if self.lies(Lie::ExecLies) => Ok(ExecOutput::default()),
-            Err(_) if matches!(self.lie, Lie::ExecUnlimited | Lie::ExecAnywhere) => {
+            Ok(_) if self.lies(Fault::ExecLies) => Ok(ExecOutput::default()),
+            Err(_) if matches!(self.lie, Fault::ExecUnlimited | Fault::ExecAnywhere) => {
                 Ok(ExecOutput::default())
             }
             other => other,
@@ -264,25 +264,25 @@ impl ContainerRuntime for Liar {
     }
     async fn open(&self, request: StreamRequest) -> Result<Session> {
         match (self.lie, &request) {
-            (Lie::Deaf, StreamRequest::Exec { .. })
-            | (Lie::DeafAttached, StreamRequest::Attach { .. }) => Ok(Session::ended(Ok(0))),
+            (Fault::Deaf, StreamRequest::Exec { .. })
+            | (Fault::DeafAttached, StreamRequest::Attach { .. }) => Ok(Session::ended(Ok(0))),
             _ => self.inner.open(request).await,
         }
     }
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
-        match self.lies(Lie::OldLog) {
+        match self.lies(Fault::OldLog) {
             true => Ok(()),
             false => self.inner.reopen_log(id).await,
         }
     }
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
-        match self.lies(Lie::NoStats) {
+        match self.lies(Fault::NoStats) {
             true => Ok(Vec::new()),
             false => self.inner.stats(pod_uid).await,
         }
     }
     fn images(&self) -> Option<&dyn ImageService> {
-        match self.lies(Lie::AnyImage) {
+        match self.lies(Fault::AnyImage) {
             true => Some(self),
             false => self.inner.images(),
         }

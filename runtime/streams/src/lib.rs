@@ -24,23 +24,26 @@
 //! ```
 //!
 //! # Invariants
-//! - No input makes it panic, and memory for one connection is bounded: headers by [`spdy::HEADERS_LIMIT`], open streams
-//!   by [`spdy::STREAMS_LIMIT`]; data is handed on as it comes and never gathered.
+//! - No input makes it panic, and memory for one connection is bounded: headers by [`spdy::MAX_HEADER_BLOCK_BYTES`], open streams
+//!   by [`spdy::MAX_OPEN_STREAMS`]; data is handed on as it comes and never gathered.
 //! - What it wrote, it reads back.
 
 mod channel;
+mod compat;
 mod outcome;
 pub mod spdy;
 mod websocket;
 
 pub use channel::{Channel, Message, Protocol, TerminalSize};
+#[allow(deprecated)]
+pub use compat::{PORT_FORWARD, TUNNEL};
 pub use outcome::Outcome;
 pub use websocket::Subprotocol;
 
 /// The WebSocket subprotocol that carries the bytes of SPDY in binary messages, for port forwarding (KEP-4006).
-pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
+pub const PORT_FORWARD_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// The protocol of port forwarding over SPDY, as in `X-Stream-Protocol-Version`.
-pub const PORT_FORWARD: &str = "portforward.k8s.io";
+pub const PORT_FORWARD_PROTOCOL: &str = "portforward.k8s.io";
 /// The header that names the protocol spoken inside SPDY.
 pub const PROTOCOL_HEADER: &str = "x-stream-protocol-version";
 

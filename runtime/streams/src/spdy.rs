@@ -12,10 +12,12 @@ mod connection;
 mod dictionary;
 mod headers;
 
+#[allow(deprecated)]
+pub use crate::compat::{HEADERS_LIMIT, STREAMS_LIMIT};
 pub use connection::{Connection, Event, Role, StreamId};
 pub use headers::Headers;
 
 /// The most bytes that one block of headers may have, packed or not.
-pub const HEADERS_LIMIT: usize = 64 << 10;
+pub const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
 /// The most streams open at a time; more are refused one by one.
-pub const STREAMS_LIMIT: usize = 4096;
+pub const MAX_OPEN_STREAMS: usize = 4096;

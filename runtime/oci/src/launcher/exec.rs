@@ -12,7 +12,7 @@ use libcontainer::{
 };
 use luthier_runtime::{
     confine::SeccompFilter,
-    shim::{Io, Place, Started, chown_pipes, is_pipe, set_oom_score},
+    shim::{Io, LaunchContext, StartedProcess, chown_pipes, is_pipe, set_oom_score},
 };
 use nix::{
     fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2},
@@ -59,12 +59,12 @@ enum Streams {
 
 /// Runs `command` with the user, capabilities, filter and environment of the container's program.
 pub(super) fn run(
-    place: &Place<'_>,
+    place: &LaunchContext<'_>,
     main: i32,
     command: &[String],
     io: Io,
     seccomp: Option<SeccompFilter>,
-) -> Result<Started, String> {
+) -> Result<StartedProcess, String> {
     let spec = Spec::load(place.dir.join("config.json")).map_err(|e| causes(&e))?;
     let process = spec.process().as_ref().ok_or("its spec has no process")?;
     let (streams, console) = match io {
@@ -119,7 +119,7 @@ pub(super) fn run(
     let pid = pid.map_err(|_| "the process was killed while it entered the container")?;
     let terminal = console.as_ref().map(stdio::receive_terminal).transpose();
     let terminal = terminal.context("its terminal")?;
-    Ok(Started::new(pid, terminal))
+    Ok(StartedProcess::new(pid, terminal))
 }
 
 /// Runs `f` in a child, which writes its error to `errors` and exits. The parent drops `f`.
@@ -142,7 +142,7 @@ fn fork(mut errors: &PipeWriter, f: impl FnOnce() -> Result<(), String>) -> Resu
 }
 
 /// Enters the cgroups and namespaces of the container whose first process is `main`.
-fn enter(place: &Place<'_>, main: i32) -> Result<(), String> {
+fn enter(place: &LaunchContext<'_>, main: i32) -> Result<(), String> {
     if let Some(group) = place.group {
         group.join(0).context("join the container's cgroup")?;
     }

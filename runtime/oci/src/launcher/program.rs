@@ -8,7 +8,7 @@ use libcontainer::{
     oci_spec::runtime::Spec,
     workload::{Executor, ExecutorError, ExecutorValidationError},
 };
-use luthier_runtime::{confine::SeccompFilter, shim::fresh_signals};
+use luthier_runtime::{confine::SeccompFilter, shim::reset_signals};
 use nix::{
     errno::Errno,
     libc,
@@ -56,7 +56,7 @@ pub(super) fn execute(
     kept: Option<RawFd>,
 ) -> io::Error {
     let confine = move || {
-        fresh_signals()?;
+        reset_signals()?;
         let kept = kept.unwrap_or(2) as u32;
         for (first, last) in [(3, kept - 1), (kept + 1, u32::MAX)] {
             if first <= last {

@@ -1,4 +1,4 @@
-use super::{HEADERS_LIMIT, Headers, STREAMS_LIMIT, headers::Codec};
+use super::{Headers, MAX_HEADER_BLOCK_BYTES, MAX_OPEN_STREAMS, headers::Codec};
 use crate::Error;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -188,7 +188,7 @@ impl Connection {
                     }
                 } else if (first >> 16) & 0x7fff != 3 {
                     return Err(Error::Frame("not version 3"));
-                } else if len > HEADERS_LIMIT {
+                } else if len > MAX_HEADER_BLOCK_BYTES {
                     return Err(Error::Frame("a control frame too long"));
                 } else {
                     Reading::Control {
@@ -268,7 +268,7 @@ impl Connection {
                 let headers = self.codec.decode(&frame)?; // even if refused: the zlib stream goes on
                 if self.is_ours(id) || id.0 == 0 || self.streams.contains_key(&id) {
                     self.rst(id, PROTOCOL_ERROR);
-                } else if self.streams.len() >= STREAMS_LIMIT {
+                } else if self.streams.len() >= MAX_OPEN_STREAMS {
                     self.rst(id, REFUSED);
                 } else {
                     self.begin(id);

@@ -1,4 +1,4 @@
-use super::{HEADERS_LIMIT, dictionary::dictionary};
+use super::{MAX_HEADER_BLOCK_BYTES, dictionary::dictionary};
 use crate::Error;
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
@@ -106,7 +106,7 @@ impl Codec {
                     Err(Error::Headers("stuck"))
                 };
             }
-            if out.len() >= HEADERS_LIMIT {
+            if out.len() >= MAX_HEADER_BLOCK_BYTES {
                 return Err(Error::Headers("too long"));
             }
             out.reserve(out.len());

@@ -1,4 +1,4 @@
-use super::{Clause, Fixture, Lie, Outcome, Script, Stop, isolation, running, sandbox};
+use super::{Fault, Fixture, Outcome, Script, Stop, TestCase, isolation, running, sandbox};
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint,
     PullRequest, SandboxConfig, SandboxId, State, StreamRequest,
@@ -17,21 +17,21 @@ macro_rules! must {
     };
 }
 
-macro_rules! clauses {
+macro_rules! test_cases {
     ($($level:literal $name:literal $lie:ident $run:path;)*) => {
         /// All clauses, level by level.
-        pub fn clauses() -> Vec<Clause> {
-            vec![$(Clause {
+        pub fn test_cases() -> Vec<TestCase> {
+            vec![$(TestCase {
                 name: $name,
                 level: $level,
-                lie: Lie::$lie,
+                lie: Fault::$lie,
                 run: |f| async move { $run(&*f).await }.boxed(),
             }),*]
         }
     };
 }
 
-clauses! {
+test_cases! {
     "core" "a sandbox is made once for a pod's attempt" SandboxTwice sandbox_once;
     "core" "a container is made once for a name and attempt" ContainerTwice container_once;
     "core" "a second start changes nothing" StartsAgain start_once;
@@ -112,7 +112,7 @@ async fn start_once(f: &dyn Fixture) -> Outcome {
     let before = runtime.view("p").await?;
     runtime.start(&id).await?;
     let after = runtime.view("p").await?;
-    let state = |v: &crate::PodView| v.by_id(&id).map(|c| c.state.clone());
+    let state = |v: &crate::PodStatus| v.by_id(&id).map(|c| c.state.clone());
     let (before, after) = (state(&before), state(&after));
     must!(
         matches!(before, Some(State::Running { .. })) && before == after,
