@@ -368,15 +368,27 @@ impl Builder {
 }
 
 #[cfg(test)]
+mod definition_tests;
+#[cfg(test)]
+mod apply_null_tests;
+#[cfg(test)]
+mod canonical_tests;
+#[cfg(test)]
 mod endpoints_tests;
 #[cfg(test)]
 mod fixture;
+#[cfg(test)]
+mod limit_tests;
+#[cfg(test)]
+mod oversized_inputs_tests;
 #[cfg(test)]
 mod guard_tests;
 #[cfg(test)]
 mod protocol_tests;
 #[cfg(test)]
 mod request_tests;
+#[cfg(test)]
+mod rewind_tests;
 #[cfg(test)]
 mod stream_tests;
 #[cfg(test)]

@@ -43,6 +43,11 @@
 //! port-forward need the verb `create`, whatever the HTTP method. A watch of a custom resource ends
 //! when its definition is deleted or gets another spec; the client resumes it under the new one.
 //!
+//! # Subresources
+//! Each subresource has a field mask and a validation of its own, and passes admission. An update
+//! through one changes only its part of the object. A request that admission rejects changes
+//! nothing. A path that would be authorized in one scope and served in another gets 404.
+//!
 //! # Proxies
 //! The proxy of a pod, service or node passes on method, path, query, status and body unchanged,
 //! and rewrites redirects and HTML links that point to the application. A service's proxy reaches
@@ -54,12 +59,19 @@
 //! [`Builder::with_advertise_address`] it is among the Service's endpoints while it lives.
 //!
 //! # Bounds
+//! `docs/limits.md` has the whole list. What is stored is canonical JSON that serde_json,
+//! k8s-openapi and Go can decode.
+//!
 //! | what | bound | when it is reached |
 //! |---|---|---|
-//! | a body, also through a proxy | 3 MiB | 413 |
-//! | a body in YAML, once its aliases are written out | 16 MiB | 400 |
-//! | depth of an object | [`tree::MAX_DEPTH`] | 400 |
-//! | changes kept of a resource for watches | 8 MiB, and at least 1024 | a watch that lags further ends with 410 |
+//! | a body, also through a proxy; a stored object | 3 MiB | 413 |
+//! | JSON values in an object or a patch | 250,000 | 413 |
+//! | depth of a body; of a stored object | [`tree::MAX_DEPTH`]; 120 | 400 |
+//! | YAML aliases | 3 MiB, and 99% of the nodes | 400 |
+//! | copies of a JSON patch | 3 MiB | 422 |
+//! | a request that is not long-running | 60 s, or its `timeout` | 504; 408 if its body stalls |
+//! | requests in flight, for each user | 512 seats in each lane, 48 MiB of bodies | a queue, then 429 |
+//! | changes kept of a resource for watches | 64 MiB for 1 min, 8 MiB for 5 min | a watch that lags further ends with 410 |
 //! | encoded watch events that are shared | the latest 4 MiB | a watch that lags further encodes its own |
 //! | age of a paged list | 5 min | 410, with a token that continues at the newest revision |
 //! | a WebSocket message to a watch or a log | 64 KiB | the connection is closed |
@@ -70,8 +82,10 @@
 //! | waiting for the store to reach a revision | 3 s | 504 |
 //!
 //! # Not here yet
-//! Webhooks (admission, conversion, authentication), admission policies and the CEL rules of custom resources can be written down
-//! and are not obeyed. Aggregated APIs, audit, and priority and fairness are missing.
+//! Admission webhooks and policies, the CEL rules of custom resources, NetworkPolicy, priority and
+//! fairness, and aggregated APIs are stored but not enforced; each write of one returns a Warning.
+//! A request that needs a conversion webhook fails with 500. `docs/custom-resources.md` has the
+//! details. Authentication webhooks and audit are missing.
 
 pub mod admission;
 mod api;
@@ -90,6 +104,7 @@ pub mod http;
 mod identity;
 pub mod initial;
 pub mod kinds;
+mod limits;
 pub mod nodes;
 pub mod openapi;
 pub mod owners;
@@ -103,6 +118,7 @@ pub mod server;
 pub mod status;
 pub mod tables;
 pub mod tree;
+mod unenforced;
 pub mod validation;
 pub mod wire;
 

@@ -1,6 +1,7 @@
 //! Limits on what a request may send and store. `docs/limits.md` lists them all.
 
 use crate::{
+    authorization::Rule,
     kinds::Kind,
     status::{Result, Status},
     tree::{Measure, Tree},
@@ -16,6 +17,10 @@ pub(crate) const MAX_OBJECT_DEPTH: usize = 120;
 pub(crate) const MAX_VALUES: usize = 250_000;
 /// The longest list in an object of a built-in kind. Validation compares items with each other.
 pub(crate) const MAX_LIST_ITEMS: usize = 20_000;
+/// The most entries in a map of labels, annotations or the like. Selectors compare two such maps.
+pub(crate) const MAX_MAP_ENTRIES: usize = 10_000;
+/// The most entries in a map of quantities, such as a container's limits.
+pub(crate) const MAX_RESOURCES: usize = 1_000;
 /// The most entries of `managedFields`.
 pub(crate) const MAX_MANAGERS: usize = 1_000;
 /// The longest name. Some kinds allow any, but it must fit a URL, with every byte escaped.
@@ -28,6 +33,9 @@ pub(crate) const MAX_PATH_BYTES: usize = 512;
 pub(crate) const MAX_CAUSES: usize = 256;
 /// The most warnings in a response.
 pub(crate) const MAX_WARNINGS: usize = 100;
+/// The most combinations of group, resource, verb and name in a role whose writer is checked for
+/// escalation. The check builds each of them.
+const MAX_RULE_COMBINATIONS: usize = 200_000;
 /// The most attempts of one compare-and-swap loop. Each of many concurrent writers of one object
 /// may lose to all the others, so this is above the number of writes in flight.
 const MAX_ATTEMPTS: u32 = 4_096;
@@ -122,6 +130,24 @@ pub(crate) fn check_stored(text: &[u8], old: Option<&[u8]>) -> Result<()> {
         ),
         _ => Ok(()),
     }
+}
+
+/// Returns why a role's rules are too many to check for escalation, if they are.
+pub(crate) fn too_many_combinations(rules: &[Rule]) -> Option<String> {
+    // each combination has copies of its strings, so a long one counts as several
+    let count = |list: &[String]| list.iter().map(|text| 1 + text.len() / 128).sum::<usize>();
+    let combinations = rules.iter().map(|rule| {
+        let objects = count(&rule.groups).saturating_mul(count(&rule.resources));
+        let objects = objects.saturating_mul(count(&rule.names).max(1));
+        let targets = objects.saturating_add(count(&rule.paths));
+        targets.saturating_mul(count(&rule.verbs).max(1))
+    });
+    let total = combinations.fold(0, usize::saturating_add);
+    (total > MAX_RULE_COMBINATIONS).then(|| {
+        format!(
+            "the rules have {total} combinations of group, resource, verb and name, limit is {MAX_RULE_COMBINATIONS} without the verb escalate or bind"
+        )
+    })
 }
 
 /// Returns Go's error for a number that no `float64` holds.

@@ -318,8 +318,10 @@ fn secret_texts(new: &mut Tree) {
         return;
     }
     let data = new.object_at(root, "data");
+    let index = crate::tree::FieldIndex::new(new, data);
     for (key, value) in texts {
-        new.set(data, &key, &*value);
+        let at = index.get_or_append(new, data, &key);
+        new.replace(at, &*value);
     }
 }
 

@@ -144,6 +144,30 @@ async fn request_that_outlasts_its_timeout_gets_504() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn role_with_too_many_combinations_is_rejected_before_they_are_built() {
+    let api = simulated().await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let binding = json!({
+        "metadata": {"name": "tenant"}, "roleRef": {"kind": "ClusterRole", "name": "writer"},
+        "subjects": [{"kind": "User", "name": "tenant"}],
+    });
+    let rule = json!({"apiGroups": ["*"], "resources": ["roles"], "verbs": ["create"]});
+    let writer = json!({"metadata": {"name": "writer"}, "rules": [rule]});
+    write(&api, &format!("POST {rbac}/clusterroles"), writer).await;
+    write(&api, &format!("POST {rbac}/clusterrolebindings"), binding).await;
+    let many: Vec<_> = (0..300).map(|n| format!("a{n}")).collect();
+    let rule = json!({"apiGroups": many, "resources": many, "verbs": many, "resourceNames": many});
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule]}).to_string();
+    let line = format!("POST {rbac}/namespaces/default/roles");
+    let status = json_of(&send(&api, &line, &[("impersonate-user", "tenant")], role).await);
+    assert_eq!(status["code"], 403);
+    assert!(
+        status["message"].to_string().contains("limit is 200000"),
+        "{status}"
+    );
+}
+
 #[test]
 fn retry_loop_ends_with_409() {
     let mut attempts = crate::limits::Attempts::default();

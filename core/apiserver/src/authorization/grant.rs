@@ -109,6 +109,9 @@ impl Authorizer {
 
     /// What the writer lacks of `wanted`, in words.
     fn missing(&self, request: &Request, wanted: &[Rule]) -> Option<String> {
+        if let Some(why) = crate::limits::too_many_combinations(wanted) {
+            return Some(why);
+        }
         let who = &request.identity;
         let namespace = &request.info.namespace;
         let (held, unresolved) = self.state().rbac.rules_of(who, namespace);

@@ -26,6 +26,7 @@ mod service;
 mod service_cidr;
 mod subresource;
 mod update;
+mod versions;
 mod watch;
 
 pub(crate) use begin::begin;
@@ -151,6 +152,9 @@ impl Call {
     /// A stored object in the version that was asked for.
     pub(crate) async fn tree(&self, object: &Object) -> Result<Tree> {
         let mut tree = object.tree();
+        if self.skips_conversion() {
+            return Ok(tree);
+        }
         if !Arc::ptr_eq(&self.kind, &self.stored) {
             hooks::convert(&self.server, &self.stored, &self.kind, &mut tree).await?;
         }
@@ -175,6 +179,9 @@ impl Call {
 
     /// What a request to an object or a collection is answered with.
     pub(crate) async fn run(self: &Arc<Self>, method: &Method, body: Bytes) -> Result<Answer> {
+        if let Some(answer) = self.write_without_webhook(&body).await? {
+            return Ok(answer);
+        }
         let body = match self.special(method, body).await? {
             Ok(answer) => return Ok(answer),
             Err(body) => body,

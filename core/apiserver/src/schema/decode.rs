@@ -241,6 +241,7 @@ impl<'a> Walk<'a> {
             (Shape::Either { .. }, _) => Ok(()),
             (Shape::Struct { .. }, Form::Object) => self.object(tree, at, of),
             (Shape::Map { value, .. }, Form::Object) => {
+                self.check_entries(tree, at, *value)?;
                 let mut next = tree.first(at);
                 while let Some(child) = next {
                     self.path.push(Step::Key(child));
@@ -263,6 +264,22 @@ impl<'a> Walk<'a> {
             }
             _ => Err(self.mismatch(word(form), of)),
         }
+    }
+
+    /// Bounds the maps that later stages compare key by key. A map at the top, such as the `data` of
+    /// a ConfigMap, is not one of them.
+    fn check_entries(&self, tree: &Tree, map: At, value: TypeId) -> Result<(), String> {
+        let limit = match self.schema.shape(value) {
+            Shape::Quantity { .. } => limits::MAX_RESOURCES,
+            Shape::String if self.path.len() > 1 => limits::MAX_MAP_ENTRIES,
+            _ => return Ok(()),
+        };
+        let count = tree.len(map);
+        if count <= limit || self.dropped.is_some() {
+            return Ok(());
+        }
+        let path = self.path_text(tree);
+        Err(format!("{path} has {count} entries, limit is {limit}"))
     }
 
     /// Whether a type is one of `JSONSchemaPropsOr{Array,Bool,StringArray}`.

@@ -19,9 +19,11 @@ pub(super) fn config_map(new: &Spot<'_>, old: Option<&Spot<'_>>, errors: &mut Er
     keeps_data(new, old, &["data", "binaryData"], errors);
     let (text, binary) = (new.get("data"), new.get("binaryData"));
     let mut size = 0;
+    let (tree, at) = binary.place();
+    let index = at.map(|at| crate::tree::FieldIndex::new(tree, at));
     for (key, value) in text.entries() {
         errors.faults_of(&value, key, name::data_key(key));
-        if binary.get(key).exists() {
+        if index.as_ref().is_some_and(|i| i.get(tree, key).is_some()) {
             errors.invalid_as(&value, key, "duplicate of key present in binaryData");
         }
         size += value.text().len();

@@ -132,6 +132,11 @@ pub(super) fn tolerations(tolerations: &Spot<'_>, errors: &mut Errors) {
 
 pub(super) fn spreading(constraints: &Spot<'_>, errors: &mut Errors) {
     let all: Vec<_> = constraints.items().collect();
+    let pair_of = |one: &Spot<'_>| {
+        ["topologyKey", "whenUnsatisfiable"].map(|field| one.get(field).text().into_owned())
+    };
+    let mut last = std::collections::BTreeMap::new();
+    last.extend(all.iter().map(pair_of).zip(0usize..));
     for (i, constraint) in all.iter().enumerate() {
         let (key, action) = (
             constraint.get("topologyKey"),
@@ -147,10 +152,7 @@ pub(super) fn spreading(constraints: &Spot<'_>, errors: &mut Errors) {
         if !["DoNotSchedule", "ScheduleAnyway"].contains(&&*action.text()) {
             errors.not_supported(&action, &["DoNotSchedule", "ScheduleAnyway"]);
         }
-        let same = |other: &Spot<'_>| {
-            other.get("topologyKey").same(&key) && other.get("whenUnsatisfiable").same(&action)
-        };
-        if all[i + 1..].iter().any(same) {
+        if last.get(&pair_of(constraint)) != Some(&i) {
             let pair = format!("{{{}, {}}}", key.text(), action.text());
             let path = format!("{}.{{topologyKey, whenUnsatisfiable}}", constraint.path());
             errors.push(crate::status::FieldError::duplicate(path, &pair));
