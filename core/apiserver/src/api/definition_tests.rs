@@ -256,6 +256,25 @@ async fn schema_that_kubernetes_rejects_is_rejected_with_422() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unusual_schema_that_kubernetes_accepts_is_accepted() {
+    let api = simulated().await;
+    let properties = json!({"a": {"type": "string"}});
+    let types = json!([{"type": "integer"}, {"type": "string"}]);
+    for schema in [
+        json!({"type": "object", "oneOf": [{"additionalProperties": false}]}),
+        json!({"type": "object", "properties": properties, "additionalProperties": true}),
+        json!({"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": types}, {"pattern": "a"}]}),
+        json!({
+            "type": "object", "x-kubernetes-embedded-resource": true, "properties": properties,
+            "default": {"apiVersion": "v1", "kind": "A", "a": "x"},
+        }),
+    ] {
+        let line = format!("POST {DEFINITIONS}?dryRun=All");
+        write(&api, &line, with_spec(schema)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stored_pattern_that_does_not_compile_fails_writes_of_its_field_only() {
     let pattern = json!({"pattern": "^(?!a)"});
     let api = started_with(with_spec(json!({"type": "object", "properties": {

@@ -91,6 +91,8 @@ pub fn validate(kind: &Kind, subresource: &str, new: &Tree, old: Option<&Tree>) 
         (_, _, part, Some(old)) if !part.is_empty() => {
             subresource::update(kind, part, &new, old, &mut errors);
         }
+        // A definition may share its group with built-in kinds, but not their rules.
+        _ if kind.custom => {}
         ("", "pods", "", None) => pod::create(&new, &mut errors),
         ("", "pods", "", Some(old)) => pod::update(&new, old, &mut errors),
         ("", "persistentvolumeclaims", "", None) => {

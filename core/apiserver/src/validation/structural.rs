@@ -218,11 +218,13 @@ fn check_default(
 fn has_unknown(schema: &Spot<'_>, value: &Spot<'_>) -> bool {
     let (properties, additional) = (schema.get("properties"), schema.get("additionalProperties"));
     let open = schema.get("x-kubernetes-preserve-unknown-fields").flag();
+    let embedded = schema.get("x-kubernetes-embedded-resource").flag();
     let items = schema.get("items");
     match value.kind() {
         Some(Form::Object) => value.entries().any(|(name, value)| {
             let known = properties.get(name);
             match (known.exists(), additional.exists()) {
+                _ if embedded && matches!(name, "apiVersion" | "kind" | "metadata") => false,
                 (true, _) => has_unknown(&known, &value),
                 (_, true) => has_unknown(&additional, &value),
                 _ => !open,

@@ -65,7 +65,9 @@ fn nested(schema: &Spot<'_>, skips_any: bool, patterns: &mut Patterns, errors: &
     keywords::check(schema, patterns, errors);
     for (keyword, instead) in FORBIDDEN {
         let value = schema.get(keyword);
-        if is_set(&value) || instead == "undefined" && value.exists() {
+        // `additionalProperties: false` only restricts, and Kubernetes accepts it here.
+        let is_closed = keyword == "additionalProperties" && value.json() == "false";
+        if is_set(&value) || instead == "undefined" && value.exists() && !is_closed {
             errors.forbidden(&value, format!("must be {instead} to be structural"));
         }
     }

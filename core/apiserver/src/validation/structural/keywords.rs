@@ -68,6 +68,9 @@ fn validation_rule(rule: &Spot<'_>, errors: &mut Errors) {
         errors.invalid(&message, "must be non-empty if specified");
     } else if message.text().trim().contains(['\n', '\r']) {
         errors.invalid(&message, "must not contain line breaks");
+    } else if message.is_empty() && expression.text().trim().contains(['\n', '\r']) {
+        let why = "message must be specified if rule contains line breaks";
+        errors.required(&message, why);
     }
     let reason = rule.get("reason");
     if reason.exists() && !RULE_REASONS.contains(&&*reason.text()) {
