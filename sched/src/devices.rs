@@ -1,7 +1,8 @@
-//! Devices that pods get by claims: dynamic resource allocation with structured parameters (KEP-4381).
+//! Dynamic resource allocation (DRA) with structured parameters (KEP-4381).
 //!
-//! Drivers publish [`Device`]s in [`DeviceSlice`]s, a pod names [`DeviceClaim`]s, and
-//! [`DynamicResources`](crate::plugins::DynamicResources) finds each claim an [`Allocation`] together with the pod's node.
+//! Drivers publish [`Device`]s in [`DeviceSlice`]s, and a pod references [`DeviceClaim`]s. The
+//! [`DynamicResources`](crate::plugins::DynamicResources) plugin chooses an [`Allocation`] for each
+//! claim together with the pod's node.
 //!
 //! ```
 //! use luthier_sched::{devices::*, *};
@@ -11,16 +12,20 @@
 //! for name in ["a", "b"] {
 //!     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(1_000, 1 << 30)));
 //! }
-//! let slice = DeviceSlice::new("gpu.example.com", "b", NodeSelection::Node("b".into()), [Device::new("gpu-0")]);
+//! let on_b = NodeSelection::Node("b".into());
+//! let slice = DeviceSlice::new("gpu.example.com", "b", on_b, [Device::new("gpu-0")]);
 //! cluster.set_device_slice("b-gpus", Some(slice));
 //! cluster.set_device_class("any", Some(vec![]));
 //! let id = ClaimRef::new(&"".into(), &"one-gpu".into(), &"1".into());
 //! let request = DeviceRequest::exactly(Subrequest::new("gpu", "any", DeviceCount::Exactly(1)));
 //! cluster.set_device_claim(DeviceClaim::new(id.clone(), [request]));
 //!
-//! let pod = Arc::new(PodInfo::new("train").with_device_claim(PodClaim::Shared("one-gpu".into())));
+//! let claim = PodClaim::Shared("one-gpu".into());
+//! let pod = Arc::new(PodInfo::new("train").with_device_claim(claim));
 //! let mut scheduler = plugins::kubernetes();
-//! let Decision::Bind(node) = scheduler.schedule(&[pod.clone()], &cluster) else { panic!("it fits") };
+//! let Decision::Bind(node) = scheduler.schedule(&[pod.clone()], &cluster) else {
+//!     panic!("node b has a free GPU");
+//! };
 //! assert_eq!(cluster.name(node), "b");
 //! scheduler.reserve(&pod, node, &mut cluster);
 //! assert_eq!(&*cluster.devices().allocation(&id).unwrap().devices[0].id.name, "gpu-0");
@@ -33,22 +38,24 @@ use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 pub use crate::compat::devices::{Count, Reach};
 pub use crate::snapshot::devices::Devices;
 
-/// One device, as its driver describes it.
+/// A device published by a DRA driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Device {
-    /// Unique in its pool.
+    /// The device's name, unique in its pool.
     pub name: Arc<str>,
-    /// By `domain/name`.
+    /// The device's attributes, keyed by `domain/name`.
     pub attributes: BTreeMap<Arc<str>, Attribute>,
-    /// By `domain/name`, as written (`80Gi`). Only selectors read it.
+    /// The device's capacities, keyed by `domain/name`, as unparsed quantities (`80Gi`). Only
+    /// selectors read them.
     pub capacity: BTreeMap<Arc<str>, Arc<str>>,
-    /// It is given to no claim, and a request for [all](DeviceCount::All) that selects it cannot be met.
+    /// Whether the device is excluded from allocation. A request for [all](DeviceCount::All)
+    /// devices that selects it cannot be satisfied.
     pub withheld: bool,
 }
 
 impl Device {
-    /// A device without attributes.
+    /// Creates a device without attributes.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         Self {
             name: name.into(),
@@ -57,51 +64,56 @@ impl Device {
     }
 }
 
-/// The value of an attribute. Values of different types are never equal.
+/// The value of a device attribute. Values of different types are never equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attribute {
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// True or false.
+    /// A boolean.
     Bool(bool),
-    /// Any text.
+    /// A string.
     String(Arc<str>),
-    /// A semantic version, as written.
+    /// A semantic version, unparsed.
     Version(Arc<str>),
 }
 
-/// Which nodes can use the devices of a slice.
+/// The nodes that can access the devices of a slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeSelection {
-    /// The node of this name.
+    /// The node with this name (`nodeName`).
     Node(Arc<str>),
-    /// Those that match.
+    /// The nodes that match this term (`nodeSelector`).
     Nodes(NodeTerm),
-    /// Every node.
+    /// Every node (`allNodes`).
     All,
 }
 
-/// A part of a driver's pool of devices. Only the pool's highest generation counts, and only when all its slices are known.
+/// A ResourceSlice: part of a driver's pool of devices.
+///
+/// Only the pool's highest generation is used, and only once all of its slices are known.
+#[doc(alias = "ResourceSlice")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceSlice {
-    /// Who publishes it.
+    /// The driver that publishes the slice.
     pub driver: Arc<str>,
-    /// Unique among the driver's pools.
+    /// The pool's name, unique among the driver's pools.
     pub pool: Arc<str>,
-    /// Of the pool.
+    /// The pool's generation.
     pub generation: i64,
-    /// How many slices this generation of the pool has.
+    /// The number of slices in this generation of the pool.
+    #[doc(alias = "resourceSliceCount")]
     pub slices: usize,
-    /// Where its devices can be used.
+    /// The nodes that can access the devices.
+    #[doc(alias = "node_selection")]
     pub reach: NodeSelection,
-    /// In the order in which they are tried.
+    /// The devices, in the order in which the allocator tries them.
     pub devices: Vec<Device>,
 }
 
 impl DeviceSlice {
-    /// The only slice of its pool.
+    /// Creates a slice that is the only one of its pool.
     pub fn new(
         driver: impl Into<Arc<str>>,
         pool: impl Into<Arc<str>>,
@@ -118,56 +130,61 @@ impl DeviceSlice {
         }
     }
 
-    /// Makes it one of `slices` slices of that generation.
+    /// Sets the pool's generation and the number of slices in that generation.
     pub fn with_generation(mut self, generation: i64, slices: usize) -> Self {
         (self.generation, self.slices) = (generation, slices);
         self
     }
 }
 
-/// A condition on a device.
+/// A predicate on devices, such as a CEL selector.
 pub trait DeviceSelector: Debug + Send + Sync {
-    /// Its answers are cached under this key: selectors with the same key must give the same answers.
+    /// Returns the key under which results are cached. Selectors with equal keys must return equal
+    /// results.
     fn key(&self) -> &Arc<str>;
 
-    /// Whether a device of `driver` meets it.
+    /// Returns whether a device of `driver` matches.
     ///
     /// # Errors
-    /// When that cannot be told. The pod then waits, with this text among its reasons.
+    ///
+    /// If the selector cannot be evaluated. The pod is then unschedulable, with the message among
+    /// its reasons.
     fn matches(&self, driver: &str, device: &Device) -> Result<bool, String>;
 }
 
-/// Conditions that must all be met. A class of devices is such a list under a name.
+/// A list of selectors that must all match. A DeviceClass is such a list with a name.
 pub type Selectors = Vec<Arc<dyn DeviceSelector>>;
 
-/// How many devices are asked for.
+/// The number of devices that a request asks for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeviceCount {
-    /// So many, from 1.
+    /// Exactly this many devices, at least 1 (`ExactCount`).
     Exactly(usize),
-    /// All that the node reaches and the selectors choose: at least one, and all free.
+    /// All matching devices that the node can access. There must be at least one, and all must be
+    /// free.
     All,
 }
 
-/// One way to meet a request.
+/// One alternative of a [`DeviceRequest`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Subrequest {
-    /// Unique in the claim. Kubernetes writes `request/subrequest` for an alternative.
+    /// The name, unique in the claim. Kubernetes uses `request/subrequest` for an alternative.
     pub name: Arc<str>,
-    /// The class of the devices.
+    /// The name of the DeviceClass.
     pub class: Arc<str>,
-    /// Asked after those of the class.
+    /// Selectors that are evaluated after those of the class.
     pub selectors: Selectors,
-    /// How many.
+    /// The number of devices.
     pub count: DeviceCount,
-    /// It may have devices that are in use, and keeps them from nobody.
+    /// Whether to request admin access, which accepts devices in use and does not block other
+    /// claims.
     pub admin_access: bool,
 }
 
 impl Subrequest {
-    /// Any devices of a class.
+    /// Creates a subrequest for any devices of a class.
     pub fn new(name: impl Into<Arc<str>>, class: impl Into<Arc<str>>, count: DeviceCount) -> Self {
         Self {
             name: name.into(),
@@ -179,20 +196,21 @@ impl Subrequest {
     }
 }
 
-/// Devices for one purpose.
+/// A request for devices in a [`DeviceClaim`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DeviceRequest {
-    /// Unique in the claim.
+    /// The name, unique in the claim.
     pub name: Arc<str>,
-    /// The first that can be met is taken.
+    /// The alternatives. The first that can be satisfied is allocated.
+    #[doc(alias = "firstAvailable")]
     pub alternatives: Vec<Subrequest>,
-    /// Nodes get more points the earlier the alternative is that they meet.
+    /// Whether nodes that satisfy an earlier alternative get a higher score.
     pub scored: bool,
 }
 
 impl DeviceRequest {
-    /// A request without alternatives.
+    /// Creates a request without alternatives.
     pub fn exactly(only: Subrequest) -> Self {
         Self {
             name: only.name.clone(),
@@ -201,7 +219,7 @@ impl DeviceRequest {
         }
     }
 
-    /// A request with up to eight alternatives, best first (KEP-4816).
+    /// Creates a request with up to eight alternatives, in order of preference (KEP-4816).
     pub fn first_available(name: impl Into<Arc<str>>, alternatives: Vec<Subrequest>) -> Self {
         Self {
             name: name.into(),
@@ -211,18 +229,18 @@ impl DeviceRequest {
     }
 }
 
-/// Devices must all have an attribute, with one value.
+/// A `matchAttribute` constraint: the devices must all have an attribute, with the same value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MatchAttribute {
-    /// `domain/name`.
+    /// The attribute's name, as `domain/name`.
     pub attribute: Arc<str>,
-    /// The requests or subrequests whose devices are meant. Empty: all of the claim.
+    /// The requests or subrequests to which the constraint applies. Empty means all in the claim.
     pub requests: Vec<Arc<str>>,
 }
 
 impl MatchAttribute {
-    /// A constraint.
+    /// Creates a constraint on `attribute` for the devices of `requests`.
     pub fn new(attribute: impl Into<Arc<str>>, requests: Vec<Arc<str>>) -> Self {
         Self {
             attribute: attribute.into(),
@@ -231,30 +249,33 @@ impl MatchAttribute {
     }
 }
 
-/// Asks for devices, on behalf of one pod or several.
+/// A ResourceClaim: a request for devices on behalf of one or more pods.
+#[doc(alias = "ResourceClaim")]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DeviceClaim {
-    /// Its identity.
+    /// The claim's namespace, name and UID.
     pub id: ClaimRef,
-    /// All must be met.
+    /// The requests, all of which must be satisfied.
     pub requests: Vec<DeviceRequest>,
-    /// All must hold.
+    /// The constraints, all of which must hold.
     pub constraints: Vec<MatchAttribute>,
-    /// Why it cannot be allocated here: it asks for something that these types cannot say.
+    /// The reason the claim cannot be allocated, if it uses a feature that these types cannot
+    /// represent.
     pub unsupported: Option<String>,
-    /// The pod that it was made for.
+    /// The pod for which the claim was created.
     pub owner: Option<PodUid>,
-    /// It is being deleted.
+    /// Whether the claim is being deleted.
+    #[doc(alias = "terminating")]
     pub ending: bool,
-    /// What it has been given.
+    /// The devices allocated to the claim.
     pub allocation: Option<Arc<Allocation>>,
-    /// Who may use it: at most 256.
+    /// The pods that may use the claim, at most 256.
     pub reserved_for: Vec<PodUid>,
 }
 
 impl DeviceClaim {
-    /// A claim that has nothing yet.
+    /// Creates an unallocated claim.
     pub fn new(id: ClaimRef, requests: impl IntoIterator<Item = DeviceRequest>) -> Self {
         Self {
             id,
@@ -269,31 +290,31 @@ impl DeviceClaim {
     }
 }
 
-/// Names a device in the cluster.
+/// The cluster-wide identifier of a device.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId {
-    /// Its driver.
+    /// The driver that publishes the device.
     pub driver: Arc<str>,
-    /// Its pool.
+    /// The pool that contains the device.
     pub pool: Arc<str>,
-    /// Its name there.
+    /// The device's name in the pool.
     pub name: Arc<str>,
 }
 
-/// A device that a claim was given.
+/// A device allocated to a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AllocatedDevice {
-    /// The name of the [`Subrequest`] that it meets.
+    /// The name of the [`Subrequest`] that the device satisfies.
     pub request: Arc<str>,
-    /// Which.
+    /// The device's identifier.
     pub id: DeviceId,
-    /// It stays free for others.
+    /// Whether it is allocated for admin access, which leaves it available to other claims.
     pub admin_access: bool,
 }
 
 impl AllocatedDevice {
-    /// A device for a request.
+    /// Creates the record of a device allocated for `request`.
     pub fn new(request: impl Into<Arc<str>>, id: DeviceId, admin_access: bool) -> Self {
         Self {
             request: request.into(),
@@ -303,37 +324,38 @@ impl AllocatedDevice {
     }
 }
 
-/// What a claim was given.
+/// The allocation result of a claim.
+#[doc(alias = "AllocationResult")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Allocation {
-    /// At most 32, in the order of the requests.
+    /// The allocated devices in request order, at most 32.
     pub devices: Vec<AllocatedDevice>,
-    /// The nodes that reach them all. `None`: every node.
+    /// The nodes that can access all of the devices. `None` means every node.
     pub nodes: Option<NodeSelector>,
 }
 
 impl Allocation {
-    /// These devices, for pods on these nodes.
+    /// Creates an allocation of `devices` that pods on `nodes` can use.
     pub fn new(devices: Vec<AllocatedDevice>, nodes: Option<NodeSelector>) -> Self {
         Self { devices, nodes }
     }
 }
 
-/// A claim that a pod needs, in the pod's namespace.
+/// A pod's reference to a ResourceClaim in its namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PodClaim {
-    /// The claim of this name, which other pods may use too.
+    /// The claim with this name, which other pods may use too.
     Shared(Arc<str>),
-    /// The claim of this name, which must have been made for the pod.
+    /// The claim with this name, created from a template. The pod must be its owner.
     Own(Arc<str>),
-    /// One that is still to be made for the pod.
+    /// A claim that has not been created from its template yet.
     NotCreated,
 }
 
 impl PodClaim {
-    /// The claim's name, once it has one.
+    /// Returns the claim's name, or `None` if it has not been created yet.
     pub fn name(&self) -> Option<&Arc<str>> {
         match self {
             Self::Shared(name) | Self::Own(name) => Some(name),
@@ -343,7 +365,7 @@ impl PodClaim {
 }
 
 impl PodInfo {
-    /// Adds a claim to devices.
+    /// Adds a reference to a ResourceClaim.
     pub fn with_device_claim(mut self, claim: PodClaim) -> Self {
         self.device_claims.push(claim);
         self

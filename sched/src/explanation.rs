@@ -1,44 +1,60 @@
+//! Per-node explanations of a scheduling decision.
+
 use crate::{NodeId, PodInfo, Reason, Requirement, Resolution, Taint};
 use std::{borrow::Cow, fmt, sync::Arc};
 
-/// What speaks for and against each node.
+/// The filter and score results of every node for one pod.
+///
+/// ```
+/// use luthier_sched::*;
+///
+/// let mut cluster = Snapshot::default();
+/// cluster.set_node(NodeInfo::new("a").with_unschedulable(true));
+/// let explanation = plugins::kubernetes().explain(&PodInfo::new("web").into(), &cluster);
+/// let (_, verdict) = &explanation.nodes[0];
+/// assert!(matches!(verdict, Verdict::Refused { plugin: "NodeUnschedulable", .. }));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// Set when the pod is refused whatever the nodes: by which plugin, and why.
+    /// The plugin and its message, if the pod was rejected before any node was filtered.
     pub pod: Option<(&'static str, String)>,
-    /// By node, lowest id first.
+    /// The verdict of each node, in ascending order of ID.
     pub nodes: Vec<(NodeId, Verdict)>,
 }
 
 impl Explanation {
-    /// An explanation node by node.
+    /// Creates an explanation from per-node verdicts.
     pub fn new(nodes: Vec<(NodeId, Verdict)>) -> Self {
         Self { pod: None, nodes }
     }
 }
 
-/// What speaks for or against one node.
+/// The filter and score result of one node.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// The pod fits; points by plugin, weighted.
+    /// The node is feasible. Holds the weighted score from each plugin.
+    #[doc(alias = "Feasible")]
     Fits(Vec<(&'static str, i64)>),
-    /// The first plugin that refuses it, and all its reasons.
+    /// The node was rejected. Describes the first plugin that rejected it.
+    #[doc(alias = "Rejected")]
     Refused {
         /// The plugin's name.
         plugin: &'static str,
-        /// At least one.
+        /// All of the plugin's reasons, at least one.
         reasons: Vec<Cow<'static, str>>,
-        /// What a scheduler could do.
+        /// Whether preemption could resolve the rejection.
+        #[doc(alias = "resolution")]
         cure: Resolution,
-        /// What would get the pod past this plugin, as far as the plugin can tell. Where there are several, it takes them all.
+        /// The changes that would let the pod pass this plugin, as far as the plugin can determine.
+        /// All of them are required.
         remedies: Vec<Remedy>,
     },
 }
 
 impl Verdict {
-    /// Refused by `plugin` for this one reason.
+    /// Creates a rejection by `plugin` for a single reason.
     pub fn refused(plugin: &'static str, reason: &Reason) -> Self {
         Self::Refused {
             plugin,
@@ -49,33 +65,38 @@ impl Verdict {
     }
 }
 
-/// A change that would help, with its numbers.
+/// A change that would help a rejected pod fit on a node.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Remedy {
-    /// The pod asks for less of a resource, or more of it gets free. Thousandths of a core, bytes, or numbers of a device.
+    /// Lower the pod's request for a resource, or free more of it. Amounts are in millicores, bytes
+    /// or numbers of devices.
+    #[doc(alias = "InsufficientResource")]
     Room {
-        /// By its name in Kubernetes.
+        /// The Kubernetes name of the resource.
         resource: Arc<str>,
-        /// What the pod asks for.
+        /// The amount that the pod requests.
+        #[doc(alias = "requested")]
         asked: i64,
-        /// What is left on the node.
+        /// The amount that is free on the node.
         free: i64,
-        /// What the node has for pods.
+        /// The node's allocatable amount.
+        #[doc(alias = "allocatable")]
         capacity: i64,
     },
-    /// The pod tolerates this taint, or it is taken away.
+    /// Add a toleration for this taint, or remove the taint.
     Tolerate(Taint),
-    /// The node takes new pods again.
+    /// Uncordon the node.
     Uncordon,
-    /// The node meets this requirement, or the pod no longer has it.
+    /// Label the node to meet this requirement, or remove the requirement from the pod.
     Label(Requirement),
-    /// These pods end. They are less important than the pod.
+    /// Preempt these lower-priority pods.
+    #[doc(alias = "Preempt")]
     End(Vec<Arc<PodInfo>>),
 }
 
-/// An amount as people write it.
-fn amount(resource: &str, amount: i64) -> String {
+/// Formats an amount as a Kubernetes quantity, such as `500m` or `1.5Gi`.
+fn format_amount(resource: &str, amount: i64) -> String {
     let unit = |unit: i64, name: &str| {
         let tenths = (amount as f64 / unit as f64 * 10.0).round() / 10.0;
         format!("{tenths}{name}")
@@ -101,12 +122,13 @@ impl fmt::Display for Remedy {
                 free,
                 capacity,
             } => {
-                let of = |n: i64| amount(resource, n);
-                let (missing, free, has) = (of(asked - free), of(*free), of(*capacity));
+                let quantity = |n: i64| format_amount(resource, n);
+                let (missing, free, allocatable) =
+                    (quantity(asked - free), quantity(*free), quantity(*capacity));
                 write!(
                     f,
-                    "{missing} more {resource} (asks for {}, {free} of {has} are free)",
-                    of(*asked)
+                    "{missing} more {resource} (asks for {}, {free} of {allocatable} are free)",
+                    quantity(*asked)
                 )
             }
             Self::Tolerate(taint) => {
@@ -134,20 +156,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_read_as_people_write_them() {
-        let room = |resource: &str, asked, free, capacity| {
+    fn resource_remedy_displays_amounts_as_quantities() {
+        let remedy = |resource: &str, asked, free, capacity| {
             let resource = resource.into();
-            let room = Remedy::Room {
+            let remedy = Remedy::Room {
                 resource,
                 asked,
                 free,
                 capacity,
             };
-            room.to_string()
+            remedy.to_string()
         };
         let text = "3500m more cpu (asks for 4, 500m of 2 are free)";
-        assert_eq!(room("cpu", 4_000, 500, 2_000), text);
+        assert_eq!(remedy("cpu", 4_000, 500, 2_000), text);
         let text = "1.5Gi more memory (asks for 2Gi, 512Mi of 1Gi are free)";
-        assert_eq!(room("memory", 2 << 30, 1 << 29, 1 << 30), text);
+        assert_eq!(remedy("memory", 2 << 30, 1 << 29, 1 << 30), text);
     }
 }

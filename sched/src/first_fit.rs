@@ -1,17 +1,28 @@
+//! A scheduler without plugins.
+
 use crate::{
     Decision, Explanation, NodeId, NodeSet, PodInfo, Reason, Rejection, Resolution, Scheduler,
     Snapshot, Verdict,
 };
 use std::sync::Arc;
 
-/// The smallest scheduler there is: the first node with enough cpu, memory and places left. It knows no labels, taints or ports.
+/// A minimal scheduler that picks the first node with enough CPU, memory and pod capacity.
 ///
-/// Good for a test, and to begin one's own from.
+/// It ignores labels, taints and ports. Use it in tests or as a starting point for a custom
+/// scheduler.
+///
+/// ```
+/// use luthier_sched::*;
+///
+/// let mut cluster = Snapshot::default();
+/// let node = cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(1_000, 0)));
+/// assert_eq!(FirstFit.schedule(&[PodInfo::new("web").into()], &cluster), Decision::Bind(node));
+/// ```
 #[derive(Debug, Default)]
 pub struct FirstFit;
 
 const NAME: &str = "FirstFit";
-const FULL: Reason = Reason::fixed("node(s) had no room", Resolution::Preemption);
+const INSUFFICIENT_RESOURCES: Reason = Reason::fixed("node(s) had no room", Resolution::Preemption);
 
 fn fits(pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> bool {
     let i = node.index();
@@ -21,32 +32,32 @@ fn fits(pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> bool {
         (cluster.pod_counts(), 1),
     ]
     .iter()
-    .all(|(has, wants)| has.requested[i] + wants <= has.allocatable[i])
+    .all(|(column, request)| column.requested[i] + request <= column.allocatable[i])
 }
 
 impl Scheduler for FirstFit {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
-        let mut trial = cluster.fork();
-        let mut places = vec![];
+        let mut fork = cluster.fork();
+        let mut placements = vec![];
         for pod in pods {
-            let Some(node) = trial.nodes().iter().find(|n| fits(pod, &trial, *n)) else {
-                let mut why = Rejection::of(cluster.nodes().len());
-                why.refuse(NAME, &FULL, cluster.nodes());
-                return Decision::Wait(why);
+            let Some(node) = fork.nodes().iter().find(|n| fits(pod, &fork, *n)) else {
+                let mut rejection = Rejection::of(cluster.nodes().len());
+                rejection.refuse(NAME, &INSUFFICIENT_RESOURCES, cluster.nodes());
+                return Decision::Wait(rejection);
             };
-            trial.place(pod, node);
-            places.push(node);
+            fork.place(pod, node);
+            placements.push(node);
         }
-        match places[..] {
+        match placements[..] {
             [node] => Decision::Bind(node),
-            _ => Decision::Group(places),
+            _ => Decision::Group(placements),
         }
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
         let verdict = |node| match fits(pod, cluster, node) {
             true => Verdict::Fits(vec![]),
-            false => Verdict::refused(NAME, &FULL),
+            false => Verdict::refused(NAME, &INSUFFICIENT_RESOURCES),
         };
         let nodes: &NodeSet = cluster.nodes();
         Explanation::new(nodes.iter().map(|n| (n, verdict(n))).collect())

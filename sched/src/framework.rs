@@ -1,149 +1,179 @@
+//! The scheduling framework: runs filter and score plugins, and falls back to preemption.
+
 use crate::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, NodeSet, PodInfo, PodUid, Reason,
     Rejection, Resolution, Scheduler, Snapshot, Ticket,
 };
-use kept::{Kept, Memory, Plugins};
+use candidate_cache::CandidateCache;
+use equivalence_cache::{CacheEntry, EquivalenceCache, Plugins};
 use std::{borrow::Borrow, sync::Arc};
-use tried::Attempts;
 
 mod activity;
-mod asking;
-mod choice;
-mod explaining;
+mod candidate_cache;
+mod equivalence_cache;
+mod explain;
+mod extender;
 mod extension;
-mod kept;
+mod per_node;
 mod preemption;
 mod report;
-mod scalar;
-mod tried;
+mod selection;
 
 pub use activity::PluginActivity;
-pub use choice::TieBreak;
 pub use extension::{FilterPlugin, PreFilterResult, Scope, ScorePlugin};
+pub use per_node::{NodeFilter, PerNodeFilter, ReasonId};
 pub use preemption::PreemptionCandidate;
-pub use scalar::{NodeFilter, PerNodeFilter, ReasonId};
+pub use selection::TieBreak;
 
-/// A [`Scheduler`] made of plugins: filters in their order, then the node with the most points.
+/// A [`Scheduler`] built from plugins, like kube-scheduler's scheduling framework.
 ///
-/// Among nodes with equally many points the pod's uid decides, so that pods spread and a repeated question gets the same answer.
+/// It runs the filter plugins in order, then picks the feasible node with the highest score. By
+/// default, ties are broken by a hash of the pod's UID, so pods spread and decisions are
+/// repeatable. All feasible nodes are scored unless
+/// [`with_percentage_of_nodes_to_score`](Self::with_percentage_of_nodes_to_score) sets a limit.
 ///
-/// By default it rates every node that fits; [`with_percentage_of_nodes_to_score`](Self::with_percentage_of_nodes_to_score) makes it content with fewer.
+/// ```
+/// use luthier_sched::{plugins::NodeResourcesFit, *};
+///
+/// let mut cluster = Snapshot::default();
+/// let [_, large] = [("small", 1_000), ("large", 8_000)].map(|(name, cpu)| {
+///     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(cpu, 1 << 30)))
+/// });
+/// let mut scheduler = Framework::default()
+///     .filter(NodeResourcesFit::default())
+///     .score(NodeResourcesFit::default(), 1);
+/// let pod = PodInfo::new("web").with_requests(Resources::new(500, 0));
+/// assert_eq!(scheduler.schedule(&[pod.into()], &cluster), Decision::Bind(large));
+/// ```
 #[derive(Debug)]
 pub struct Framework {
-    /// In percent. 0: by the size of the cluster.
-    sample: usize,
+    /// 0 selects an adaptive percentage that depends on the cluster size.
+    percentage_of_nodes_to_score: usize,
     ties: TieBreak,
     activity: PluginActivity,
-    questions: asking::Questions,
-    reported: Option<report::Reported>,
-    /// How many nodes are tried for preemption: so many percent, and no fewer than this. `None`: nobody has to make room.
-    tried: Option<(usize, usize)>,
+    extender: extender::ExtenderState,
+    last_dry_run: Option<report::CachedDryRun>,
+    /// The percentage and the minimum number of preemption candidates to find. `None` disables
+    /// preemption.
+    candidate_limits: Option<(usize, usize)>,
     filters: Vec<Box<dyn FilterPlugin>>,
     scores: Vec<(Box<dyn ScorePlugin>, i64)>,
-    memory: Option<Memory>,
-    attempts: Option<Attempts>,
-    /// Like the cluster that was seen last, to try things on.
-    trial: Snapshot,
-    /// Another such, for nominated pods in their places.
-    crowd: Snapshot,
-    /// Off where everything is to be worked out the long way.
-    shortcuts: bool,
+    equivalence_cache: Option<EquivalenceCache>,
+    candidate_cache: Option<CandidateCache>,
+    /// A fork of the last snapshot, for dry runs.
+    trial_fork: Snapshot,
+    /// A second fork, on which nominated pods are placed on their nodes.
+    nominee_fork: Snapshot,
+    /// False when caches and shortcuts are disabled.
+    fast_paths: bool,
     ids: Vec<NodeId>,
     totals: Vec<i64>,
-    points: Vec<i64>,
+    node_scores: Vec<i64>,
 }
 
 impl Default for Framework {
     fn default() -> Self {
         Self {
-            sample: 100,
+            percentage_of_nodes_to_score: 100,
             ties: TieBreak::default(),
             activity: PluginActivity::default(),
-            questions: asking::Questions::default(),
-            reported: None,
-            tried: Some((10, 100)),
+            extender: extender::ExtenderState::default(),
+            last_dry_run: None,
+            candidate_limits: Some((10, 100)),
             filters: vec![],
             scores: vec![],
-            memory: Some(Memory::default()),
-            attempts: Some(Attempts::default()),
-            trial: Snapshot::default(),
-            crowd: Snapshot::default(),
-            shortcuts: true,
+            equivalence_cache: Some(EquivalenceCache::default()),
+            candidate_cache: Some(CandidateCache::default()),
+            trial_fork: Snapshot::default(),
+            nominee_fork: Snapshot::default(),
+            fast_paths: true,
             ids: vec![],
             totals: vec![],
-            points: vec![],
+            node_scores: vec![],
         }
     }
 }
 
 impl Framework {
-    /// Adds a filter after those that are there.
+    /// Appends a filter plugin. Filters run in the order in which they were added.
     pub fn filter(mut self, plugin: impl FilterPlugin + 'static) -> Self {
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.filters.push(Box::new(plugin));
         self
     }
 
-    /// Adds a score that counts `weight` times.
+    /// Adds a score plugin whose scores are multiplied by `weight`.
     pub fn score(mut self, plugin: impl ScorePlugin + 'static, weight: i64) -> Self {
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.scores.push((Box::new(plugin), weight));
         self
     }
 
-    /// Rates only so many percent of the nodes, but no fewer than a hundred. 0 leaves it to the size of the cluster, as kube-scheduler does: 500 of
-    /// 5,000. More than 100 is all.
+    /// Limits scoring to `percent` of the nodes, but at least 100 nodes.
+    ///
+    /// 0 selects kube-scheduler's adaptive default, for example 500 of 5,000 nodes. Values above
+    /// 100 mean all nodes. Filters always see all nodes.
+    ///
+    /// ```
+    /// let scheduler = luthier_sched::Framework::default().with_percentage_of_nodes_to_score(0);
+    /// assert_eq!(scheduler.num_nodes_to_score(5_000), 500);
+    /// assert_eq!(scheduler.num_nodes_to_score(50), 50);
+    /// ```
     pub fn with_percentage_of_nodes_to_score(mut self, percent: u32) -> Self {
-        self.sample = percent as usize;
+        self.percentage_of_nodes_to_score = percent as usize;
         self
     }
 
-    /// Sets which node is taken when several have the most points.
+    /// Sets how a node is chosen among those with the highest score.
     pub fn with_ties(mut self, ties: TieBreak) -> Self {
         self.ties = ties;
         self
     }
 
-    /// How many nodes are tried for one on which others can make room: so many percent of those that are possible, and at least `least`.
-    pub fn with_candidates(mut self, percent: usize, least: usize) -> Self {
-        self.tried = Some((percent, least));
+    /// Sets how many preemption candidates to find: `percent` of the nodes on which preemption
+    /// might help (`minCandidateNodesPercentage`), but at least `min_nodes`
+    /// (`minCandidateNodesAbsolute`).
+    pub fn with_candidates(mut self, percent: usize, min_nodes: usize) -> Self {
+        self.candidate_limits = Some((percent, min_nodes));
         self
     }
 
-    /// Never has pods make room for others.
+    /// Disables preemption.
     pub fn without_preemption(mut self) -> Self {
-        self.tried = None;
+        self.candidate_limits = None;
         self
     }
 
-    /// Works everything out anew for each pod. The answers are the same; it takes longer, and less memory.
+    /// Disables the framework's caches. Decisions are the same, but take more time and less memory.
     pub fn without_caches(mut self) -> Self {
-        self.memory = None;
-        self.attempts = None;
-        self.shortcuts = false;
+        self.equivalence_cache = None;
+        self.candidate_cache = None;
+        self.fast_paths = false;
         self
     }
 
-    /// How many nodes are rated in a cluster of so many.
+    /// Returns the number of nodes that are scored in a cluster of `nodes` nodes.
     pub fn num_nodes_to_score(&self, nodes: usize) -> usize {
-        choice::enough(nodes, self.sample)
+        selection::num_nodes_to_score(nodes, self.percentage_of_nodes_to_score)
     }
 
-    /// The nodes on which `pod` fits now. Where room was made for it, only that node, if it fits there.
+    /// Returns the feasible nodes for `pod`. If the pod fits on its nominated node, returns only
+    /// that node.
     ///
     /// # Errors
-    /// When there is none: why.
+    ///
+    /// Returns the reasons if no node is feasible.
     pub fn feasible(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Result<NodeSet, Rejection> {
-        let own = pod.nominated.as_ref().and_then(|name| cluster.node(name));
-        if let Some(own) = own.map(|node| NodeSet::from_iter([node]))
+        let nominated = pod.nominated.as_ref().and_then(|name| cluster.node(name));
+        if let Some(nominated) = nominated.map(|node| NodeSet::from_iter([node]))
             && !self
-                .among(pod, cluster, &own, &mut Rejection::default())
+                .filter_nodes(pod, cluster, &nominated, &mut Rejection::default())
                 .is_empty()
         {
-            return Ok(own);
+            return Ok(nominated);
         }
         let mut why = Rejection::of(cluster.nodes().len());
-        let nodes = self.among(pod, cluster, cluster.nodes(), &mut why);
+        let nodes = self.filter_nodes(pod, cluster, cluster.nodes(), &mut why);
         if nodes.is_empty() {
             Err(why)
         } else {
@@ -151,8 +181,8 @@ impl Framework {
         }
     }
 
-    /// Those of `within` on which `pod` fits.
-    fn among(
+    /// Returns the nodes of `within` on which `pod` fits.
+    fn filter_nodes(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
@@ -166,27 +196,30 @@ impl Framework {
         let contested = cluster.contested(pod, &nodes);
         nodes.subtract(&contested);
         run(&mut self.filters, &active, pod, cluster, &mut nodes, why);
-        if !contested.is_empty() && self.is_local(&active) {
-            nodes.union(&self.beside_rivals(pod, cluster, &active, contested, why));
+        if !contested.is_empty() && self.filters_are_node_local(&active) {
+            nodes.union(&self.filter_with_nominees(pod, cluster, &active, contested, why));
         } else {
-            for one in contested.iter().map(|node| NodeSet::from_iter([node])) {
-                nodes.union(&self.beside_rivals(pod, cluster, &active, one, why));
+            for single_node in contested.iter().map(|node| NodeSet::from_iter([node])) {
+                nodes.union(&self.filter_with_nominees(pod, cluster, &active, single_node, why));
             }
         }
         nodes
     }
 
-    /// Whether these filters judge each node by itself, so that the rivals of all nodes can be tried at once.
-    fn is_local(&self, active: &[bool]) -> bool {
+    /// Returns whether every active filter evaluates each node independently, so that the nominated
+    /// pods of all nodes can be added at once.
+    fn filters_are_node_local(&self, active: &[bool]) -> bool {
         let mut filters = self.filters.iter().zip(active);
-        self.shortcuts
+        self.fast_paths
             && filters.all(|(filter, active)| !active || filter.scope() != Scope::Cluster)
     }
 
-    /// Those of `nodes` on which `pod` fits both with and without its rivals: nobody knows yet whether they will come.
+    /// Returns the `nodes` on which `pod` fits both with and without the competing nominated pods,
+    /// which may never be bound there.
     ///
-    /// A filter that has nothing to say without the rivals is not asked with them either: so kube-scheduler does it.
-    fn beside_rivals(
+    /// As in kube-scheduler, a filter that is skipped without the nominated pods is also skipped
+    /// with them.
+    fn filter_with_nominees(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
@@ -194,33 +227,35 @@ impl Framework {
         mut nodes: NodeSet,
         why: &mut Rejection,
     ) -> NodeSet {
-        let crowded = self.crowded(pod, cluster, &nodes);
-        for state in [&crowded, cluster] {
+        let fork = self.with_nominees(pod, cluster, &nodes);
+        for state in [&fork, cluster] {
             prepare(&mut self.filters, pod, state, &mut Rejection::default());
             run(&mut self.filters, active, pod, state, &mut nodes, why);
         }
-        self.crowd = crowded;
+        self.nominee_fork = fork;
         nodes
     }
 
-    /// The cluster with the rivals of `pod` on `nodes`. To be put back into `self.crowd`.
-    fn crowded(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &NodeSet) -> Snapshot {
-        let mut crowded = std::mem::take(&mut self.crowd);
-        crowded.follow(cluster);
+    /// Returns a fork with the pod's competing nominees placed on `nodes`. The caller returns it to
+    /// `self.nominee_fork`.
+    fn with_nominees(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &NodeSet) -> Snapshot {
+        let mut fork = std::mem::take(&mut self.nominee_fork);
+        fork.follow(cluster);
         for node in nodes.iter() {
             cluster
                 .competing_nominees(pod, node)
-                .for_each(|rival| crowded.place(rival, node));
+                .for_each(|nominee| fork.place(nominee, node));
         }
-        crowded
+        fork
     }
 
-    /// Fills `self.totals` with the points of the nodes `self.ids`, and hands each plugin's own and its weight to `each`.
-    fn rate(
+    /// Fills `self.totals` with the scores of the nodes in `self.ids`. Passes each plugin's name,
+    /// scores and weight to `on_scores`.
+    fn score_nodes(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
-        mut each: impl FnMut(&'static str, &[i64], i64),
+        mut on_scores: impl FnMut(&'static str, &[i64], i64),
     ) {
         self.totals.clear();
         self.totals.resize(self.ids.len(), 0);
@@ -228,39 +263,43 @@ impl Framework {
             if !plugin.prepare(pod, cluster) {
                 continue;
             }
-            self.points.clear();
-            self.points.resize(self.ids.len(), 0);
-            plugin.score(pod, cluster, &self.ids, &mut self.points);
-            plugin.normalize(&mut self.points);
-            add(&mut self.totals, &self.points, *weight);
-            each(plugin.name(), &self.points, *weight);
+            self.node_scores.clear();
+            self.node_scores.resize(self.ids.len(), 0);
+            plugin.score(pod, cluster, &self.ids, &mut self.node_scores);
+            plugin.normalize(&mut self.node_scores);
+            add(&mut self.totals, &self.node_scores, *weight);
+            on_scores(plugin.name(), &self.node_scores, *weight);
         }
     }
 
-    fn place_one(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Result<NodeId, Rejection> {
+    fn schedule_one(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        cluster: &Snapshot,
+    ) -> Result<NodeId, Rejection> {
         if pod.nominated.is_none()
-            && let Some(mut memory) = self.memory.take()
+            && let Some(mut equivalence_cache) = self.equivalence_cache.take()
         {
-            let known = memory.recall(pod, cluster, &mut self.plugins());
-            let placed = known.and_then(|kept| {
-                let placed = self.place_by(&kept, pod, cluster);
-                memory.keep(kept);
+            let known = equivalence_cache.take_refreshed(pod, cluster, &mut self.plugins());
+            let placed = known.and_then(|cached| {
+                let placed = self.schedule_from_cache(&cached, pod, cluster);
+                equivalence_cache.put_back(cached);
                 placed
             });
-            self.memory = Some(memory);
+            self.equivalence_cache = Some(equivalence_cache);
             if let Some(placed) = placed {
                 return placed;
             }
         }
         let nodes = self.feasible(pod, cluster)?;
         let count = self.num_nodes_to_score(cluster.nodes().len());
-        choice::sample(pod, &nodes, count, &mut self.ids);
+        selection::sample(pod, &nodes, count, &mut self.ids);
         if let [only] = self.ids[..] {
             return Ok(only);
         }
-        self.rate(pod, cluster, |_, _, _| {});
-        let best = choice::best(pod, cluster, &self.ids, &self.totals, self.ties);
-        Ok(best.expect("some node fits"))
+        self.score_nodes(pod, cluster, |_, _, _| {});
+        let best = selection::best(pod, cluster, &self.ids, &self.totals, self.ties);
+        Ok(best.expect("the set of feasible nodes is not empty"))
     }
 
     fn plugins(&mut self) -> Plugins<'_> {
@@ -270,16 +309,17 @@ impl Framework {
         }
     }
 
-    /// Places a pod of which most is known already. `None`: it takes a closer look.
-    fn place_by(
+    /// Schedules a pod from cached filter and score results. Returns `None` if they are not
+    /// sufficient.
+    fn schedule_from_cache(
         &mut self,
-        kept: &Kept,
+        cached: &CacheEntry,
         pod: &Arc<PodInfo>,
         cluster: &Snapshot,
     ) -> Option<Result<NodeId, Rejection>> {
-        let (_, leading) = self.plugins().leading();
+        let (_, first_uncached) = self.plugins().cacheable_filter_counts();
         let mut why = Rejection::of(cluster.nodes().len());
-        let rest = &mut self.filters[leading..];
+        let rest = &mut self.filters[first_uncached..];
         let mut active = Vec::with_capacity(rest.len());
         for plugin in rest.iter_mut() {
             active.push(match plugin.prepare(pod, cluster) {
@@ -292,71 +332,82 @@ impl Framework {
                 }
             });
         }
-        let mut nodes = kept.fits.clone();
+        let mut nodes = cached.fits.clone();
         let contested = cluster.contested(pod, cluster.nodes());
         nodes.subtract(&contested);
         run(rest, &active, pod, cluster, &mut nodes, &mut why);
         if nodes.is_empty() && contested.is_empty() {
-            let mut all = kept.why();
+            let mut all = cached.why();
             all.extend(&why);
             return Some(Err(all));
         }
-        let mut promised = contested;
-        promised.intersect(&kept.fits);
-        if !promised.is_empty() {
-            nodes.union(&self.among(pod, cluster, &promised, &mut Rejection::default()));
+        let mut contested_feasible = contested;
+        contested_feasible.intersect(&cached.fits);
+        if !contested_feasible.is_empty() {
+            nodes.union(&self.filter_nodes(
+                pod,
+                cluster,
+                &contested_feasible,
+                &mut Rejection::default(),
+            ));
         }
         if nodes.is_empty() {
             return None;
         }
-        let mut each = vec![];
+        let mut uncached = vec![];
         for (i, (plugin, weight)) in self.scores.iter_mut().enumerate() {
-            if !Kept::knows(&**plugin) && plugin.prepare(pod, cluster) {
-                each.push((i, *weight));
+            if !CacheEntry::covers(&**plugin) && plugin.prepare(pod, cluster) {
+                uncached.push((i, *weight));
             }
         }
-        if each.is_empty() && kept.relative.is_empty() {
-            return kept.best(pod, cluster, &nodes, self.ties).map(Ok);
+        if uncached.is_empty() && cached.relative.is_empty() {
+            return cached.best(pod, cluster, &nodes, self.ties).map(Ok);
         }
         let count = self.num_nodes_to_score(cluster.nodes().len());
-        choice::sample(pod, &nodes, count, &mut self.ids);
+        selection::sample(pod, &nodes, count, &mut self.ids);
         self.totals.clear();
-        let known = self.ids.iter().map(|id| kept.points[id.index()]);
+        let known = self.ids.iter().map(|id| cached.node_scores[id.index()]);
         self.totals.extend(known);
-        for (i, raw) in &kept.relative {
+        for (i, raw) in &cached.relative {
             let (plugin, weight) = &self.scores[*i];
-            self.points.clear();
-            self.points
+            self.node_scores.clear();
+            self.node_scores
                 .extend(self.ids.iter().map(|id| raw[id.index()]));
-            plugin.normalize(&mut self.points);
-            add(&mut self.totals, &self.points, *weight);
+            plugin.normalize(&mut self.node_scores);
+            add(&mut self.totals, &self.node_scores, *weight);
         }
-        for (i, weight) in each {
+        for (i, weight) in uncached {
             let plugin = &mut self.scores[i].0;
-            self.points.clear();
-            self.points.resize(self.ids.len(), 0);
-            plugin.score(pod, cluster, &self.ids, &mut self.points);
-            plugin.normalize(&mut self.points);
-            add(&mut self.totals, &self.points, weight);
+            self.node_scores.clear();
+            self.node_scores.resize(self.ids.len(), 0);
+            plugin.score(pod, cluster, &self.ids, &mut self.node_scores);
+            plugin.normalize(&mut self.node_scores);
+            add(&mut self.totals, &self.node_scores, weight);
         }
-        choice::best(pod, cluster, &self.ids, &self.totals, self.ties).map(Ok)
+        selection::best(pod, cluster, &self.ids, &self.totals, self.ties).map(Ok)
     }
 }
 
-/// Adds `weight` times each of `points` to its total.
+/// Adds each score, multiplied by `weight`, to its total.
 #[inline]
-pub(crate) fn add(totals: &mut [i64], points: impl IntoIterator<Item: Borrow<i64>>, weight: i64) {
-    let both = totals.iter_mut().zip(points);
+pub(crate) fn add(
+    totals: &mut [i64],
+    node_scores: impl IntoIterator<Item: Borrow<i64>>,
+    weight: i64,
+) {
+    let both = totals.iter_mut().zip(node_scores);
     match weight {
-        // There is no instruction that multiplies several of these at once, so the default weights are spelled out
-        1 => both.for_each(|(total, points)| *total += points.borrow()),
-        2 => both.for_each(|(total, points)| *total += points.borrow() * 2),
-        3 => both.for_each(|(total, points)| *total += points.borrow() * 3),
-        _ => both.for_each(|(total, points)| *total += points.borrow() * weight),
+        // Baseline x86-64 has no vector multiplication of 64-bit integers, so the default weights
+        // are constants.
+        1 => both.for_each(|(total, score)| *total += score.borrow()),
+        2 => both.for_each(|(total, score)| *total += score.borrow() * 2),
+        3 => both.for_each(|(total, score)| *total += score.borrow() * 3),
+        _ => both.for_each(|(total, score)| *total += score.borrow() * weight),
     }
 }
 
-/// Which nodes are to be looked at, and which filters have something to say. `None` when the pod is refused as such.
+/// Runs PreFilter. Returns the nodes to filter and which filters are active, or `None` if a plugin
+/// rejects the pod itself.
 fn prepare(
     filters: &mut [Box<dyn FilterPlugin>],
     pod: &PodInfo,
@@ -364,7 +415,7 @@ fn prepare(
     why: &mut Rejection,
 ) -> Option<(NodeSet, Vec<bool>)> {
     let mut nodes = cluster.nodes().clone();
-    let mut narrowed = vec![];
+    let mut narrowing_plugins = vec![];
     let mut active = Vec::with_capacity(filters.len());
     for plugin in filters {
         let prepared = plugin.prepare(pod, cluster);
@@ -373,7 +424,7 @@ fn prepare(
             PreFilterResult::Filter | PreFilterResult::Skip => {}
             PreFilterResult::Only(these) => {
                 nodes.intersect(&these);
-                narrowed.push(plugin.name());
+                narrowing_plugins.push(plugin.name());
             }
             PreFilterResult::Refuse(text) => {
                 why.refuse_pod(plugin.name(), text);
@@ -381,15 +432,15 @@ fn prepare(
             }
         }
     }
-    if let Some(first) = narrowed.first() {
+    if let Some(first) = narrowing_plugins.first() {
         let mut outside = cluster.nodes().clone();
         outside.subtract(&nodes);
-        why.refuse(first, &outside_of(&narrowed), &outside);
+        why.refuse(first, &excluded_reason(&narrowing_plugins), &outside);
     }
     Some((nodes, active))
 }
 
-/// Runs the filters that [`prepare`] found to have something to say.
+/// Runs the filters that [`prepare`] marked as active.
 fn run(
     filters: &mut [Box<dyn FilterPlugin>],
     active: &[bool],
@@ -406,7 +457,7 @@ fn run(
     }
 }
 
-fn outside_of(plugins: &[&str]) -> Reason {
+fn excluded_reason(plugins: &[&str]) -> Reason {
     Reason {
         text: format!("node(s) didn't satisfy plugin(s) [{}]", plugins.join(" ")).into(),
         cure: Resolution::None,
@@ -415,43 +466,49 @@ fn outside_of(plugins: &[&str]) -> Reason {
 
 impl Scheduler for Framework {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
-        if pods.iter().any(|pod| self.questions.concern(pod)) {
+        if pods.iter().any(|pod| self.extender.is_interested(pod)) {
             if let [pod] = pods {
-                return self.ask(pod.clone(), cluster);
+                return self.call_extender(pod.clone(), cluster);
             }
             let mut why = Rejection::of(cluster.nodes().len());
             why.refuse_pod(Self::EXTENDER, "these pods must be placed one by one");
             return Decision::Wait(why);
         }
         if let [pod] = pods {
-            return match self.place_one(pod, cluster) {
+            return match self.schedule_one(pod, cluster) {
                 Ok(node) => Decision::Bind(node),
-                Err(why) => {
-                    Decision::by_room(self.select_candidate(pod, cluster, &why).as_ref(), why)
-                }
+                Err(why) => Decision::preempt_or_wait(
+                    self.select_candidate(pod, cluster, &why).as_ref(),
+                    why,
+                ),
             };
         }
-        let mut trial = std::mem::take(&mut self.trial);
-        trial.follow(cluster);
-        let mut places = Vec::with_capacity(pods.len());
-        let tried = pods.iter().try_for_each(|pod| {
-            let node = self.place_one(pod, &trial)?;
-            self.reserve(pod, node, &mut trial);
-            places.push(node);
+        let mut trial_fork = std::mem::take(&mut self.trial_fork);
+        trial_fork.follow(cluster);
+        let mut placements = Vec::with_capacity(pods.len());
+        let result = pods.iter().try_for_each(|pod| {
+            let node = self.schedule_one(pod, &trial_fork)?;
+            self.reserve(pod, node, &mut trial_fork);
+            placements.push(node);
             Ok(())
         });
-        // Every reserve of a plugin has its release, on a fork too
-        for (pod, node) in pods.iter().zip(&places) {
+        // Every Reserve call on a plugin is paired with an Unreserve call, even on a fork.
+        for (pod, node) in pods.iter().zip(&placements) {
             for plugin in &mut self.filters {
-                plugin.release(&pod.uid, *node, &mut trial);
+                plugin.release(&pod.uid, *node, &mut trial_fork);
             }
         }
-        self.trial = trial;
-        tried.map_or_else(Decision::Wait, |()| Decision::Group(places))
+        self.trial_fork = trial_fork;
+        result.map_or_else(Decision::Wait, |()| Decision::Group(placements))
     }
 
-    fn resume(&mut self, ticket: Ticket, answer: ExtenderResponse, cluster: &Snapshot) -> Decision {
-        self.answered(ticket, answer, cluster)
+    fn resume(
+        &mut self,
+        ticket: Ticket,
+        response: ExtenderResponse,
+        cluster: &Snapshot,
+    ) -> Decision {
+        self.resume_with_response(ticket, response, cluster)
     }
 
     fn describe(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
@@ -463,7 +520,7 @@ impl Scheduler for Framework {
     }
 
     fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId, cluster: &mut Snapshot) {
-        // One that is there already has all that it needs
+        // A pod that is already bound needs no volumes or devices reserved.
         if pod.node_name.is_none() {
             for plugin in &mut self.filters {
                 plugin.reserve(pod, node, cluster);
@@ -480,13 +537,19 @@ impl Scheduler for Framework {
     }
 
     fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
-        let refused = |name| why.plugins().any(|p| p == name);
-        let mut blamed = self.filters.iter().filter(|f| refused(f.name())).peekable();
-        // With nobody to blame there was no node at all, or the refusal is another scheduler's
-        blamed.peek().is_none() || refused(Self::EXTENDER) || blamed.any(|f| f.may_help(pod, event))
+        let rejected_by = |name| why.plugins().any(|p| p == name);
+        let mut rejecting = self
+            .filters
+            .iter()
+            .filter(|f| rejected_by(f.name()))
+            .peekable();
+        // If no filter rejected the pod, there were no nodes or another scheduler rejected it.
+        rejecting.peek().is_none()
+            || rejected_by(Self::EXTENDER)
+            || rejecting.any(|f| f.may_help(pod, event))
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
-        self.speak(pod, cluster)
+        self.explain_nodes(pod, cluster)
     }
 }

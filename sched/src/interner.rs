@@ -1,10 +1,14 @@
+//! String interning for pods.
+
 use crate::{PodInfo, Requirement};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Makes pods share the strings that they have in common: namespaces, labels, images, selectors, tolerations, names of nodes.
+/// A string interner that lets pods share equal namespaces, labels, images, selectors, tolerations
+/// and node names.
 ///
-/// Pods that are decoded one by one each bring their own copies. Pass those that stay in a [`Snapshot`](crate::Snapshot) through one
-/// `Interner`. Strings that no pod has any more are dropped whenever the number of all has doubled.
+/// Every decoded pod has its own copies of these strings. Pass the pods that stay in a
+/// [`Snapshot`](crate::Snapshot) through one `Interner`. Unused strings are dropped whenever the
+/// number of strings has doubled.
 ///
 /// ```
 /// use luthier_sched::{Interner, PodInfo};
@@ -18,40 +22,40 @@ use std::{collections::BTreeSet, sync::Arc};
 #[derive(Debug, Default)]
 pub struct Interner {
     strings: BTreeSet<Arc<str>>,
-    /// How many the last sweep left.
+    /// The number of strings left by the last sweep.
     survivors: usize,
 }
 
 impl Interner {
-    /// An equal pod that takes less memory.
+    /// Returns an equal pod whose strings are interned.
     pub fn pod(&mut self, pod: &PodInfo) -> Arc<PodInfo> {
         if self.strings.len() > 2 * self.survivors {
             self.strings.retain(|s| Arc::strong_count(s) > 1);
             self.survivors = self.strings.len();
         }
-        // The lists of a clone have no spare capacity
+        // Cloning drops the spare capacity of the vectors.
         let mut pod = pod.clone();
-        self.share([&mut pod.namespace]);
-        self.share(&mut pod.node_name);
-        self.share(&mut pod.images);
-        self.share(pod.labels.strings_mut());
+        self.intern([&mut pod.namespace]);
+        self.intern(&mut pod.node_name);
+        self.intern(&mut pod.images);
+        self.intern(pod.labels.strings_mut());
         self.requirements(&mut pod.peers.requirements);
         for toleration in &mut pod.tolerations {
-            self.share([&mut toleration.key, &mut toleration.value]);
+            self.intern([&mut toleration.key, &mut toleration.value]);
         }
         if let Some(selector) = &mut pod.selector {
-            self.share(selector.labels.iter_mut().flat_map(|(k, v)| [k, v]));
+            self.intern(selector.labels.iter_mut().flat_map(|(k, v)| [k, v]));
             for term in selector.any.iter_mut().flatten() {
                 self.requirements(&mut term.labels);
             }
         }
         for spread in &mut pod.spread {
-            self.share([&mut spread.topology]);
+            self.intern([&mut spread.topology]);
             self.requirements(&mut spread.pods.requirements);
         }
-        let preferred = pod.company.iter_mut().map(|wish| &mut wish.term);
+        let preferred = pod.company.iter_mut().map(|weighted| &mut weighted.term);
         for term in preferred.chain(&mut pod.near).chain(&mut pod.apart) {
-            self.share(term.namespaces.iter_mut().chain([&mut term.topology]));
+            self.intern(term.namespaces.iter_mut().chain([&mut term.topology]));
             self.requirements(&mut term.pods.requirements);
         }
         Arc::new(pod)
@@ -59,11 +63,11 @@ impl Interner {
 
     fn requirements(&mut self, requirements: &mut [Requirement]) {
         for r in requirements {
-            self.share(r.values.iter_mut().chain([&mut r.key]));
+            self.intern(r.values.iter_mut().chain([&mut r.key]));
         }
     }
 
-    fn share<'a>(&mut self, strings: impl IntoIterator<Item = &'a mut Arc<str>>) {
+    fn intern<'a>(&mut self, strings: impl IntoIterator<Item = &'a mut Arc<str>>) {
         for string in strings {
             match self.strings.get(string) {
                 Some(known) => *string = known.clone(),
@@ -80,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_strings_of_pods_that_are_gone_are_dropped() {
+    fn sweep_drops_only_unreferenced_strings() {
         let mut interner = Interner::default();
         let pod = |n: usize| PodInfo::new("p").with_namespace(n.to_string());
         let stays = interner.pod(&pod(0));

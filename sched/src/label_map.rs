@@ -1,8 +1,16 @@
+//! A compact map of labels.
+
 use std::sync::Arc;
 
-/// Labels of a node, a pod or a namespace, by name.
+/// The labels of a node, pod or namespace.
 ///
-/// Most have a few, and there are a million pods: so they lie one after another, in the order of their names, and take no more than they are.
+/// Most objects have few labels and a cluster may have a million pods, so the labels are stored in
+/// a sorted vector without spare capacity.
+///
+/// ```
+/// let labels = luthier_sched::LabelMap::from([("app", "web")]);
+/// assert_eq!(labels.get("app").map(|value| &**value), Some("web"));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LabelMap(Vec<(Arc<str>, Arc<str>)>);
 
@@ -11,17 +19,17 @@ impl LabelMap {
         self.0.binary_search_by(|(k, _)| (**k).cmp(key))
     }
 
-    /// The value of a label.
+    /// Returns the value of the label `key`.
     pub fn get(&self, key: &str) -> Option<&Arc<str>> {
         Some(&self.0[self.find(key).ok()?].1)
     }
 
-    /// Whether the label is there.
+    /// Returns whether the label `key` is set.
     pub fn contains_key(&self, key: &str) -> bool {
         self.find(key).is_ok()
     }
 
-    /// Sets a label, and tells what it was.
+    /// Sets a label and returns its previous value.
     pub fn insert(
         &mut self,
         key: impl Into<Arc<str>>,
@@ -38,22 +46,22 @@ impl LabelMap {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of labels.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no labels.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Names and values, to be replaced by equal ones.
+    /// Returns the keys and values for interning. They may only be replaced by equal strings.
     pub(crate) fn strings_mut(&mut self) -> impl Iterator<Item = &mut Arc<str>> {
         self.0.iter_mut().flat_map(|(key, value)| [key, value])
     }
 
-    /// All, in the order of their names.
+    /// Returns the labels in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<str>)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
@@ -80,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_value_of_a_label_holds() {
+    fn duplicate_label_key_keeps_last_value() {
         let map = LabelMap::from([("b", "1"), ("a", "2"), ("b", "3")]);
         let all: Vec<_> = map.iter().map(|(k, v)| format!("{k}={v}")).collect();
         assert_eq!(all, ["a=2", "b=3"]);

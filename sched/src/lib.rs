@@ -1,8 +1,10 @@
-//! Where a workload runs: the [`Scheduler`] trait, a framework of plugins, and the reference plugins.
+//! Pod scheduling: the [`Scheduler`] trait, a plugin framework, and kube-scheduler's default
+//! plugins.
 //!
-//! A scheduler is a decision from data to data. It is given pods and a [`Snapshot`] of the cluster and answers with a [`Decision`]. It reads no
-//! clock, makes no call and starts no task, so a decision can be repeated, tried on a fork of the cluster, and tested without one. Whoever
-//! watches the cluster and binds pods is a loop around it.
+//! A scheduler takes pods and a [`Snapshot`] of the cluster and returns a [`Decision`]. It reads no
+//! clock, does no I/O and starts no task, so a decision can be repeated, simulated on a fork of the
+//! snapshot, and tested without a cluster. A scheduling loop around it watches the cluster and
+//! binds the pods.
 //!
 //! ```
 //! use luthier_sched::*;
@@ -12,7 +14,7 @@
 //! cluster.set_node(NodeInfo::new("small").with_allocatable(Resources::new(1_000, 1 << 30)));
 //! cluster.set_node(NodeInfo::new("large").with_allocatable(Resources::new(8_000, 16 << 30)));
 //!
-//! /// A policy of one's own, in a few lines: keep away from nodes called "small".
+//! /// A custom filter that rejects nodes named "small".
 //! #[derive(Debug)]
 //! struct AvoidSmall;
 //! impl NodeFilter for AvoidSmall {
@@ -27,38 +29,53 @@
 //!
 //! let mut scheduler = Framework::default().filter(PerNodeFilter::new(AvoidSmall));
 //! let pod = Arc::new(PodInfo::new("web-0").with_requests(Resources::new(500, 1 << 28)));
-//! let Decision::Bind(node) = scheduler.schedule(&[pod.clone()], &cluster) else { panic!("it fits") };
+//! let Decision::Bind(node) = scheduler.schedule(&[pod.clone()], &cluster) else {
+//!     panic!("the large node is feasible");
+//! };
 //! assert_eq!(cluster.name(node), "large");
-//! scheduler.reserve(&pod, node, &mut cluster); // later pods are placed around it
+//! scheduler.reserve(&pod, node, &mut cluster); // Later decisions account for the pod.
 //! ```
 //!
-//! # What is pure and what belongs to the loop
+//! # Extension points
 //!
-//! | extension point of Kubernetes | here |
+//! | kube-scheduler | This crate |
 //! |---|---|
-//! | PreFilter, Filter | [`FilterPlugin::prepare`], [`FilterPlugin::filter`]: once a pod, over all nodes at once |
-//! | PreScore, Score, Normalize | [`ScorePlugin`], likewise |
-//! | PostFilter | pure: [`Decision::Preempt`] names who has to go; the loop ends them, and keeps the room by [`Snapshot::nominate`] |
-//! | Reserve, Unreserve | pure: [`Scheduler::reserve`] and [`Scheduler::release`] change the snapshot and nothing else |
-//! | Permit | pure: pods that must start together are one slice and one [`Decision::Group`]; nothing sleeps while it holds room |
-//! | extenders, provisioning before a decision | the loop asks the outside, told to by [`Decision::Ask`], and comes back with [`Scheduler::resume`] |
-//! | PreBind, Bind, PostBind | the loop's: they talk to the world. When they fail the loop calls [`Scheduler::release`] and queues the pod again |
+//! | PreFilter, Filter | [`FilterPlugin`], called once per pod with all nodes |
+//! | PreScore, Score, NormalizeScore | [`ScorePlugin`], called once per pod with all nodes |
+//! | PostFilter | [`Decision::Preempt`] names the victims |
+//! | Reserve, Unreserve | [`Scheduler::reserve`], [`Scheduler::release`] change only the snapshot |
+//! | Permit | A gang is one slice of pods and one [`Decision::Group`]; no pod waits while reserved |
+//! | Extenders, provisioning before a decision | [`Decision::Ask`], then [`Scheduler::resume`] |
+//! | PreBind, Bind, PostBind | The scheduling loop |
 //!
-//! Volumes and [`devices`] are decided with the node, in `reserve`; the loop reads from the snapshot what it has to write for them.
+//! The scheduling loop does all I/O. It calls extenders, deletes preemption victims and holds their
+//! capacity with [`Snapshot::nominate`]. If binding fails, it calls [`Scheduler::release`] and
+//! requeues the pod.
+//!
+//! Volumes and [`devices`] are chosen together with the node, in `reserve`. The loop reads from the
+//! snapshot which bindings and allocations to write.
 //!
 //! # Invariants
-//! - The same scheduler, given the same calls, gives the same answers.
-//! - A cache inside a plugin is keyed by [`Snapshot::version`], which no two states of a cluster share, forks included.
-//! - Times and units: cpu in thousandths of a core, memory and storage in bytes, priorities as in Kubernetes (higher first).
+//!
+//! - The same scheduler, given the same calls, returns the same decisions.
+//! - A plugin keys its caches by [`Snapshot::version`], which differs between any two states of a
+//!   cluster, including forks.
+//! - CPU is in millicores, and memory and storage are in bytes. As in Kubernetes, pods with a
+//!   higher priority go first.
 //!
 //! # Speed and memory
-//! Pods that ask for the same share what was worked out. In a large cluster, pass pods
-//! through an [`Interner`]. `docs/scheduler-speed.md` has the layout, the bounds of the caches, and the figures.
 //!
-//! # To begin from
-//! `examples/cheapest.rs` is a scheduler of one's own in a hundred lines, `examples/plugin` a rule of one's own among those of Kubernetes.
-//! With the feature `testing` there is a contract that any [`Scheduler`] can be held to: `luthier_sched::testing`.
+//! Equivalent pods share cached filter and score results. In a large cluster, pass pods through an
+//! [`Interner`]. `docs/scheduler-speed.md` describes the data layout, the cache sizes and the
+//! benchmarks.
+//!
+//! # Writing a scheduler or plugin
+//!
+//! `examples/cheapest.rs` is a custom scheduler in under a hundred lines. `examples/plugin` adds a
+//! custom filter to the default plugins. With the `testing` feature,
+//! `luthier_sched::testing::verify` runs the contract tests against any [`Scheduler`].
 
+mod affinity;
 mod compat;
 pub mod devices;
 mod explanation;
@@ -69,7 +86,6 @@ mod label_map;
 mod lru;
 mod node;
 mod node_set;
-mod peers;
 pub mod plugins;
 mod pod;
 mod queue;
@@ -83,6 +99,9 @@ mod storage;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+pub use affinity::{
+    AffinityTerm, DisruptionBudget, PodSelector, SpreadConstraint, WeightedAffinityTerm,
+};
 #[allow(deprecated)]
 pub use compat::{
     Access, Activity, Amounts, Answer, Budget, Cure, Effect, Hypothesis, Labels, Pending, PodTerm,
@@ -98,9 +117,6 @@ pub use interner::Interner;
 pub use label_map::LabelMap;
 pub use node::{NodeId, NodeInfo, Taint, TaintEffect};
 pub use node_set::NodeSet;
-pub use peers::{
-    AffinityTerm, DisruptionBudget, PodSelector, SpreadConstraint, WeightedAffinityTerm,
-};
 pub use pod::{HostPort, PodInfo, PodUid, Protocol, Toleration, TolerationOperator};
 pub use queue::{Attempt, Backoff, PendingCounts, Queue, QueueState};
 pub use rejection::{Reason, Rejection, Resolution};

@@ -1,8 +1,10 @@
+//! A small least-recently-used cache.
+
 use std::collections::VecDeque;
 
-/// At most `CAPACITY` entries, the most recently used first; one more evicts the last.
+/// An LRU cache of at most `CAPACITY` entries, most recently used first.
 ///
-/// Entries are found by a predicate, so that asking builds no key.
+/// Entries are found by a predicate, so that a lookup does not have to build a key.
 #[derive(Debug)]
 pub(crate) struct Lru<T, const CAPACITY: usize>(VecDeque<T>);
 
@@ -13,8 +15,8 @@ impl<T, const CAPACITY: usize> Default for Lru<T, CAPACITY> {
 }
 
 impl<T, const CAPACITY: usize> Lru<T, CAPACITY> {
-    pub(crate) fn take(&mut self, wanted: impl FnMut(&T) -> bool) -> Option<T> {
-        self.0.remove(self.0.iter().position(wanted)?)
+    pub(crate) fn take(&mut self, predicate: impl FnMut(&T) -> bool) -> Option<T> {
+        self.0.remove(self.0.iter().position(predicate)?)
     }
 
     pub(crate) fn put(&mut self, entry: T) -> &mut T {
@@ -23,7 +25,7 @@ impl<T, const CAPACITY: usize> Lru<T, CAPACITY> {
         &mut self.0[0]
     }
 
-    /// Does not count as use.
+    /// Returns all entries without marking them as used.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut()
     }
@@ -38,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_is_evicted() {
+    fn full_cache_evicts_least_recently_used_entry() {
         let mut lru = Lru::<_, 2>::default();
         lru.put('a');
         lru.put('b');

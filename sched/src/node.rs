@@ -1,44 +1,58 @@
+//! Nodes and taints.
+
 use crate::{LabelMap, Resources};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-/// A node's place in the columns of one [`Snapshot`](crate::Snapshot). Dense, and used again when a node is gone for good.
+/// The index of a node in the columns of a [`Snapshot`](crate::Snapshot).
+///
+/// IDs are dense. An ID is reused once its node is removed and no pod refers to it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u32);
 
 impl NodeId {
-    /// As an index into a column.
+    /// Returns the ID as a column index.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// What a node says about itself.
+/// The properties of a node that affect scheduling.
+///
+/// ```
+/// use luthier_sched::{NodeInfo, Resources};
+///
+/// let node = NodeInfo::new("worker-1")
+///     .with_allocatable(Resources::new(4_000, 16 << 30))
+///     .with_label("topology.kubernetes.io/zone", "a");
+/// assert_eq!(node.allocatable.pods, 110);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeInfo {
-    /// Its name, unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: Arc<str>,
-    /// Labels that selectors look at.
+    /// The labels that selectors match.
     pub labels: LabelMap,
-    /// What keeps pods away that do not tolerate it.
+    /// The taints, which repel pods that do not tolerate them.
     pub taints: Vec<Taint>,
-    /// Cordoned: takes no new pods.
+    /// Whether the node is cordoned and accepts no new pods.
     pub unschedulable: bool,
-    /// What it has for pods.
+    /// The resources available to pods.
     pub allocatable: Resources,
-    /// The images that it has, by each of their names, and their sizes in bytes.
+    /// The size in bytes of each image on the node, under each of the image's names.
     pub images: BTreeMap<Arc<str>, i64>,
-    /// How many volumes each driver can attach to it. One that is not named can attach any number.
+    /// The maximum number of attached volumes per CSI driver. Other drivers have no limit.
     pub attach_limits: BTreeMap<Arc<str>, i64>,
-    /// What its agent is able to do that not every agent is.
+    /// The optional features that the node's kubelet declares.
+    #[doc(alias = "declaredFeatures")]
     pub features: BTreeSet<Arc<str>>,
 }
 
 impl NodeInfo {
-    /// A node with nothing to give yet.
+    /// Creates a node without allocatable resources.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         Self {
             name: name.into(),
@@ -46,7 +60,7 @@ impl NodeInfo {
         }
     }
 
-    /// Sets what it has for pods.
+    /// Sets the allocatable resources.
     pub fn with_allocatable(mut self, allocatable: Resources) -> Self {
         self.allocatable = allocatable;
         self
@@ -64,45 +78,45 @@ impl NodeInfo {
         self
     }
 
-    /// Adds an image of so many bytes.
+    /// Adds an image of `size` bytes.
     pub fn with_image(mut self, name: impl Into<Arc<str>>, size: i64) -> Self {
         self.images.insert(name.into(), size);
         self
     }
 
-    /// Sets how many volumes a driver can attach to it.
+    /// Sets the maximum number of volumes that `driver` can attach.
     pub fn with_attach_limit(mut self, driver: impl Into<Arc<str>>, volumes: i64) -> Self {
         self.attach_limits.insert(driver.into(), volumes);
         self
     }
 
-    /// Adds something that its agent is able to do.
+    /// Adds a declared feature.
     pub fn with_feature(mut self, feature: impl Into<Arc<str>>) -> Self {
         self.features.insert(feature.into());
         self
     }
 
-    /// Cordons it, or not.
+    /// Sets whether the node is cordoned.
     pub fn with_unschedulable(mut self, unschedulable: bool) -> Self {
         self.unschedulable = unschedulable;
         self
     }
 }
 
-/// Keeps pods away from a node unless they tolerate it.
+/// A node taint, which repels pods that do not tolerate it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Taint {
-    /// Its name.
+    /// The taint's key.
     pub key: Arc<str>,
-    /// May be empty.
+    /// The taint's value, which may be empty.
     pub value: Arc<str>,
-    /// What happens to pods that do not tolerate it.
+    /// The effect on pods that do not tolerate the taint.
     pub effect: TaintEffect,
 }
 
 impl Taint {
-    /// A taint.
+    /// Creates a taint.
     pub fn new(key: impl Into<Arc<str>>, value: impl Into<Arc<str>>, effect: TaintEffect) -> Self {
         Self {
             key: key.into(),
@@ -112,14 +126,14 @@ impl Taint {
     }
 }
 
-/// What a taint does.
+/// The effect of a taint on pods that do not tolerate it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum TaintEffect {
-    /// No new pods.
+    /// New pods are not scheduled on the node.
     NoSchedule,
-    /// New pods only when there is no better node.
+    /// New pods are scheduled on the node only if there is no better one.
     PreferNoSchedule,
-    /// No new pods, and pods that run there are moved.
+    /// New pods are not scheduled on the node, and running pods are evicted.
     NoExecute,
 }

@@ -1,11 +1,21 @@
+//! A bitset of nodes.
+
 use crate::NodeId;
 
-/// A set of nodes, one bit each.
+/// A set of nodes, stored as one bit per [`NodeId`].
+///
+/// ```
+/// use luthier_sched::{NodeId, NodeSet};
+///
+/// let mut nodes = NodeSet::first(3);
+/// nodes.remove(NodeId(1));
+/// assert!(nodes.iter().eq([NodeId(0), NodeId(2)]));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeSet(Vec<u64>);
 
 impl NodeSet {
-    /// The nodes 0 up to, not including, `n`.
+    /// Creates the set of the nodes `0..n`.
     pub fn first(n: usize) -> Self {
         let mut words = vec![u64::MAX; n / 64];
         if !n.is_multiple_of(64) {
@@ -14,35 +24,36 @@ impl NodeSet {
         Self(words)
     }
 
-    /// Its words, least significant bit first: node `i` is bit `i % 64` of word `i / 64`. For plugins that work on whole columns.
+    /// Returns the words of the bitset, for plugins that process whole columns. Node `i` is bit
+    /// `i % 64` of word `i / 64`, counted from the least significant bit.
     pub fn words(&self) -> &[u64] {
         &self.0
     }
 
-    /// The words, to be changed. Words past the end of a column must stay zero.
+    /// Returns the words mutably. Bits past the end of a column must stay zero.
     pub fn words_mut(&mut self) -> &mut [u64] {
         &mut self.0
     }
 
-    /// How many nodes.
+    /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.0.iter().map(|w| w.count_ones() as usize).sum()
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
-        // Without an early exit the compiler vectorises it
+        // Without an early exit, the compiler vectorises this loop.
         self.0.iter().fold(0, |any, w| any | w) == 0
     }
 
-    /// Whether `node` is in it.
+    /// Returns whether the set contains `node`.
     pub fn contains(&self, node: NodeId) -> bool {
         self.0
             .get(node.index() / 64)
             .is_some_and(|w| w >> (node.0 % 64) & 1 == 1)
     }
 
-    /// Puts `node` in.
+    /// Adds `node`.
     pub fn insert(&mut self, node: NodeId) {
         let word = node.index() / 64;
         if word >= self.0.len() {
@@ -51,7 +62,7 @@ impl NodeSet {
         self.0[word] |= 1 << (node.0 % 64);
     }
 
-    /// Those of its nodes for which `margin` of their entries in two columns is negative.
+    /// Returns the nodes of the set for which `margin(a[node], b[node])` is negative.
     pub(crate) fn where_negative(
         &self,
         (a, b): (&[i64], &[i64]),
@@ -61,26 +72,26 @@ impl NodeSet {
         for (block, word) in found.0.iter_mut().enumerate().filter(|(_, w)| **w != 0) {
             let (a, b) = (&a[block * 64..], &b[block * 64..]);
             *word &= match (a.first_chunk(), b.first_chunk()) {
-                (Some(a), Some(b)) if word.count_ones() > 8 => signs(a, b, &margin),
+                (Some(a), Some(b)) if word.count_ones() > 8 => sign_bits(a, b, &margin),
                 _ => bits(*word).fold(0, |all, i| all | u64::from(margin(a[i], b[i]) < 0) << i),
             };
         }
         found
     }
 
-    /// Takes `node` out.
+    /// Removes `node`.
     pub fn remove(&mut self, node: NodeId) {
         if let Some(w) = self.0.get_mut(node.index() / 64) {
             *w &= !(1 << (node.0 % 64));
         }
     }
 
-    /// Takes all out; its memory stays.
+    /// Removes all nodes and keeps the allocation.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 
-    /// Keeps only what is also in `other`.
+    /// Keeps only the nodes that are also in `other`.
     pub fn intersect(&mut self, other: &Self) {
         for (w, o) in self.0.iter_mut().zip(&other.0) {
             *w &= o;
@@ -90,14 +101,14 @@ impl NodeSet {
         }
     }
 
-    /// Takes out what is in `other`.
+    /// Removes the nodes that are in `other`.
     pub fn subtract(&mut self, other: &Self) {
         for (w, o) in self.0.iter_mut().zip(&other.0) {
             *w &= !o;
         }
     }
 
-    /// Adds what is in `other`.
+    /// Adds the nodes that are in `other`.
     pub fn union(&mut self, other: &Self) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
@@ -107,14 +118,14 @@ impl NodeSet {
         }
     }
 
-    /// The nodes, lowest first.
+    /// Returns the nodes in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = NodeId> + '_ {
         let words = self.0.iter().enumerate();
         words.flat_map(|(i, word)| bits(*word).map(move |bit| NodeId((i * 64 + bit) as u32)))
     }
 }
 
-/// The numbers of the bits that are set, lowest first.
+/// Returns the indexes of the set bits in ascending order.
 pub(crate) fn bits(mut word: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let bit = (word != 0).then(|| word.trailing_zeros() as usize);
@@ -123,9 +134,9 @@ pub(crate) fn bits(mut word: u64) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Bit `i` is the sign of `margin(a[i], b[i])`.
-fn signs(a: &[i64; 64], b: &[i64; 64], margin: impl Fn(i64, i64) -> i64) -> u64 {
-    // Baseline x86-64 can subtract and mask vectors of 64-bit integers, but not compare them
+/// Returns a word whose bit `i` is the sign bit of `margin(a[i], b[i])`.
+fn sign_bits(a: &[i64; 64], b: &[i64; 64], margin: impl Fn(i64, i64) -> i64) -> u64 {
+    // Baseline x86-64 can subtract and mask vectors of 64-bit integers, but not compare them.
     const BIT: [u64; 64] = {
         let (mut all, mut i) = ([0; 64], 0);
         while i < 64 {
@@ -153,7 +164,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn columns_are_compared_alike_in_dense_sparse_and_partial_words() {
+    fn where_negative_handles_dense_sparse_and_partial_words() {
         let a: Vec<_> = (0..200).map(|n| n * 7 % 11).collect();
         let b: Vec<_> = (0..200).map(|n| n * 5 % 13).collect();
         for step in [1, 3, 20] {
@@ -164,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn agrees_with_a_plain_set() {
+    fn set_operations_match_btree_set() {
         let a: Vec<_> = (0..200).step_by(3).map(NodeId).collect();
         let b: Vec<_> = (0..130).step_by(2).map(NodeId).collect();
         let (sa, sb): (BTreeSet<_>, BTreeSet<_>) =

@@ -1,25 +1,26 @@
-//! The plugins of kube-scheduler's default profile, each under the name and with the words that it has there.
+//! The plugins of kube-scheduler's default profile, with the same names and messages.
 //!
-//! They follow Kubernetes 1.36, and are checked against recorded decisions of its scheduler. [`kubernetes`] puts them together.
+//! They follow Kubernetes 1.36 and are tested against recorded decisions of kube-scheduler.
+//! [`kubernetes`] builds the profile.
 
 mod declared_features;
 mod domains;
+mod domains_by_count;
 mod dynamic_resources;
-mod groups;
 mod image_locality;
-mod levels;
+mod matching_pods;
 mod node_affinity;
 mod node_name;
 mod node_ports;
 mod node_unschedulable;
 mod normalize;
 mod pod_affinity;
-mod presence;
+mod resource_usage;
 mod resources_balanced;
 mod resources_fit;
-mod shares;
+mod spread_counts;
 mod taint_toleration;
-mod terms;
+mod term_index;
 mod topology_spread;
 mod volumes;
 
@@ -41,7 +42,17 @@ pub use taint_toleration::TaintToleration;
 pub use topology_spread::PodTopologySpread;
 pub use volumes::{NodeVolumeLimits, VolumeBinding, VolumeRestrictions, VolumeZone};
 
-/// The default profile, as far as its plugins are here.
+/// Returns a framework with the plugins and weights of kube-scheduler's default profile.
+///
+/// ```
+/// use luthier_sched::*;
+///
+/// let mut cluster = Snapshot::default();
+/// cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(1_000, 1 << 30)));
+/// let pod = PodInfo::new("web").with_requests(Resources::new(2_000, 0));
+/// let rejection = plugins::kubernetes().feasible(&pod, &cluster).unwrap_err();
+/// assert_eq!(rejection.to_string(), "0/1 nodes are available: 1 Insufficient cpu.");
+/// ```
 pub fn kubernetes() -> Framework {
     Framework::default()
         .filter(NodeUnschedulable::new())

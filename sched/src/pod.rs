@@ -1,3 +1,5 @@
+//! Pods, tolerations and host ports.
+
 use crate::{
     AffinityTerm, LabelMap, NodeSelector, PodSelector, PodVolume, PreferredNodeTerm, Resources,
     SpreadConstraint, Taint, TaintEffect, WeightedAffinityTerm,
@@ -5,74 +7,100 @@ use crate::{
 use luthier_env::Wall;
 use std::{net::IpAddr, sync::Arc};
 
-/// Tells pods apart over all time: a pod that is deleted and made again under the same name has another one.
+/// The unique ID of a pod. A pod that is deleted and recreated with the same name gets a new one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PodUid(pub Arc<str>);
 
-/// A workload that is placed as a whole on one node, with what it wants of the node.
+/// The properties of a pod that affect scheduling. A pod is placed as a whole on one node.
+///
+/// ```
+/// use luthier_sched::{NodeSelector, PodInfo, Resources};
+///
+/// let pod = PodInfo::new("web-0")
+///     .with_namespace("shop")
+///     .with_requests(Resources::new(500, 0))
+///     .with_selector(NodeSelector::label("disk", "ssd"));
+/// assert_eq!((pod.floor.cpu, pod.floor.memory), (500, 200 << 20));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PodInfo {
-    /// Its identity.
+    /// The pod's unique ID.
     pub uid: PodUid,
-    /// Empty where there are no namespaces.
+    /// The pod's namespace. Empty in systems without namespaces.
     pub namespace: Arc<str>,
-    /// For people.
+    /// The pod's name.
     pub name: Arc<str>,
-    /// Labels that other pods' rules look at.
+    /// The labels that other pods' affinity terms and spread constraints match.
     pub labels: LabelMap,
-    /// Higher goes first.
+    /// The priority. Pods with a higher value are scheduled first.
     pub priority: i32,
-    /// What it asks for.
+    /// The resource requests.
     pub requests: Resources,
-    /// The same with a floor under cpu and memory, so that pods that ask for nothing are spread all the same. For scores only.
+    /// The requests with defaults for zero CPU and memory, so that pods without requests are spread
+    /// too. Used only for scoring.
+    #[doc(alias = "non_zero_requests")]
     pub floor: Resources,
-    /// The one node that it must run on.
+    /// The node that the pod must run on (`spec.nodeName`).
     pub node_name: Option<Arc<str>>,
-    /// Which nodes it may run on. `None`: all.
+    /// The node selector and required node affinity. `None` allows all nodes.
     pub selector: Option<NodeSelector>,
-    /// Which nodes it would rather run on.
+    /// The preferred node affinity terms.
+    #[doc(alias = "preferred_node_affinity")]
     pub preferred: Vec<PreferredNodeTerm>,
-    /// Pods that must be near it.
+    /// The required pod affinity terms.
+    #[doc(alias = "pod_affinity")]
     pub near: Vec<AffinityTerm>,
-    /// Pods that must not be near it, whichever of them comes first.
+    /// The required pod anti-affinity terms. They also apply to pods that are scheduled later.
+    #[doc(alias = "pod_anti_affinity")]
     pub apart: Vec<AffinityTerm>,
-    /// Pods that it would rather have near it, or away.
+    /// The preferred pod affinity and anti-affinity terms.
+    #[doc(alias = "preferred_pod_affinity")]
     pub company: Vec<WeightedAffinityTerm>,
-    /// How it is to be spread with others.
+    /// The topology spread constraints.
+    #[doc(alias = "topologySpreadConstraints")]
     pub spread: Vec<SpreadConstraint>,
-    /// Those that do the same work, which schedulers may spread by themselves when `spread` says nothing. Empty: none.
+    /// The selector for the other replicas of the pod's workload, used for default spreading if
+    /// `spread` is empty. An empty selector matches no pod here.
+    #[doc(alias = "default_selector")]
     pub peers: PodSelector,
-    /// It is ending, and is no longer counted where pods are spread.
+    /// Whether the pod is terminating. Spread constraints do not count such pods.
+    #[doc(alias = "terminating")]
     pub ending: bool,
-    /// It is ending to make room for another.
+    /// Whether the pod is terminating because it was preempted.
+    #[doc(alias = "preempted")]
     pub giving_way: bool,
-    /// It waits its turn, and never ends others to make room.
+    /// Whether the pod never preempts others (`preemptionPolicy: Never`).
+    #[doc(alias = "preemptionPolicy")]
     pub patient: bool,
-    /// The node on which room is being made for it.
+    /// The node nominated for the pod by preemption.
+    #[doc(alias = "nominatedNodeName")]
     pub nominated: Option<Arc<str>>,
-    /// When it began to run. `None`: not yet.
+    /// The start time, or `None` if the pod has not started.
     pub started: Option<Wall>,
-    /// Taints that do not keep it away.
+    /// The tolerations for node taints.
     pub tolerations: Vec<Toleration>,
-    /// Ports of the host that it takes for itself.
+    /// The host ports that the pod uses.
     pub ports: Vec<HostPort>,
-    /// The images that it needs, with their tags; one that several containers need is there several times.
+    /// The images that the pod uses, with tags. An image appears once for each container that uses
+    /// it.
     pub images: Vec<Arc<str>>,
-    /// How many containers it has.
+    /// The number of containers.
     pub containers: u32,
-    /// What it mounts that limits where it can run.
+    /// The volumes that constrain where the pod can run.
     pub volumes: Vec<PodVolume>,
-    /// The claims to devices that it needs.
+    /// The ResourceClaims that the pod references.
+    #[doc(alias = "resourceClaims")]
     pub device_claims: Vec<crate::devices::PodClaim>,
-    /// What the node's agent must be able to do, as agents call it.
+    /// The features that the node must declare.
     pub features: Vec<Arc<str>>,
-    /// Names of what must happen elsewhere before it may be placed at all.
+    /// The scheduling gates, which must all be removed before the pod is scheduled.
+    #[doc(alias = "schedulingGates")]
     pub gates: Vec<Arc<str>>,
 }
 
 impl PodInfo {
-    /// A pod that asks for nothing; its uid is its name until set otherwise.
+    /// Creates a pod without requests. Its UID defaults to its name.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         let name = name.into();
         Self {
@@ -83,13 +111,13 @@ impl PodInfo {
         .with_requests(Resources::default())
     }
 
-    /// Sets its identity.
+    /// Sets the UID.
     pub fn with_uid(mut self, uid: impl Into<Arc<str>>) -> Self {
         self.uid = PodUid(uid.into());
         self
     }
 
-    /// Sets its namespace.
+    /// Sets the namespace.
     pub fn with_namespace(mut self, namespace: impl Into<Arc<str>>) -> Self {
         self.namespace = namespace.into();
         self
@@ -101,14 +129,14 @@ impl PodInfo {
         self
     }
 
-    /// Sets its priority.
+    /// Sets the priority.
     pub fn with_priority(mut self, priority: i32) -> Self {
         self.priority = priority;
         self
     }
 
-    /// Sets what it asks for, and [`floor`](Self::floor) to the same with at least 100 thousandths of a core and 200 MiB, as kube-scheduler
-    /// counts a container that names neither.
+    /// Sets the requests and derives [`floor`](Self::floor) from them. As in kube-scheduler, a zero
+    /// CPU request counts as 100 millicores there, and a zero memory request as 200 MiB.
     pub fn with_requests(mut self, requests: Resources) -> Self {
         let or = |asked, floor| if asked == 0 { floor } else { asked };
         self.floor = Resources {
@@ -120,91 +148,92 @@ impl PodInfo {
         self
     }
 
-    /// Sets the amounts that scores count with.
+    /// Sets the requests that are used for scoring.
     pub fn with_floor(mut self, floor: Resources) -> Self {
         self.floor = floor;
         self
     }
 
-    /// Ties it to one node.
+    /// Sets the node that the pod must run on.
     pub fn with_node_name(mut self, node: impl Into<Arc<str>>) -> Self {
         self.node_name = Some(node.into());
         self
     }
 
-    /// Sets which nodes it may run on.
+    /// Sets the node selector and required node affinity.
     pub fn with_selector(mut self, selector: NodeSelector) -> Self {
         self.selector = Some(selector);
         self
     }
 
-    /// Adds a preference.
+    /// Adds a preferred node affinity term.
     pub fn with_preferred(mut self, preferred: PreferredNodeTerm) -> Self {
         self.preferred.push(preferred);
         self
     }
 
-    /// Adds pods that must be near it.
+    /// Adds a required pod affinity term.
     pub fn with_affinity(mut self, term: AffinityTerm) -> Self {
         self.near.push(term);
         self
     }
 
-    /// Adds pods that must not be near it.
+    /// Adds a required pod anti-affinity term.
     pub fn with_anti_affinity(mut self, term: AffinityTerm) -> Self {
         self.apart.push(term);
         self
     }
 
-    /// Adds a wish about other pods.
-    pub fn with_preferred_affinity(mut self, wish: WeightedAffinityTerm) -> Self {
-        self.company.push(wish);
+    /// Adds a preferred pod affinity or anti-affinity term.
+    pub fn with_preferred_affinity(mut self, term: WeightedAffinityTerm) -> Self {
+        self.company.push(term);
         self
     }
 
-    /// Adds how it is to be spread.
+    /// Adds a topology spread constraint.
     pub fn with_spread(mut self, spread: SpreadConstraint) -> Self {
         self.spread.push(spread);
         self
     }
 
-    /// Sets who does the same work.
+    /// Sets the selector for the other replicas of the pod's workload.
     pub fn with_peers(mut self, peers: PodSelector) -> Self {
         self.peers = peers;
         self
     }
 
-    /// Says whether it is ending.
+    /// Sets whether the pod is terminating.
     pub fn with_terminating(mut self, ending: bool) -> Self {
         self.ending = ending;
         self
     }
 
-    /// Says that it is ending to make room for another.
+    /// Sets whether the pod is terminating because it was preempted.
     pub fn with_preempted(mut self, giving_way: bool) -> Self {
         self.giving_way = giving_way;
         self
     }
 
-    /// Says whether it never ends others to make room.
+    /// Sets whether the pod never preempts others.
     pub fn with_never_preempt(mut self, patient: bool) -> Self {
         self.patient = patient;
         self
     }
 
-    /// Sets the node on which room is being made for it.
+    /// Sets the nominated node.
     pub fn with_nominated(mut self, node: impl Into<Arc<str>>) -> Self {
         self.nominated = Some(node.into());
         self
     }
 
-    /// Sets when it began to run.
+    /// Sets the start time.
     pub fn with_started(mut self, at: Wall) -> Self {
         self.started = Some(at);
         self
     }
 
-    /// Whether the two want the same of a node as such, whatever other nodes there are and whoever they are themselves.
+    /// Returns whether both pods have the same requirements of a single node, and so can share
+    /// cached results. Their identities and their rules about other pods are ignored.
     pub fn is_equivalent_to(&self, other: &Self) -> bool {
         self.requests == other.requests
             && self.floor == other.floor
@@ -218,7 +247,7 @@ impl PodInfo {
             && self.features == other.features
     }
 
-    /// Whether it says anything about other pods.
+    /// Returns whether the pod has any pod affinity or anti-affinity term.
     pub fn has_pod_affinity(&self) -> bool {
         !(self.near.is_empty() && self.apart.is_empty() && self.company.is_empty())
     }
@@ -229,75 +258,84 @@ impl PodInfo {
         self
     }
 
-    /// Adds a port of the host.
+    /// Adds a host port.
     pub fn with_port(mut self, port: HostPort) -> Self {
         self.ports.push(port);
         self
     }
 
-    /// Adds a container that runs `image`, written with its tag.
+    /// Adds a container that runs `image`, which must include its tag.
     pub fn with_container(mut self, image: impl Into<Arc<str>>) -> Self {
         self.images.push(image.into());
         self.containers += 1;
         self
     }
 
-    /// Adds an image that is not run.
+    /// Adds an image without adding a container, as for an image volume.
     pub fn with_image(mut self, image: impl Into<Arc<str>>) -> Self {
         self.images.push(image.into());
         self
     }
 
-    /// Adds something that it mounts.
+    /// Adds a volume.
     pub fn with_volume(mut self, volume: PodVolume) -> Self {
         self.volumes.push(volume);
         self
     }
 
-    /// Adds something that the node's agent must be able to do.
+    /// Adds a feature that the node must declare.
     pub fn with_feature(mut self, feature: impl Into<Arc<str>>) -> Self {
         self.features.push(feature.into());
         self
     }
 
-    /// Adds a gate, which keeps it out of the queue until it is taken away.
+    /// Adds a scheduling gate, which keeps the pod out of the active queue until it is removed.
     pub fn with_gate(mut self, gate: impl Into<Arc<str>>) -> Self {
         self.gates.push(gate.into());
         self
     }
 
-    /// Whether one of its tolerations covers `taint`.
+    /// Returns whether one of the pod's tolerations matches `taint`.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         self.tolerations.iter().any(|t| t.covers(taint))
     }
 }
 
-/// Lets a pod run in spite of taints.
+/// A toleration, which lets a pod run on nodes with matching taints.
+///
+/// ```
+/// use luthier_sched::{TaintEffect, Taint, Toleration};
+///
+/// let taint = Taint::new("dedicated", "db", TaintEffect::NoSchedule);
+/// assert!(Toleration::exists("dedicated").covers(&taint));
+/// assert!(!Toleration::equal("dedicated", "web").covers(&taint));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Toleration {
-    /// Of the taint. Empty with [`TolerationOperator::Exists`]: every taint.
+    /// The taint key to match. An empty key with [`TolerationOperator::Exists`] matches every
+    /// taint.
     pub key: Arc<str>,
-    /// How `value` is compared.
+    /// The operator for comparing `value`.
     pub operator: TolerationOperator,
-    /// Of the taint.
+    /// The taint value to match.
     pub value: Arc<str>,
-    /// `None`: every effect.
+    /// The taint effect to match. `None` matches every effect.
     pub effect: Option<TaintEffect>,
 }
 
-/// How a toleration compares its value with a taint's.
+/// The operator that compares a toleration's value with a taint's.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TolerationOperator {
-    /// The same text.
+    /// Matches an equal value.
     Equal,
-    /// Any value.
+    /// Matches any value.
     Exists,
 }
 
 impl Toleration {
-    /// Tolerates taints called `key` with that value and any effect.
+    /// Creates a toleration for taints with this key and value, and any effect.
     pub fn equal(key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
         Self {
             key: key.into(),
@@ -307,7 +345,8 @@ impl Toleration {
         }
     }
 
-    /// Tolerates taints called `key` whatever their value; with an empty key, every taint.
+    /// Creates a toleration for taints with this key and any value. An empty key matches every
+    /// taint.
     pub fn exists(key: impl Into<Arc<str>>) -> Self {
         Self {
             key: key.into(),
@@ -317,13 +356,13 @@ impl Toleration {
         }
     }
 
-    /// Restricts it to one effect.
+    /// Restricts the toleration to one effect.
     pub fn with_effect(mut self, effect: TaintEffect) -> Self {
         self.effect = Some(effect);
         self
     }
 
-    /// Whether it covers `taint`.
+    /// Returns whether the toleration matches `taint`.
     pub fn covers(&self, taint: &Taint) -> bool {
         self.effect.is_none_or(|e| e == taint.effect)
             && (self.key.is_empty() || self.key == taint.key)
@@ -334,20 +373,28 @@ impl Toleration {
     }
 }
 
-/// A port of the host that one pod has for itself.
+/// A host port that a pod uses exclusively.
+///
+/// ```
+/// use luthier_sched::{HostPort, Protocol};
+///
+/// let dns = HostPort::new(Protocol::Udp, 53);
+/// assert!(dns.conflicts(&dns.clone().with_ip([10, 0, 0, 1].into())));
+/// assert!(!dns.conflicts(&HostPort::new(Protocol::Tcp, 53)));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct HostPort {
-    /// TCP, UDP or SCTP.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// From 1.
+    /// The port number, from 1.
     pub port: u16,
-    /// `None`: on every address of the host.
+    /// The host address. `None` means all addresses.
     pub ip: Option<IpAddr>,
 }
 
 impl HostPort {
-    /// That port on every address of the host.
+    /// Creates a port on all addresses of the host.
     pub fn new(protocol: Protocol, port: u16) -> Self {
         Self {
             protocol,
@@ -356,13 +403,13 @@ impl HostPort {
         }
     }
 
-    /// Restricts it to one address.
+    /// Restricts the port to one address.
     pub fn with_ip(mut self, ip: IpAddr) -> Self {
         self.ip = Some(ip);
         self
     }
 
-    /// Whether the two cannot be on one host.
+    /// Returns whether the two ports cannot be used on the same host.
     pub fn conflicts(&self, other: &Self) -> bool {
         self.protocol == other.protocol
             && self.port == other.port
@@ -370,14 +417,14 @@ impl HostPort {
     }
 }
 
-/// What runs over a port.
+/// The transport protocol of a port.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Protocol {
-    /// TCP
+    /// Transmission Control Protocol.
     Tcp,
-    /// UDP
+    /// User Datagram Protocol.
     Udp,
-    /// SCTP
+    /// Stream Control Transmission Protocol.
     Sctp,
 }

@@ -1,3 +1,5 @@
+//! The scheduling queue.
+
 use crate::{Event, PodInfo, PodUid, Rejection, Scheduler};
 use luthier_env::Mono;
 use std::{
@@ -7,32 +9,49 @@ use std::{
     time::Duration,
 };
 
-/// Pods that wait to be placed: who is next, who must rest first, and who waits for the cluster to change.
+/// A scheduling queue with active, backoff, unschedulable and gated pods, as in kube-scheduler
+/// 1.36.
 ///
-/// It has no clock and no task; its caller says what time it is. The order is that of kube-scheduler 1.36: higher priority first, then whoever
-/// waits longest. A pod that was refused waits for an [`Event`] that may help it, or for five minutes, and rests before its next attempt for 1 s, 2 s,
-/// 4 s and so on up to 10 s; when nobody else is waiting it need not rest.
+/// Pods are ordered by priority, then by how long they have waited. A rejected pod stays
+/// unschedulable until an [`Event`] may help it, or for five minutes. It then backs off for 1 s, 2
+/// s, 4 s and so on, up to 10 s. If the active queue is empty, a pod is popped before its backoff
+/// expires.
+///
+/// The queue has no clock and starts no task. The caller passes in the current time.
+///
+/// ```
+/// use luthier_env::Mono;
+/// use luthier_sched::{FirstFit, PodInfo, Queue};
+/// use std::time::Duration;
+///
+/// let (mut queue, now) = (Queue::default(), Mono(Duration::ZERO));
+/// queue.put(now, PodInfo::new("batch").into(), &FirstFit);
+/// queue.put(now, PodInfo::new("urgent").with_priority(10).into(), &FirstFit);
+/// assert_eq!(&*queue.pop().unwrap().pod.name, "urgent");
+/// assert_eq!(queue.pending().active, 1);
+/// ```
 #[derive(Debug, Default)]
 pub struct Queue {
     backoff: Backoff,
     pods: BTreeMap<PodUid, Entry>,
-    active: BTreeSet<Rank>,
-    resting: BTreeSet<(Mono, Rank)>,
-    failed: BTreeSet<(Mono, Rank)>,
-    waiting: BTreeSet<PodUid>,
-    /// What happened while somebody was being placed, to be looked at if he is refused. `missed` events went before the first of it.
+    active: BTreeSet<SortKey>,
+    backing_off: BTreeSet<(Mono, SortKey)>,
+    error_backoff: BTreeSet<(Mono, SortKey)>,
+    unschedulable: BTreeSet<PodUid>,
+    /// Events that arrived while pods were in flight, checked if such a pod is rejected.
+    /// `dropped_events` counts the events before the first one.
     events: VecDeque<Event>,
-    missed: u64,
-    /// Who is being placed, and how many events there had been when that began.
-    leaving: BTreeSet<(u64, PodUid)>,
+    dropped_events: u64,
+    /// The in-flight pods, each with the number of events that had arrived when it was popped.
+    in_flight: BTreeSet<(u64, PodUid)>,
 }
 
-/// How long a pod rests between attempts.
+/// The backoff between a pod's scheduling attempts.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Backoff {
-    /// After its first refusal; it doubles with each further one. 1 s by default.
+    /// The backoff after the first rejection, which doubles with each further one. 1 s by default.
     pub initial: Duration,
-    /// At most. 10 s by default.
+    /// The maximum backoff. 10 s by default.
     pub max: Duration,
 }
 
@@ -45,79 +64,84 @@ impl Default for Backoff {
     }
 }
 
-/// How many pods are in each part of a [`Queue`], without those that are being placed.
+/// The number of pods in each part of a [`Queue`], excluding in-flight pods.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PendingCounts {
-    /// Waiting for their turn.
+    /// Pods that are ready to be scheduled.
     pub active: usize,
-    /// Resting after a refusal or a failure.
+    /// Pods that are backing off after a rejection or an error.
     pub backoff: usize,
-    /// Waiting for an event.
+    /// Pods that are waiting for a cluster event.
     pub unschedulable: usize,
-    /// Held by gates.
+    /// Pods that have scheduling gates.
     pub gated: usize,
 }
 
-/// Those who wait for an event are tried again after this all the same.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Beyond it, whoever is being placed is taken to have missed something.
-const MOST_EVENTS: usize = 4096;
+/// The time after which an unschedulable pod is retried without an event.
+const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
+/// The maximum number of events kept for in-flight pods. A pod whose events were dropped is assumed
+/// to have missed a relevant one.
+const MAX_IN_FLIGHT_EVENTS: usize = 4096;
 
-/// Highest priority, then earliest, then by name of no meaning.
-type Rank = (Reverse<i32>, Mono, PodUid);
+/// The sort key: highest priority, then earliest timestamp, then UID as a tie-breaker.
+type SortKey = (Reverse<i32>, Mono, PodUid);
 
 #[derive(Debug)]
 struct Entry {
     pod: Arc<PodInfo>,
     added: Mono,
-    /// When it was added, or refused last.
+    /// The time at which the pod was added, or its last attempt ended.
     since: Mono,
-    why: Rejection,
+    rejection: Rejection,
     attempts: u32,
-    refusals: u32,
+    rejections: u32,
     failures: u32,
-    standing: QueueState,
-    /// By what it is found where it stands.
-    rank: Rank,
-    /// While it is being placed: how many events there had been, and what the pod was like.
-    left: Option<(u64, Arc<PodInfo>)>,
+    state: QueueState,
+    /// The pod's key in the set for its current state.
+    sort_key: SortKey,
+    /// For an in-flight pod, the event count and the pod itself at the time it was popped.
+    popped: Option<(u64, Arc<PodInfo>)>,
 }
 
-/// Where a pod stands.
+/// The state of a pod in a [`Queue`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueState {
-    /// To be placed as soon as its turn comes.
+    /// In the active queue, ready to be scheduled.
     Active,
-    /// Rests until then; earlier if nobody else is waiting.
+    /// Backing off until this time. Popped earlier if the active queue is empty.
+    #[doc(alias = "Backoff")]
     Resting(Mono),
-    /// Something went wrong that was not the pod's fault; it is tried again then.
+    /// Backing off until this time after an error that was not a rejection. Never popped early.
+    #[doc(alias = "ErrorBackoff")]
     Failed(Mono),
-    /// Fits nowhere until something changes.
+    /// Unschedulable until the cluster changes.
+    #[doc(alias = "Unschedulable")]
     Waiting,
-    /// Has [gates](PodInfo::gates).
+    /// Blocked by [scheduling gates](PodInfo::gates).
     Gated,
-    /// Was taken by [`Queue::pop`] and is being placed.
+    /// In flight: returned by [`Queue::pop`] and being scheduled.
+    #[doc(alias = "InFlight")]
     Leaving,
 }
 
-/// A pod whose turn it is.
+/// A scheduling attempt: a pod popped from a [`Queue`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Attempt {
-    /// Who.
+    /// The pod to schedule.
     pub pod: Arc<PodInfo>,
-    /// From 1.
+    /// The number of this attempt, from 1.
     pub number: u32,
-    /// When the pod came into the queue, or lost its last gate.
+    /// The time at which the pod was added, or its last gate was removed.
     pub added: Mono,
-    /// Its rest was not over.
+    /// Whether the pod was popped before its backoff expired.
     pub early: bool,
 }
 
 impl Queue {
-    /// An empty queue whose pods rest so.
+    /// Creates an empty queue with the given backoff.
     pub fn new(backoff: Backoff) -> Self {
         Self {
             backoff,
@@ -125,203 +149,220 @@ impl Queue {
         }
     }
 
-    /// Adds a pod, or says anew what it is like. `judge` says whether the change may help it if it was refused.
-    pub fn put(&mut self, now: Mono, pod: Arc<PodInfo>, judge: &dyn Scheduler) {
+    /// Adds or updates a pod. For an unschedulable pod, the queueing hint of `scheduler` decides
+    /// whether the update requeues it.
+    pub fn put(&mut self, now: Mono, pod: Arc<PodInfo>, scheduler: &dyn Scheduler) {
         let uid = pod.uid.clone();
         let Some(entry) = self.pods.get_mut(&uid) else {
             let gated = !pod.gates.is_empty();
             let entry = Entry {
-                rank: (Reverse(pod.priority), now, uid.clone()),
+                sort_key: (Reverse(pod.priority), now, uid.clone()),
                 pod,
                 added: now,
                 since: now,
-                why: Rejection::default(),
+                rejection: Rejection::default(),
                 attempts: 0,
-                refusals: 0,
+                rejections: 0,
                 failures: 0,
-                standing: QueueState::Waiting,
-                left: None,
+                state: QueueState::Waiting,
+                popped: None,
             };
             self.pods.insert(uid.clone(), entry);
-            let standing = if gated {
+            let state = if gated {
                 QueueState::Gated
             } else {
                 QueueState::Active
             };
-            return self.stand(&uid, standing);
+            return self.set_state(&uid, state);
         };
         if entry.pod == pod {
-            return; // said again: nothing for anyone to decide anew
+            return; // The pod is unchanged.
         }
         let old = std::mem::replace(&mut entry.pod, pod);
-        let next = match entry.standing {
+        let next = match entry.state {
             QueueState::Gated if entry.pod.gates.is_empty() => {
                 entry.added = now;
-                self.after_rest(now, &uid)
+                self.state_after_backoff(now, &uid)
             }
             QueueState::Waiting => {
                 let change = Event::Changed { old };
-                match judge.may_help(&entry.pod, &entry.why, &change) {
-                    true => self.after_rest(now, &uid),
+                match scheduler.may_help(&entry.pod, &entry.rejection, &change) {
+                    true => self.state_after_backoff(now, &uid),
                     false => QueueState::Waiting,
                 }
             }
             same => same,
         };
-        self.stand(&uid, next);
+        self.set_state(&uid, next);
     }
 
-    /// Takes a pod out for good: it was placed, or is no longer wanted.
+    /// Removes a pod that was bound or no longer needs scheduling.
     pub fn remove(&mut self, pod: &PodUid) -> Option<Arc<PodInfo>> {
         let entry = self.pods.remove(pod)?;
-        self.leave(&entry);
+        self.unlink(&entry);
         Some(entry.pod)
     }
 
-    /// The next pod to place. Follow it with [`remove`](Self::remove), [`refused`](Self::refused) or [`failed`](Self::failed).
+    /// Pops the next pod to schedule. End the attempt with [`remove`](Self::remove),
+    /// [`refused`](Self::refused) or [`failed`](Self::failed).
     pub fn pop(&mut self) -> Option<Attempt> {
         let first = self.active.first().map(|(_, _, uid)| uid);
-        let uid = first.or_else(|| self.resting.first().map(|(_, (_, _, uid))| uid))?;
+        let uid = first.or_else(|| self.backing_off.first().map(|(_, (_, _, uid))| uid))?;
         self.take(&uid.clone())
     }
 
-    /// Pops a pod out of turn, for instance with the rest of its gang. `None` if it is not there, is gated, or is being placed.
+    /// Pops a specific pod, for example with the rest of its gang. Returns `None` if it is unknown,
+    /// gated or in flight.
     pub fn take(&mut self, uid: &PodUid) -> Option<Attempt> {
-        let seen = self.missed + self.events.len() as u64;
+        let seen = self.dropped_events + self.events.len() as u64;
         let entry = self.pods.get_mut(uid)?;
-        if matches!(entry.standing, QueueState::Gated | QueueState::Leaving) {
+        if matches!(entry.state, QueueState::Gated | QueueState::Leaving) {
             return None;
         }
         entry.attempts += 1;
-        entry.left = Some((seen, entry.pod.clone()));
+        entry.popped = Some((seen, entry.pod.clone()));
         let attempt = Attempt {
             pod: entry.pod.clone(),
             number: entry.attempts,
             added: entry.added,
-            early: matches!(entry.standing, QueueState::Resting(_)),
+            early: matches!(entry.state, QueueState::Resting(_)),
         };
-        self.stand(uid, QueueState::Leaving);
+        self.set_state(uid, QueueState::Leaving);
         Some(attempt)
     }
 
-    /// A popped pod fits nowhere. If something that may help happened meanwhile, it is tried again after a rest.
-    pub fn refused(&mut self, now: Mono, pod: &PodUid, why: Rejection, judge: &dyn Scheduler) {
-        if why.plugins().next().is_none() {
-            // Nobody refused it: there was no node at all
+    /// Records that a popped pod is unschedulable. If a relevant event arrived during the attempt,
+    /// the pod is retried after its backoff.
+    pub fn refused(
+        &mut self,
+        now: Mono,
+        pod: &PodUid,
+        rejection: Rejection,
+        scheduler: &dyn Scheduler,
+    ) {
+        if rejection.plugins().next().is_none() {
+            // No plugin rejected the pod, so there were no nodes.
             return self.failed(now, pod);
         }
         let Some(entry) = self.pods.get_mut(pod) else {
             return;
         };
         entry.since = now;
-        entry.refusals += 1;
+        entry.rejections += 1;
         entry.failures = 0;
-        entry.why = why;
-        let (seen, old) = entry.left.clone().unwrap_or((0, entry.pod.clone()));
-        let helps = |event: &Event| judge.may_help(&entry.pod, &entry.why, event);
-        let hope = seen < self.missed
+        entry.rejection = rejection;
+        let (seen, old) = entry.popped.clone().unwrap_or((0, entry.pod.clone()));
+        let helps = |event: &Event| scheduler.may_help(&entry.pod, &entry.rejection, event);
+        let requeue = seen < self.dropped_events
             || self
                 .events
                 .iter()
-                .skip((seen - self.missed) as usize)
+                .skip((seen - self.dropped_events) as usize)
                 .any(helps)
             || (old != entry.pod && helps(&Event::Changed { old }));
-        let next = match hope {
-            true => self.after_rest(now, pod),
+        let next = match requeue {
+            true => self.state_after_backoff(now, pod),
             false => QueueState::Waiting,
         };
-        self.stand(pod, next);
+        self.set_state(pod, next);
     }
 
-    /// Placing a popped pod went wrong, through no fault of its own; it is tried again after a rest.
+    /// Records that the attempt for a popped pod ended in an error. The pod is retried after its
+    /// backoff.
     pub fn failed(&mut self, now: Mono, pod: &PodUid) {
         let Some(entry) = self.pods.get_mut(pod) else {
             return;
         };
         entry.since = now;
         entry.failures += 1;
-        entry.why = Rejection::default();
-        self.rest_in_full(now, pod);
+        entry.rejection = Rejection::default();
+        self.start_full_backoff(now, pod);
     }
 
-    /// Puts back a pod that was popped [early](Attempt::early), untried, for the remainder of its rest.
+    /// Returns an untried pod that was popped [early](Attempt::early) to the queue, for the rest of
+    /// its backoff.
     pub fn put_back(&mut self, now: Mono, pod: &PodUid) {
         if let Some(entry) = self.pods.get_mut(pod) {
             entry.attempts = entry.attempts.saturating_sub(1);
-            self.rest_in_full(now, pod);
+            self.start_full_backoff(now, pod);
         }
     }
 
-    /// Has a pod that waits for an event tried again, after its rest.
+    /// Requeues an unschedulable pod, subject to its backoff.
     pub fn wake(&mut self, now: Mono, pod: &PodUid) {
-        if self.waiting.contains(pod) {
-            self.stand(pod, self.after_rest(now, pod));
+        if self.unschedulable.contains(pod) {
+            self.set_state(pod, self.state_after_backoff(now, pod));
         }
     }
 
-    /// Gives a refused pod its first place in the queue back, without a rest: the room that was made for it is free.
+    /// Moves a rejected pod to its original position in the active queue, without backoff. Call it
+    /// when the pod's preemption victims are gone.
     pub fn activate(&mut self, pod: &PodUid) {
         if let Some(entry) = self.pods.get_mut(pod)
             && matches!(
-                entry.standing,
+                entry.state,
                 QueueState::Waiting | QueueState::Resting(_) | QueueState::Active
             )
         {
             entry.since = entry.added;
-            self.stand(pod, QueueState::Active);
+            self.set_state(pod, QueueState::Active);
         }
     }
 
-    fn rest_in_full(&mut self, now: Mono, pod: &PodUid) {
-        let next = match self.after_rest(now, pod) {
+    fn start_full_backoff(&mut self, now: Mono, pod: &PodUid) {
+        let next = match self.state_after_backoff(now, pod) {
             QueueState::Resting(until) => QueueState::Failed(until),
             other => other,
         };
-        self.stand(pod, next);
+        self.set_state(pod, next);
     }
 
-    /// Something happened: those whom it may help are tried again, after their rest.
-    pub fn event(&mut self, now: Mono, event: Event, judge: &dyn Scheduler) {
-        let helped = self.waiting.iter().filter(|uid| {
+    /// Requeues the unschedulable pods that `event` may help, subject to their backoff.
+    pub fn event(&mut self, now: Mono, event: Event, scheduler: &dyn Scheduler) {
+        let helped = self.unschedulable.iter().filter(|uid| {
             let entry = self.pods.get(*uid);
-            entry.is_some_and(|e| judge.may_help(&e.pod, &e.why, &event))
+            entry.is_some_and(|e| scheduler.may_help(&e.pod, &e.rejection, &event))
         });
         for uid in helped.cloned().collect::<Vec<_>>() {
             self.wake(now, &uid);
         }
-        if !self.leaving.is_empty() {
+        if !self.in_flight.is_empty() {
             self.events.push_back(event);
-            if self.events.len() > MOST_EVENTS {
+            if self.events.len() > MAX_IN_FLIGHT_EVENTS {
                 self.events.pop_front();
-                self.missed += 1;
+                self.dropped_events += 1;
             }
         }
     }
 
-    /// Lets those go on whose rest is over.
+    /// Moves the pods whose backoff has expired to the active queue.
     pub fn flush_backoff(&mut self, now: Mono) {
         let over = |until: &Mono| *until < whole_second(now);
-        let resting = self.resting.iter().take_while(|(until, _)| over(until));
-        let failed = self.failed.iter().take_while(|(until, _)| over(until));
-        let uids: Vec<_> = resting
+        let backing_off = self.backing_off.iter().take_while(|(until, _)| over(until));
+        let failed = self
+            .error_backoff
+            .iter()
+            .take_while(|(until, _)| over(until));
+        let uids: Vec<_> = backing_off
             .chain(failed)
             .map(|(_, (_, _, uid))| uid.clone())
             .collect();
         for uid in uids {
-            self.stand(&uid, QueueState::Active);
+            self.set_state(&uid, QueueState::Active);
         }
     }
 
-    /// Tries those again who have waited for an event for five minutes, should one have been overlooked.
+    /// Requeues the pods that have been unschedulable for five minutes, in case an event was
+    /// missed.
     pub fn flush_unschedulable(&mut self, now: Mono) {
-        let long_ago = |uid: &&PodUid| {
+        let timed_out = |uid: &&PodUid| {
             let entry = self.pods.get(*uid);
-            entry.is_some_and(|e| now - e.since > PATIENCE)
+            entry.is_some_and(|e| now - e.since > MAX_UNSCHEDULABLE_DURATION)
         };
         for uid in self
-            .waiting
+            .unschedulable
             .iter()
-            .filter(long_ago)
+            .filter(timed_out)
             .cloned()
             .collect::<Vec<_>>()
         {
@@ -329,23 +370,23 @@ impl Queue {
         }
     }
 
-    /// When [`flush_backoff`](Self::flush_backoff) has something to do next.
+    /// Returns the next time at which [`flush_backoff`](Self::flush_backoff) will move a pod.
     pub fn next_backoff_expiry(&self) -> Option<Mono> {
-        let first = [self.resting.first(), self.failed.first()];
+        let first = [self.backing_off.first(), self.error_backoff.first()];
         let until = first.into_iter().flatten().map(|(until, _)| *until).min()?;
         Some(until + Duration::from_secs(1))
     }
 
-    /// Where a pod stands, and why it was refused last.
+    /// Returns a pod's state and its last rejection.
     pub fn state(&self, pod: &PodUid) -> Option<(QueueState, &Rejection)> {
-        self.pods.get(pod).map(|e| (e.standing, &e.why))
+        self.pods.get(pod).map(|e| (e.state, &e.rejection))
     }
 
-    /// How many pods stand where.
+    /// Returns the number of pods in each state.
     pub fn pending(&self) -> PendingCounts {
-        let (active, unschedulable) = (self.active.len(), self.waiting.len());
-        let backoff = self.resting.len() + self.failed.len();
-        let gated = self.pods.len() - active - backoff - unschedulable - self.leaving.len();
+        let (active, unschedulable) = (self.active.len(), self.unschedulable.len());
+        let backoff = self.backing_off.len() + self.error_backoff.len();
+        let gated = self.pods.len() - active - backoff - unschedulable - self.in_flight.len();
         PendingCounts {
             active,
             backoff,
@@ -354,28 +395,29 @@ impl Queue {
         }
     }
 
-    /// Every pod, by uid.
+    /// Returns all pods and their states, in UID order.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<PodInfo>, QueueState)> {
-        self.pods.values().map(|e| (&e.pod, e.standing))
+        self.pods.values().map(|e| (&e.pod, e.state))
     }
 
-    /// Resting if it must, else active.
-    fn after_rest(&self, now: Mono, pod: &PodUid) -> QueueState {
+    /// Returns the backoff state if the pod's backoff has not expired, and otherwise the active
+    /// state.
+    fn state_after_backoff(&self, now: Mono, pod: &PodUid) -> QueueState {
         let Some(entry) = self.pods.get(pod) else {
             return QueueState::Active;
         };
         let count = match entry.failures {
-            0 => entry.refusals,
+            0 => entry.rejections,
             failures => failures,
         };
         if count == 0 {
             return QueueState::Active;
         }
-        let rest = self
+        let delay = self
             .backoff
             .initial
             .saturating_mul(2_u32.saturating_pow(count - 1));
-        let until = whole_second(entry.since + rest.min(self.backoff.max));
+        let until = whole_second(entry.since + delay.min(self.backoff.max));
         if until < whole_second(now) {
             QueueState::Active
         } else {
@@ -383,54 +425,59 @@ impl Queue {
         }
     }
 
-    /// Moves a pod from where it stands to where it stands next.
-    fn stand(&mut self, uid: &PodUid, next: QueueState) {
+    /// Moves a pod to the state `next`.
+    fn set_state(&mut self, uid: &PodUid, next: QueueState) {
         let Some(mut entry) = self.pods.remove(uid) else {
             return;
         };
-        self.leave(&entry);
-        entry.rank = (Reverse(entry.pod.priority), entry.since, uid.clone());
-        entry.standing = next;
-        let rank = entry.rank.clone();
+        self.unlink(&entry);
+        entry.sort_key = (Reverse(entry.pod.priority), entry.since, uid.clone());
+        entry.state = next;
+        let sort_key = entry.sort_key.clone();
         match next {
-            QueueState::Active => drop(self.active.insert(rank)),
-            QueueState::Resting(until) => drop(self.resting.insert((until, rank))),
-            QueueState::Failed(until) => drop(self.failed.insert((until, rank))),
-            QueueState::Waiting => drop(self.waiting.insert(uid.clone())),
+            QueueState::Active => drop(self.active.insert(sort_key)),
+            QueueState::Resting(until) => drop(self.backing_off.insert((until, sort_key))),
+            QueueState::Failed(until) => drop(self.error_backoff.insert((until, sort_key))),
+            QueueState::Waiting => drop(self.unschedulable.insert(uid.clone())),
             QueueState::Gated => {}
             QueueState::Leaving => {
-                let seen = entry.left.as_ref().map_or(0, |(seen, _)| *seen);
-                self.leaving.insert((seen, uid.clone()));
+                let seen = entry.popped.as_ref().map_or(0, |(seen, _)| *seen);
+                self.in_flight.insert((seen, uid.clone()));
             }
         }
         self.pods.insert(uid.clone(), entry);
     }
 
-    /// Takes an entry out of the set that it stands in.
-    fn leave(&mut self, entry: &Entry) {
+    /// Removes an entry from the set for its current state.
+    fn unlink(&mut self, entry: &Entry) {
         let uid = &entry.pod.uid;
-        match entry.standing {
-            QueueState::Active => drop(self.active.remove(&entry.rank)),
-            QueueState::Resting(until) => drop(self.resting.remove(&(until, entry.rank.clone()))),
-            QueueState::Failed(until) => drop(self.failed.remove(&(until, entry.rank.clone()))),
-            QueueState::Waiting => drop(self.waiting.remove(uid)),
+        match entry.state {
+            QueueState::Active => drop(self.active.remove(&entry.sort_key)),
+            QueueState::Resting(until) => {
+                self.backing_off.remove(&(until, entry.sort_key.clone()));
+            }
+            QueueState::Failed(until) => {
+                self.error_backoff.remove(&(until, entry.sort_key.clone()));
+            }
+            QueueState::Waiting => drop(self.unschedulable.remove(uid)),
             QueueState::Gated => {}
             QueueState::Leaving => {
-                let seen = entry.left.as_ref().map_or(0, |(seen, _)| *seen);
-                self.leaving.remove(&(seen, uid.clone()));
-                // Events that nobody who is being placed needs any more
-                let now = self.missed + self.events.len() as u64;
-                let from = self.leaving.first().map_or(now, |(seen, _)| *seen);
-                while self.missed < from {
+                let seen = entry.popped.as_ref().map_or(0, |(seen, _)| *seen);
+                self.in_flight.remove(&(seen, uid.clone()));
+                // Drop the events that no in-flight pod needs any more.
+                let now = self.dropped_events + self.events.len() as u64;
+                let from = self.in_flight.first().map_or(now, |(seen, _)| *seen);
+                while self.dropped_events < from {
                     self.events.pop_front();
-                    self.missed += 1;
+                    self.dropped_events += 1;
                 }
             }
         }
     }
 }
 
-/// Rests end at whole seconds, so that those who rest together are sorted by priority.
+/// Truncates to a whole second, so that pods whose backoff ends in the same second are ordered by
+/// priority.
 fn whole_second(t: Mono) -> Mono {
     Mono(Duration::from_secs(t.0.as_secs()))
 }
@@ -448,11 +495,11 @@ mod tests {
         Arc::new(PodInfo::new(name).with_priority(priority))
     }
 
-    fn full() -> Rejection {
-        let mut why = Rejection::of(1);
+    fn node_full() -> Rejection {
+        let mut rejection = Rejection::of(1);
         let reason = Reason::fixed("full", Resolution::Preemption);
-        why.refuse("Test", &reason, &NodeSet::first(1));
-        why
+        rejection.refuse("Test", &reason, &NodeSet::first(1));
+        rejection
     }
 
     fn next(queue: &mut Queue) -> Option<String> {
@@ -460,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_goes_first_then_whoever_waits_longest() {
+    fn pods_pop_by_priority_then_by_wait_time() {
         let mut q = Queue::default();
         for (ms, name, priority) in [(1, "old", 0), (2, "young", 0), (3, "urgent", 9)] {
             q.put(at(ms), pod(name, priority), &FirstFit);
@@ -470,14 +517,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_pod_waits_for_an_event_and_rests_longer_each_time() {
+    fn rejected_pod_waits_for_event_and_backs_off_exponentially() {
         let mut q = Queue::default();
         q.put(at(0), pod("p", 0), &FirstFit);
         let uid = pod("p", 0).uid.clone();
         let mut now = 100;
-        for rest in [1, 2, 4, 8, 10, 10] {
+        for delay in [1, 2, 4, 8, 10, 10] {
             assert_eq!(next(&mut q).as_deref(), Some("p"));
-            q.refused(at(now), &uid, full(), &FirstFit);
+            q.refused(at(now), &uid, node_full(), &FirstFit);
             assert_eq!(q.state(&uid).unwrap().0, QueueState::Waiting);
             assert_eq!(next(&mut q), None);
             q.event(
@@ -485,7 +532,7 @@ mod tests {
                 Event::NodeAdded(Arc::new(NodeInfo::new("n"))),
                 &FirstFit,
             );
-            let until = whole_second(at(now + rest * 1000));
+            let until = whole_second(at(now + delay * 1000));
             assert_eq!(q.state(&uid).unwrap().0, QueueState::Resting(until));
             now = until.0.as_millis() as u64 + 1100;
             q.flush_backoff(at(now));
@@ -494,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_during_the_attempt_is_not_missed() {
+    fn event_during_attempt_requeues_rejected_pod() {
         let mut q = Queue::default();
         q.put(at(0), pod("p", 0), &FirstFit);
         let attempt = q.pop().unwrap();
@@ -503,7 +550,7 @@ mod tests {
             Event::NodeAdded(Arc::new(NodeInfo::new("n"))),
             &FirstFit,
         );
-        q.refused(at(2), &attempt.pod.uid, full(), &FirstFit);
+        q.refused(at(2), &attempt.pod.uid, node_full(), &FirstFit);
         assert!(matches!(
             q.state(&attempt.pod.uid).unwrap().0,
             QueueState::Resting(_)
@@ -512,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_keeps_a_pod_out_until_it_is_gone() {
+    fn gated_pod_is_not_popped_until_gate_is_removed() {
         let mut q = Queue::default();
         let gated = PodInfo::new("p").with_gate("quota");
         q.put(at(0), Arc::new(gated), &FirstFit);
@@ -527,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_a_pod_that_is_removed() {
+    fn removing_all_pods_leaves_no_queue_state() {
         let mut q = Queue::default();
         for i in 0..4 {
             q.put(at(i), pod(&format!("p{i}"), 0), &FirstFit);
@@ -535,12 +582,12 @@ mod tests {
         let first = q.pop().unwrap().pod;
         let second = q.pop().unwrap().pod;
         q.event(at(5), Event::Other("x".into()), &FirstFit);
-        q.refused(at(6), &second.uid, full(), &FirstFit);
+        q.refused(at(6), &second.uid, node_full(), &FirstFit);
         for i in 0..4 {
             assert!(q.remove(&pod(&format!("p{i}"), 0).uid).is_some());
         }
         assert!(q.remove(&first.uid).is_none());
-        assert!(q.active.is_empty() && q.resting.is_empty() && q.waiting.is_empty());
-        assert!(q.leaving.is_empty() && q.events.is_empty() && q.pods.is_empty());
+        assert!(q.active.is_empty() && q.backing_off.is_empty() && q.unschedulable.is_empty());
+        assert!(q.in_flight.is_empty() && q.events.is_empty() && q.pods.is_empty());
     }
 }

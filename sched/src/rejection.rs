@@ -1,24 +1,27 @@
+//! The reasons for which a pod is unschedulable.
+
 use crate::{NodeSet, PodInfo, Snapshot};
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
-/// Why a plugin refuses a node.
+/// The reason for which a plugin rejects a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Reason {
-    /// Reads well after a number of nodes: "node(s) were unschedulable".
+    /// The message, worded to follow a node count: "node(s) were unschedulable".
     pub text: Cow<'static, str>,
-    /// What would help.
+    /// Whether preemption could resolve the rejection.
+    #[doc(alias = "resolution")]
     pub cure: Resolution,
 }
 
 impl Reason {
-    /// A reason whose text is made at run time.
+    /// Creates a reason with a message built at run time.
     pub fn new(text: impl Into<Cow<'static, str>>, cure: Resolution) -> Self {
         let text = text.into();
         Self { text, cure }
     }
 
-    /// A reason whose text is known when the program is compiled.
+    /// Creates a reason with a constant message.
     pub const fn fixed(text: &'static str, cure: Resolution) -> Self {
         Self {
             text: Cow::Borrowed(text),
@@ -27,36 +30,51 @@ impl Reason {
     }
 }
 
-/// What would make a node fit that does not.
+/// The action by which a scheduler could resolve a rejection.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Resolution {
-    /// Ending pods that are there.
+    /// Preempting pods on the node might help (kube-scheduler's `Unschedulable`).
+    #[doc(alias = "Unschedulable")]
     Preemption,
-    /// Nothing that a scheduler can do.
+    /// Preemption would not help (kube-scheduler's `UnschedulableAndUnresolvable`).
+    #[doc(alias = "UnschedulableAndUnresolvable")]
     None,
 }
 
-/// Why a pod must wait, summed over the nodes. [`Scheduler::explain`](crate::Scheduler::explain) has it node by node.
+/// The reasons for which a pod is unschedulable, aggregated over the nodes (kube-scheduler's
+/// `FitError`).
 ///
-/// Its `Display` is the text that `kubectl describe pod` shows: `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable.`
+/// It displays as the message that `kubectl describe pod` shows.
+/// [`Scheduler::explain`](crate::Scheduler::explain) returns the reasons for each node.
+///
+/// ```
+/// use luthier_sched::{Resolution, NodeSet, Reason, Rejection};
+///
+/// let mut rejection = Rejection::of(2);
+/// let reason = Reason::fixed("Insufficient cpu", Resolution::Preemption);
+/// rejection.refuse("NodeResourcesFit", &reason, &NodeSet::first(2));
+/// assert_eq!(rejection.to_string(), "0/2 nodes are available: 2 Insufficient cpu.");
+/// assert_eq!(rejection.resolvable_nodes().len(), 2);
+/// ```
+#[doc(alias = "FitError")]
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rejection {
     nodes: usize,
     pod: Option<(&'static str, String)>,
-    refusals: Vec<Refusal>,
+    rejections: Vec<NodeRejection>,
 }
 
-/// Nodes that one plugin refuses for one reason.
+/// The nodes that one plugin rejected for one reason.
 #[derive(Clone, Debug, PartialEq)]
-struct Refusal {
+struct NodeRejection {
     plugin: &'static str,
     reason: Reason,
     nodes: NodeSet,
 }
 
 impl Rejection {
-    /// Nothing refused yet, out of so many nodes.
+    /// Creates an empty rejection for a cluster of `nodes` nodes.
     pub fn of(nodes: usize) -> Self {
         Self {
             nodes,
@@ -64,15 +82,17 @@ impl Rejection {
         }
     }
 
-    /// `plugin` refuses `nodes` for `reason`. A node may be refused for several; it is past cure if one of them is.
+    /// Records that `plugin` rejects `nodes` for `reason`. A node may have several reasons, and is
+    /// unresolvable if any of them is.
+    #[doc(alias = "reject")]
     pub fn refuse(&mut self, plugin: &'static str, reason: &Reason, nodes: &NodeSet) {
         if nodes.is_empty() {
             return;
         }
-        let same = |r: &&mut Refusal| r.plugin == plugin && r.reason == *reason;
-        match self.refusals.iter_mut().find(same) {
-            Some(known) => known.nodes.union(nodes),
-            None => self.refusals.push(Refusal {
+        let same = |r: &&mut NodeRejection| r.plugin == plugin && r.reason == *reason;
+        match self.rejections.iter_mut().find(same) {
+            Some(existing) => existing.nodes.union(nodes),
+            None => self.rejections.push(NodeRejection {
                 plugin,
                 reason: reason.clone(),
                 nodes: nodes.clone(),
@@ -80,71 +100,71 @@ impl Rejection {
         }
     }
 
-    /// `plugin` refuses the pod as such, whatever the nodes.
+    /// Records that `plugin` rejects the pod itself, regardless of the nodes.
     pub fn refuse_pod(&mut self, plugin: &'static str, text: impl Into<String>) {
         self.pod = Some((plugin, text.into()));
     }
 
-    /// How many nodes there were.
+    /// Returns the number of nodes in the cluster at the time of the attempt.
     pub fn nodes(&self) -> usize {
         self.nodes
     }
 
-    /// The plugins that refused at least one node, or the pod.
+    /// Returns the plugins that rejected the pod or at least one node.
     pub fn plugins(&self) -> impl Iterator<Item = &'static str> + '_ {
-        let each = self.refusals.iter().enumerate();
-        let new = each.filter(|(i, r)| !self.refusals[..*i].iter().any(|o| o.plugin == r.plugin));
+        let each = self.rejections.iter().enumerate();
+        let new = each.filter(|(i, r)| !self.rejections[..*i].iter().any(|o| o.plugin == r.plugin));
         new.map(|(_, r)| r.plugin)
             .chain(self.pod.iter().map(|(plugin, _)| *plugin))
     }
 
-    /// Each reason with the plugin that gave it and the number of nodes.
+    /// Returns each reason with its plugin and its number of nodes.
     pub fn reasons(&self) -> impl Iterator<Item = (&'static str, &Reason, usize)> {
-        let each = self.refusals.iter();
+        let each = self.rejections.iter();
         each.map(|r| (r.plugin, &r.reason, r.nodes.len()))
     }
 
-    /// The nodes that were refused for `reason`.
+    /// Returns the nodes that were rejected for `reason`.
     pub(crate) fn refused_for(&self, reason: &Reason) -> Option<&NodeSet> {
-        Some(&self.refusals.iter().find(|r| r.reason == *reason)?.nodes)
+        Some(&self.rejections.iter().find(|r| r.reason == *reason)?.nodes)
     }
 
-    /// Why the pod was refused as such.
+    /// Returns the plugin and its message, if the pod itself was rejected.
     pub fn pod_reason(&self) -> Option<(&'static str, &str)> {
         self.pod.as_ref().map(|(p, text)| (*p, &**text))
     }
 
-    /// Nodes on which ending pods may make room.
+    /// Returns the rejected nodes on which preemption might help.
     pub fn resolvable_nodes(&self) -> NodeSet {
         let mut nodes = NodeSet::default();
-        let (curable, hopeless): (Vec<_>, Vec<_>) = self
-            .refusals
+        let (resolvable, unresolvable): (Vec<_>, Vec<_>) = self
+            .rejections
             .iter()
             .partition(|r| r.reason.cure == Resolution::Preemption);
-        curable.iter().for_each(|r| nodes.union(&r.nodes));
-        hopeless.iter().for_each(|r| nodes.subtract(&r.nodes));
+        resolvable.iter().for_each(|r| nodes.union(&r.nodes));
+        unresolvable.iter().for_each(|r| nodes.subtract(&r.nodes));
         nodes
     }
 
-    /// Whether `pod`, refused so, waits for preempted pods to end on the node that was nominated for it.
+    /// Returns whether `pod` is waiting for preempted pods to terminate on its nominated node.
     pub fn awaits_victims(&self, pod: &PodInfo, cluster: &Snapshot) -> bool {
         let node = pod.nominated.as_ref().and_then(|name| cluster.node(name));
         let node = node.filter(|node| self.resolvable_nodes().contains(*node));
-        let mut there = node.into_iter().flat_map(|node| cluster.pods(node));
-        there.any(|p| p.giving_way && p.priority < pod.priority)
+        let mut pods = node.into_iter().flat_map(|node| cluster.pods(node));
+        pods.any(|p| p.giving_way && p.priority < pod.priority)
     }
 
-    /// Takes back what was said of `nodes`.
+    /// Removes the reasons recorded for `nodes`.
     pub(crate) fn forget(&mut self, nodes: &NodeSet) {
-        self.refusals.retain_mut(|r| {
+        self.rejections.retain_mut(|r| {
             r.nodes.subtract(nodes);
             !r.nodes.is_empty()
         });
     }
 
-    /// Adds what was said elsewhere of the same pod.
-    pub(crate) fn extend(&mut self, more: &Self) {
-        for r in &more.refusals {
+    /// Merges the node rejections of `other`, which must be for the same pod.
+    pub(crate) fn extend(&mut self, other: &Self) {
+        for r in &other.rejections {
             self.refuse(r.plugin, &r.reason, &r.nodes);
         }
     }

@@ -1,23 +1,31 @@
+//! Resource amounts.
+
 use std::{collections::BTreeMap, sync::Arc};
 
-/// An amount of each resource: what a node has to give, or what a pod asks for.
+/// A set of resource amounts: a node's allocatable resources or a pod's requests.
+///
+/// ```
+/// let resources = luthier_sched::Resources::new(2_000, 4 << 30).with("example.com/gpu", 1);
+/// assert_eq!(resources.others["example.com/gpu"], 1);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Resources {
-    /// Thousandths of a core.
+    /// CPU in millicores.
     pub cpu: i64,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory: i64,
-    /// Bytes of local, ephemeral storage.
+    /// Local ephemeral storage in bytes.
     pub ephemeral_storage: i64,
-    /// How many pods a node may hold. Of no meaning in a request.
+    /// The maximum number of pods on a node. Ignored in requests.
     pub pods: i64,
-    /// Everything else, by name: devices, huge pages (bytes).
+    /// Other resources by name, such as extended resources and huge pages (in bytes).
+    #[doc(alias = "scalar_resources")]
     pub others: BTreeMap<Arc<str>, i64>,
 }
 
 impl Resources {
-    /// `cpu` in thousandths of a core, `memory` in bytes; room for 110 pods.
+    /// Creates amounts of `cpu` millicores and `memory` bytes, with a capacity of 110 pods.
     pub fn new(cpu: i64, memory: i64) -> Self {
         Self {
             cpu,
@@ -27,13 +35,13 @@ impl Resources {
         }
     }
 
-    /// Sets how many pods a node may hold.
+    /// Sets the maximum number of pods on a node.
     pub fn with_pods(mut self, pods: i64) -> Self {
         self.pods = pods;
         self
     }
 
-    /// Sets the bytes of ephemeral storage.
+    /// Sets the ephemeral storage in bytes.
     pub fn with_ephemeral_storage(mut self, bytes: i64) -> Self {
         self.ephemeral_storage = bytes;
         self

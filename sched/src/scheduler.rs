@@ -1,24 +1,48 @@
+//! The [`Scheduler`] trait, its decisions and the cluster events that it reacts to.
+
 use crate::{
     Claim, Explanation, NodeId, NodeInfo, PluginActivity, PodInfo, PodUid, PreemptionCandidate,
     Rejection, Snapshot,
 };
 use std::{fmt, sync::Arc};
 
-/// Decides where pods run.
+/// A scheduling algorithm, which assigns pods to nodes.
 ///
 /// # Expected flow
-/// The loop calls [`schedule`](Self::schedule); on [`Decision::Bind`] it calls [`reserve`](Self::reserve), so that the next decision counts the
-/// pod, and then makes it true in the world. If the world refuses, it calls [`release`](Self::release). A pod that must wait is kept with
-/// its [`Rejection`], and each event is put to [`may_help`](Self::may_help).
 ///
-/// # Guarantees asked of an implementation
-/// The same calls give the same answers. A pod is bound to a node of [`Snapshot::nodes`] alone. `may_help` may say yes in vain, but not no when
-/// the event does make room.
+/// The scheduling loop calls [`schedule`](Self::schedule). On [`Decision::Bind`], it calls
+/// [`reserve`](Self::reserve), so that later decisions account for the pod, and then binds the pod.
+/// If binding fails, it calls [`release`](Self::release). It keeps an unschedulable pod with its
+/// [`Rejection`], and passes each cluster event to [`may_help`](Self::may_help).
+///
+/// # Guarantees required of an implementation
+///
+/// - The same calls return the same decisions.
+/// - A pod is bound only to a node in [`Snapshot::nodes`].
+/// - `may_help` may return false positives, but must return `true` if the event makes the pod
+///   schedulable.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_sched::*;
+/// use std::sync::Arc;
+///
+/// let mut cluster = Snapshot::default();
+/// let node = cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(1_000, 0)));
+/// let pod = |name: &str| Arc::new(PodInfo::new(name).with_requests(Resources::new(600, 0)));
+/// let mut scheduler = plugins::kubernetes();
+///
+/// assert_eq!(scheduler.schedule(&[pod("first")], &cluster), Decision::Bind(node));
+/// scheduler.reserve(&pod("first"), node, &mut cluster);
+/// assert!(matches!(scheduler.schedule(&[pod("second")], &cluster), Decision::Wait(_)));
+/// ```
 pub trait Scheduler: fmt::Debug + Send + 'static {
-    /// Where one pod goes, or several that must start together. `pods` is never empty.
+    /// Chooses a node for one pod, or for each pod of a gang. `pods` is never empty.
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision;
 
-    /// Goes on after [`Decision::Ask`]. The cluster may have changed meanwhile. Schedulers that never ask need not have it.
+    /// Continues a decision after [`Decision::Ask`] or [`Decision::AskToPreempt`]. The cluster may
+    /// have changed since. Only schedulers that use extenders need to implement it.
     fn resume(
         &mut self,
         _ticket: Ticket,
@@ -28,77 +52,87 @@ pub trait Scheduler: fmt::Debug + Send + 'static {
         Decision::Wait(Rejection::default())
     }
 
-    /// Counts a pod on its node before it is known to be there.
+    /// Assumes a pod on its node before the binding is confirmed.
+    #[doc(alias = "assume")]
     fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId, cluster: &mut Snapshot) {
         cluster.place(pod, node);
     }
 
-    /// Takes [`reserve`](Self::reserve) back.
+    /// Reverts [`reserve`](Self::reserve).
+    #[doc(alias = "unreserve")]
     fn release(&mut self, pod: &PodUid, node: NodeId, cluster: &mut Snapshot) {
         cluster.remove_pod(pod, node);
     }
 
-    /// Whether `event` may let `pod` run, which was refused with `why`. By default every event may.
+    /// Returns the queueing hint: whether `event` may make a pod schedulable that was rejected with
+    /// the given reasons. The default is `true`.
+    #[doc(alias = "queueing_hint")]
     fn may_help(&self, _pod: &PodInfo, _why: &Rejection, _event: &Event) -> bool {
         true
     }
 
-    /// What people are told of a pod that must wait because of `why`: one line, for its status and its events.
+    /// Returns a one-line message for the status and events of a pod that was rejected with `why`.
     fn describe(&mut self, _pod: &PodInfo, why: &Rejection, _cluster: &Snapshot) -> String {
         why.to_string()
     }
 
-    /// Shows which plugin is at work, so that one that panics or hangs can be named. By default it shows none.
+    /// Returns a handle that reports the running plugin, so that one that panics or hangs can be
+    /// named. The default never reports a plugin.
     fn activity(&self) -> PluginActivity {
         PluginActivity::default()
     }
 
-    /// What speaks for and against each node, in the order of their ids. Costs far more than a decision: for people and for tests.
+    /// Returns the verdict of each node, in ID order. This is far slower than
+    /// [`schedule`](Self::schedule), and is meant for diagnostics and tests.
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation;
 }
 
-/// What a scheduler answers.
+/// The result of a scheduling attempt.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Decision {
-    /// The one pod runs there.
+    /// Bind the pod to this node.
     Bind(NodeId),
-    /// Each pod, in the order asked, runs there; all of them or none.
+    /// Bind each pod of the gang to the node at the same index, either all of them or none.
     Group(Vec<NodeId>),
-    /// Room can be made on `node` by ending `victims`, which are of lower priority; then ask again.
+    /// Preempt the lower-priority `victims` on `node`, then schedule the pod again.
     Preempt {
-        /// Where the pod will run.
+        /// The node to nominate for the pod.
         node: NodeId,
-        /// What has to go, most important first.
+        /// The pods to preempt, most important first.
         victims: Vec<PodUid>,
-        /// Why it does not fit as it is.
+        /// The reasons for which the pod does not fit without preemption.
         why: Rejection,
     },
-    /// Nothing fits now.
+    /// The pod is unschedulable for now.
+    #[doc(alias = "Unschedulable")]
     Wait(Rejection),
-    /// Something outside must be asked first; the answer comes by [`Scheduler::resume`].
+    /// Call the extender, and pass its response to [`Scheduler::resume`].
     Ask {
-        /// To be handed back.
+        /// The ticket to pass to [`Scheduler::resume`].
         ticket: Ticket,
-        /// The nodes that would do.
+        /// The feasible nodes for the extender to filter and score.
         candidates: Vec<NodeId>,
     },
-    /// Something outside must agree to a preemption first; [`ExtenderResponse::Rooms`] comes by [`Scheduler::resume`].
+    /// Let the extender review a preemption, and pass [`ExtenderResponse::Rooms`] to
+    /// [`Scheduler::resume`].
     AskToPreempt {
-        /// To be handed back.
+        /// The ticket to pass to [`Scheduler::resume`].
         ticket: Ticket,
-        /// Where room could be made, and at whose cost.
+        /// The candidate nodes with their victims.
+        #[doc(alias = "candidates")]
         rooms: Vec<PreemptionCandidate>,
     },
 }
 
 impl Decision {
-    /// For a pod that fits nowhere as it is: preempt if there is `room`, else wait.
-    pub(crate) fn by_room(room: Option<&PreemptionCandidate>, why: Rejection) -> Self {
-        match room {
-            Some(room) => Self::Preempt {
-                node: room.node,
-                victims: room.victims.iter().map(|v| v.uid.clone()).collect(),
+    /// Returns the decision for a pod without a feasible node: preempt if there is a `candidate`,
+    /// and otherwise wait.
+    pub(crate) fn preempt_or_wait(candidate: Option<&PreemptionCandidate>, why: Rejection) -> Self {
+        match candidate {
+            Some(candidate) => Self::Preempt {
+                node: candidate.node,
+                victims: candidate.victims.iter().map(|v| v.uid.clone()).collect(),
                 why,
             },
             None => Self::Wait(why),
@@ -106,64 +140,68 @@ impl Decision {
     }
 }
 
-/// Names an open question of a scheduler.
+/// The identifier of a decision that awaits an extender's response.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// What the outside said to [`Decision::Ask`].
+/// An extender's response to [`Decision::Ask`] or [`Decision::AskToPreempt`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum ExtenderResponse {
-    /// These nodes are left, with points to add to each one's own.
+    /// The accepted nodes, each with a score to add to the scheduler's own.
     Nodes(Vec<(NodeId, i64)>),
-    /// None of the candidates will do, and why, node by node.
+    /// All candidates were rejected, for these reasons.
     Rejected(Rejection),
-    /// The pod is not to be placed now, on any node, and why.
+    /// The pod cannot be scheduled on any node for now, for this reason.
     Refused(String),
-    /// These ways to make room are left; their victims may have been changed.
+    /// The accepted preemption candidates. Their victims may have been changed.
+    #[doc(alias = "Candidates")]
     Rooms(Vec<PreemptionCandidate>),
 }
 
-/// A change in the cluster that may let a waiting pod run.
+/// A cluster event that may make a pending pod schedulable.
+#[doc(alias = "ClusterEvent")]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// A node came.
+    /// A node was added.
     NodeAdded(Arc<NodeInfo>),
-    /// A node says something else about itself.
+    /// A node was updated.
     NodeChanged {
-        /// What it said before.
+        /// The node before the update.
         old: Arc<NodeInfo>,
-        /// What it says now.
+        /// The node after the update.
         new: Arc<NodeInfo>,
     },
-    /// A node went.
+    /// A node was removed.
     NodeRemoved(Arc<NodeInfo>),
-    /// A pod came onto a node.
+    /// A pod was assigned to a node.
     PodPlaced(Arc<PodInfo>),
-    /// A pod left its node.
+    /// A pod was removed from its node.
     PodRemoved(Arc<PodInfo>),
-    /// A pod that stays on its node asks for something else, or has other labels.
+    /// The requests or labels of an assigned pod changed.
+    #[doc(alias = "AssignedPodUpdate")]
     PodResized {
-        /// What it was before.
+        /// The pod before the update.
         old: Arc<PodInfo>,
-        /// What it is now.
+        /// The pod after the update.
         new: Arc<PodInfo>,
     },
-    /// The waiting pod itself was changed.
+    /// The pending pod itself was updated.
+    #[doc(alias = "UnscheduledPodUpdate")]
     Changed {
-        /// What it was before.
+        /// The pod before the update.
         old: Arc<PodInfo>,
     },
-    /// A claim to storage came, or says something else.
+    /// A PersistentVolumeClaim was added or updated.
     ClaimChanged(Arc<Claim>),
-    /// A volume, a class of volumes, or the room for new ones changed, or a volume was detached.
+    /// A volume, storage class or storage capacity changed, or a volume was detached.
     StorageChanged,
-    /// A claim to devices came, went or says something else.
+    /// A ResourceClaim was added, updated or removed.
     DeviceClaimChanged(crate::ClaimRef),
-    /// A slice or a class of devices changed, or devices became free.
+    /// A ResourceSlice or DeviceClass changed, or devices were freed.
     DevicesChanged,
-    /// Something that this crate has no word for.
+    /// A custom event, identified by name.
     Other(Arc<str>),
 }
 

@@ -1,20 +1,33 @@
+//! Node selectors and label requirements.
+
 use crate::NodeInfo;
 use std::sync::Arc;
 
-/// Which nodes: those that meet all of `labels` and at least one of `any`.
+/// A pod's `nodeSelector` combined with its required node affinity.
 ///
-/// What Kubernetes writes as `nodeSelector` together with required node affinity.
+/// A node matches if it has all `labels` and matches at least one term of `any`.
+///
+/// ```
+/// use luthier_sched::{NodeInfo, NodeSelector};
+///
+/// let ssd = NodeSelector::label("disk", "ssd");
+/// assert!(ssd.matches(&NodeInfo::new("a").with_label("disk", "ssd")));
+/// assert!(!ssd.matches(&NodeInfo::new("b")));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeSelector {
-    /// Labels that a node must have with just these values.
+    /// The labels that a node must have, with exactly these values.
+    #[doc(alias = "nodeSelector")]
     pub labels: Vec<(Arc<str>, Arc<str>)>,
-    /// Terms of which one must match. `None`: nothing more is asked; an empty list matches no node.
+    /// The terms of which at least one must match. `None` matches every node, and an empty list
+    /// matches none.
+    #[doc(alias = "nodeSelectorTerms")]
     pub any: Option<Vec<NodeTerm>>,
 }
 
 impl NodeSelector {
-    /// Nodes with that label.
+    /// Creates a selector for nodes with the label `key=value`.
     pub fn label(key: impl Into<Arc<str>>, value: impl Into<Arc<str>>) -> Self {
         Self {
             labels: vec![(key.into(), value.into())],
@@ -22,7 +35,7 @@ impl NodeSelector {
         }
     }
 
-    /// Nodes that meet one of `terms`.
+    /// Creates a selector for nodes that match at least one of `terms`.
     pub fn any(terms: impl IntoIterator<Item = NodeTerm>) -> Self {
         Self {
             labels: vec![],
@@ -36,7 +49,8 @@ impl NodeSelector {
         self
     }
 
-    /// Whether `node` is one of them. For all nodes at once there is [`Snapshot::select`](crate::Snapshot::select).
+    /// Returns whether `node` matches. To match all nodes at once, use
+    /// [`Snapshot::select`](crate::Snapshot::select).
     pub fn matches(&self, node: &NodeInfo) -> bool {
         let labelled = |(key, value): &(Arc<str>, Arc<str>)| node.labels.get(key) == Some(value);
         let any = |terms: &Vec<NodeTerm>| terms.iter().any(|t| t.matches(node));
@@ -45,32 +59,49 @@ impl NodeSelector {
 }
 
 impl NodeSelector {
-    /// What `node` lacks to be one of them. Where several terms would do, of the one that it is closest to.
+    /// Returns the label requirements that `node` does not meet. Of several terms, the one with the
+    /// fewest unmet requirements is used.
     pub(crate) fn unmet(&self, node: &NodeInfo) -> Vec<Requirement> {
-        let has = |r: &&Requirement| !r.admits(node.labels.get(&r.key).map(|v| &**v));
+        let is_unmet = |r: &&Requirement| !r.matches_value(node.labels.get(&r.key).map(|v| &**v));
         let labels = self.labels.iter().cloned();
         let labels = labels.map(|(key, value)| Requirement::new(key, Operator::In, [value]));
         let labels: Vec<_> = labels.collect();
         let terms = self.any.iter().flatten();
-        let unmet = terms.map(|t| t.labels.iter().filter(has).cloned().collect::<Vec<_>>());
+        let unmet = terms.map(|t| {
+            t.labels
+                .iter()
+                .filter(is_unmet)
+                .cloned()
+                .collect::<Vec<_>>()
+        });
         let closest = unmet.min_by_key(Vec::len).unwrap_or_default();
-        let labels = labels.iter().filter(has).cloned();
+        let labels = labels.iter().filter(is_unmet).cloned();
         labels.chain(closest).collect()
     }
 }
 
-/// Requirements that must all be met. With none at all it matches no node.
+/// A node selector term, whose requirements must all be met. An empty term matches no node.
+///
+/// ```
+/// use luthier_sched::{NodeInfo, NodeTerm, Operator, Requirement};
+///
+/// let term = NodeTerm::labels([Requirement::new("cores", Operator::Gt, ["8"])]);
+/// assert!(term.matches(&NodeInfo::new("a").with_label("cores", "16")));
+/// ```
+#[doc(alias = "NodeSelectorTerm")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeTerm {
-    /// On labels.
+    /// The requirements on the node's labels.
+    #[doc(alias = "matchExpressions")]
     pub labels: Vec<Requirement>,
-    /// On the node's name.
+    /// The requirements on the node's name.
+    #[doc(alias = "matchFields")]
     pub names: Vec<Requirement>,
 }
 
 impl NodeTerm {
-    /// Requirements on labels.
+    /// Creates a term from requirements on labels.
     pub fn labels(requirements: impl IntoIterator<Item = Requirement>) -> Self {
         Self {
             labels: requirements.into_iter().collect(),
@@ -78,17 +109,19 @@ impl NodeTerm {
         }
     }
 
-    /// Adds a requirement on the node's name. Its key is not looked at; names know [`Operator::In`] and [`Operator::NotIn`] with just one value,
-    /// and match nothing else.
+    /// Adds a requirement on the node's name.
+    ///
+    /// Its key is ignored. Only [`Operator::In`] and [`Operator::NotIn`] with exactly one value are
+    /// supported; any other requirement matches no node.
     pub fn with_name(mut self, requirement: Requirement) -> Self {
         self.names.push(requirement);
         self
     }
 
-    /// Whether `node` meets every requirement; never when there is none.
+    /// Returns whether `node` meets every requirement. An empty term never matches.
     pub fn matches(&self, node: &NodeInfo) -> bool {
         let empty = self.labels.is_empty() && self.names.is_empty();
-        let labelled = |r: &Requirement| r.admits(node.labels.get(&r.key).map(|v| &**v));
+        let labelled = |r: &Requirement| r.matches_value(node.labels.get(&r.key).map(|v| &**v));
         let named = |r: &Requirement| match (r.operator, &r.values[..]) {
             (Operator::In, [name]) => *name == node.name,
             (Operator::NotIn, [name]) => *name != node.name,
@@ -98,20 +131,20 @@ impl NodeTerm {
     }
 }
 
-/// One requirement on one label.
+/// A requirement on the value of one label.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Requirement {
-    /// The label.
+    /// The label's key.
     pub key: Arc<str>,
-    /// How it is compared.
+    /// The comparison operator.
     pub operator: Operator,
-    /// With what.
+    /// The values to compare the label with.
     pub values: Vec<Arc<str>>,
 }
 
 impl Requirement {
-    /// A requirement.
+    /// Creates a requirement.
     pub fn new<V: Into<Arc<str>>>(
         key: impl Into<Arc<str>>,
         operator: Operator,
@@ -126,7 +159,9 @@ impl Requirement {
 }
 
 impl Requirement {
-    /// Whether it can be met at all: `In` and `NotIn` want values, `Exists` and `DoesNotExist` none, `Gt` and `Lt` one whole number.
+    /// Returns whether the values suit the operator: at least one for `In` and `NotIn`, none for
+    /// `Exists` and `DoesNotExist`, and one integer for `Gt` and `Lt`. An invalid requirement
+    /// matches nothing.
     pub fn is_valid(&self) -> bool {
         match self.operator {
             Operator::In | Operator::NotIn => !self.values.is_empty(),
@@ -135,7 +170,7 @@ impl Requirement {
         }
     }
 
-    /// What `Gt` and `Lt` compare with.
+    /// Returns the integer operand of `Gt` and `Lt`.
     pub(crate) fn bound(&self) -> Option<i64> {
         match &self.values[..] {
             [one] => one.parse().ok(),
@@ -143,11 +178,11 @@ impl Requirement {
         }
     }
 
-    /// Whether a label with this value, or none, will do.
-    pub(crate) fn admits(&self, label: Option<&str>) -> bool {
+    /// Returns whether a label value meets the requirement. `None` stands for a missing label.
+    pub(crate) fn matches_value(&self, label: Option<&str>) -> bool {
         let listed = || label.is_some_and(|l| self.values.iter().any(|v| **v == *l));
         let number = || label.and_then(|l| l.parse::<i64>().ok());
-        let versus = |ok: fn(&i64, &i64) -> bool| {
+        let compare = |ok: fn(&i64, &i64) -> bool| {
             number().zip(self.bound()).is_some_and(|(n, b)| ok(&n, &b))
         };
         self.is_valid()
@@ -156,42 +191,43 @@ impl Requirement {
                 Operator::NotIn => !listed(),
                 Operator::Exists => label.is_some(),
                 Operator::DoesNotExist => label.is_none(),
-                Operator::Gt => versus(i64::gt),
-                Operator::Lt => versus(i64::lt),
+                Operator::Gt => compare(i64::gt),
+                Operator::Lt => compare(i64::lt),
             }
     }
 }
 
-/// How a requirement compares.
+/// The operator of a [`Requirement`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Operator {
-    /// One of the values.
+    /// The label has one of the values.
     In,
-    /// None of the values; a node without the label qualifies.
+    /// The label is missing or has none of the values.
     NotIn,
-    /// The label is there.
+    /// The label is set.
     Exists,
-    /// The label is not there.
+    /// The label is not set.
     DoesNotExist,
-    /// The label is a whole number above the value.
+    /// The label is an integer greater than the value.
     Gt,
-    /// The label is a whole number below the value.
+    /// The label is an integer less than the value.
     Lt,
 }
 
-/// Nodes that a pod would rather run on.
+/// A preferred node affinity term.
+#[doc(alias = "PreferredSchedulingTerm")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PreferredNodeTerm {
-    /// From 1 to 100.
+    /// The weight, from 1 to 100.
     pub weight: i64,
-    /// Which nodes.
+    /// The term that preferred nodes match.
     pub term: NodeTerm,
 }
 
 impl PreferredNodeTerm {
-    /// A preference.
+    /// Creates a preferred term with the given weight.
     pub fn new(weight: i64, term: NodeTerm) -> Self {
         Self { weight, term }
     }

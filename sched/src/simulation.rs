@@ -1,3 +1,5 @@
+//! Dry runs of cluster changes.
+
 use crate::{Decision, NodeId, NodeInfo, PodInfo, PodUid, Rejection, Scheduler, Snapshot};
 use std::{
     cmp::Reverse,
@@ -5,39 +7,42 @@ use std::{
     sync::Arc,
 };
 
-/// Something that could happen to a cluster.
+/// A change for [`simulate`] to apply.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum SimulatedChange {
-    /// These pods are to be placed.
+    /// These pods are created.
     Pods(Vec<Arc<PodInfo>>),
-    /// A node comes, or says something else about itself: another size, other labels, a taint.
+    /// A node is added or updated, for example with a different size, labels or taints.
     Node(Arc<NodeInfo>),
-    /// A node takes no more pods, and those that are there have to go elsewhere. Pods that can run nowhere else end with it, as those of a DaemonSet do.
+    /// The node with this name is drained: it is cordoned and its pods are rescheduled. Pods that
+    /// are pinned to it by node affinity, such as DaemonSet pods, are deleted.
     Drained(Arc<str>),
-    /// A pod ends for good.
+    /// A pod is deleted and not recreated.
+    #[doc(alias = "PodDeleted")]
     Ended(PodUid),
 }
 
-/// What would come of it.
+/// The result of [`simulate`].
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Simulation {
-    /// Pods that get a node, in the order in which they do, with its name.
+    /// The pods that get a node, each with the node's name, in scheduling order.
     pub placed: Vec<(Arc<PodInfo>, String)>,
-    /// Pods that fit nowhere, and why.
+    /// The unschedulable pods, with the reasons.
     pub pending: Vec<(Arc<PodInfo>, Rejection)>,
-    /// Pods that would have to make room for others, and where they were.
+    /// The preempted pods, each with the name of the node that it was on.
     pub preempted: Vec<(Arc<PodInfo>, String)>,
-    /// Pods that end with their node.
+    /// The pods that are deleted because they are pinned to a drained node.
     pub ended: Vec<Arc<PodInfo>>,
-    /// The cluster as it would be.
+    /// The resulting cluster.
     pub cluster: Snapshot,
 }
 
-/// Tells what would run where if `changes` happened one after another. `cluster` stays as it is.
+/// Applies `changes` in order to a fork of `cluster`, and returns where the pods would run.
 ///
-/// Pods that are driven from their nodes are taken to be made again by whoever owns them, and are placed with the new ones, the more important first.
+/// Evicted and preempted pods are assumed to be recreated by their controllers. They are scheduled
+/// together with the new pods, highest priority first.
 ///
 /// ```
 /// use luthier_sched::*;
@@ -51,63 +56,64 @@ pub struct Simulation {
 ///     let cpu = if name == "large" { 1_500 } else { 300 };
 ///     cluster.place(&PodInfo::new(name).with_requests(Resources::new(cpu, 0)).into(), a);
 /// }
-/// let got = simulate(&mut plugins::kubernetes(), &cluster, [SimulatedChange::Drained("a".into())]);
+/// let drain = [SimulatedChange::Drained("a".into())];
+/// let got = simulate(&mut plugins::kubernetes(), &cluster, drain);
 /// assert!(got.placed.iter().all(|(_, node)| node == "b") && got.pending.is_empty());
-/// assert_eq!(cluster.pods(a).len(), 2); // nothing was touched
+/// assert_eq!(cluster.pods(a).len(), 2); // The original snapshot is unchanged.
 /// ```
 pub fn simulate(
     scheduler: &mut dyn Scheduler,
     cluster: &Snapshot,
     changes: impl IntoIterator<Item = SimulatedChange>,
 ) -> Simulation {
-    let mut trial = cluster.fork();
+    let mut fork = cluster.fork();
     let mut result = Simulation::default();
-    let mut homeless = vec![];
+    let mut unassigned = vec![];
     for change in changes {
         match change {
-            SimulatedChange::Pods(pods) => homeless.extend(pods),
+            SimulatedChange::Pods(pods) => unassigned.extend(pods),
             SimulatedChange::Node(node) => {
-                trial.set_node(node);
+                fork.set_node(node);
             }
             SimulatedChange::Drained(name) => {
-                if let Some(node) = trial.node(&name) {
-                    drain(node, &mut trial, &mut homeless, &mut result.ended);
+                if let Some(node) = fork.node(&name) {
+                    drain(node, &mut fork, &mut unassigned, &mut result.ended);
                 }
             }
             SimulatedChange::Ended(pod) => {
-                let on = |node| trial.pods(node).iter().find(|p| p.uid == pod).cloned();
-                let found = trial.nodes().iter().find_map(|n| Some((n, on(n)?)));
+                let on = |node| fork.pods(node).iter().find(|p| p.uid == pod).cloned();
+                let found = fork.nodes().iter().find_map(|n| Some((n, on(n)?)));
                 if let Some((node, ended)) = found {
-                    trial.vacate_devices(&ended);
-                    scheduler.release(&pod, node, &mut trial);
+                    fork.deallocate_devices(&ended);
+                    scheduler.release(&pod, node, &mut fork);
                 }
             }
         }
     }
-    homeless.sort_by_key(|pod| Reverse(pod.priority));
-    let mut queue = VecDeque::from(homeless);
-    // Each pod is driven away once at most, by one that is more important, so this ends
+    unassigned.sort_by_key(|pod| Reverse(pod.priority));
+    let mut queue = VecDeque::from(unassigned);
+    // A pod is preempted only by one of higher priority, so the loop terminates.
     while let Some(pod) = queue.pop_front() {
-        match scheduler.schedule(std::slice::from_ref(&pod), &trial) {
+        match scheduler.schedule(std::slice::from_ref(&pod), &fork) {
             Decision::Bind(node) => {
-                scheduler.reserve(&pod, node, &mut trial);
-                result.placed.push((pod, trial.name(node).to_owned()));
+                scheduler.reserve(&pod, node, &mut fork);
+                result.placed.push((pod, fork.name(node).to_owned()));
             }
             Decision::Preempt { node, victims, .. } => {
                 for victim in victims {
-                    let gone = trial.pods(node).iter().find(|p| p.uid == victim);
+                    let gone = fork.pods(node).iter().find(|p| p.uid == victim);
                     if let Some(gone) = gone.cloned() {
-                        scheduler.release(&victim, node, &mut trial);
-                        trial.vacate_devices(&gone);
+                        scheduler.release(&victim, node, &mut fork);
+                        fork.deallocate_devices(&gone);
                         result
                             .preempted
-                            .push((gone.clone(), trial.name(node).to_owned()));
-                        let again = anew(&gone);
-                        let at = queue.partition_point(|p| p.priority >= again.priority);
-                        queue.insert(at, again);
+                            .push((gone.clone(), fork.name(node).to_owned()));
+                        let replacement = recreated(&gone);
+                        let at = queue.partition_point(|p| p.priority >= replacement.priority);
+                        queue.insert(at, replacement);
                     }
                 }
-                let node_name = trial.name(node).to_owned();
+                let node_name = fork.name(node).to_owned();
                 let nominated = (*pod).clone().with_nominated(node_name);
                 queue.push_front(Arc::new(nominated));
             }
@@ -115,7 +121,7 @@ pub fn simulate(
             _ => result.pending.push((pod, Rejection::default())),
         }
     }
-    // One that was placed and then had to make room is where it went last
+    // For a pod that was placed and then preempted, keep only its last placement.
     let mut last = BTreeMap::new();
     for (i, (pod, _)) in result.placed.iter().enumerate() {
         last.insert(pod.uid.clone(), i);
@@ -128,12 +134,12 @@ pub fn simulate(
         i += 1;
         last.get(&pod.uid) == Some(&(i - 1))
     });
-    result.cluster = trial;
+    result.cluster = fork;
     result
 }
 
-/// A pod as its owner makes it again.
-fn anew(pod: &PodInfo) -> Arc<PodInfo> {
+/// Returns the replacement that the pod's controller would create.
+fn recreated(pod: &PodInfo) -> Arc<PodInfo> {
     let mut pod = pod.clone();
     pod.node_name = None;
     pod.nominated = None;
@@ -145,26 +151,26 @@ fn anew(pod: &PodInfo) -> Arc<PodInfo> {
 
 fn drain(
     node: NodeId,
-    trial: &mut Snapshot,
-    homeless: &mut Vec<Arc<PodInfo>>,
+    fork: &mut Snapshot,
+    unassigned: &mut Vec<Arc<PodInfo>>,
     ended: &mut Vec<Arc<PodInfo>>,
 ) {
-    for pod in trial.pods(node).to_vec() {
-        trial.remove_pod(&pod.uid, node);
-        trial.vacate_devices(&pod);
+    for pod in fork.pods(node).to_vec() {
+        fork.remove_pod(&pod.uid, node);
+        fork.deallocate_devices(&pod);
         let selector = pod.selector.as_ref();
-        let tied = selector.is_some_and(|s| {
-            let possible = trial.select(s);
+        let pinned = selector.is_some_and(|s| {
+            let possible = fork.select(s);
             s.any.is_some() && possible.len() == 1 && possible.contains(node)
         });
-        match tied {
+        match pinned {
             true => ended.push(pod),
-            false => homeless.push(anew(&pod)),
+            false => unassigned.push(recreated(&pod)),
         }
     }
-    if let Some(info) = trial.info(node) {
+    if let Some(info) = fork.info(node) {
         let cordoned = (**info).clone().with_unschedulable(true);
-        trial.set_node(cordoned);
+        fork.set_node(cordoned);
     }
 }
 
@@ -181,8 +187,8 @@ mod tests {
     fn cluster(nodes: &[&str]) -> Snapshot {
         let mut cluster = Snapshot::default();
         for name in nodes {
-            let room = Resources::new(1_000, 1 << 30);
-            cluster.set_node(NodeInfo::new(*name).with_allocatable(room));
+            let allocatable = Resources::new(1_000, 1 << 30);
+            cluster.set_node(NodeInfo::new(*name).with_allocatable(allocatable));
         }
         cluster
     }
@@ -193,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_moves_pods_and_says_who_would_wait() {
+    fn drain_reschedules_pods_and_reports_those_that_do_not_fit() {
         let mut cluster = cluster(&["a", "b"]);
         let a = cluster.node("a").unwrap();
         let own = Requirement::new("metadata.name", Operator::In, ["a"]);
@@ -213,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_makes_room_goes_elsewhere_if_he_can() {
+    fn pod_preempts_only_when_no_other_node_fits() {
         let mut cluster = cluster(&["a"]);
         let a = cluster.node("a").unwrap();
         cluster.place(&pod("idle", 800, 0), a);

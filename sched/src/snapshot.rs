@@ -1,3 +1,5 @@
+//! The scheduler's view of a cluster.
+
 use crate::{
     DisruptionBudget, HostPort, LabelMap, NodeId, NodeInfo, NodeSet, PodInfo, PodUid, Resources,
     Taint,
@@ -24,32 +26,42 @@ use pods::NodePods;
 pub use storage::{ClaimBinding, Storage};
 use taints::Taints;
 
-/// A cluster as a scheduler sees it: nodes, and the pods on them, in columns with a place for each [`NodeId`].
+/// The scheduler's view of a cluster: nodes and their pods, in columns indexed by [`NodeId`].
 ///
-/// The loop that watches the cluster keeps one and changes it as events come in; each change costs what it changes. [`fork`](Self::fork) gives
-/// a second one to try things on; the two share what neither has changed since.
+/// The scheduling loop owns one snapshot and updates it incrementally as events arrive.
+/// [`fork`](Self::fork) returns a copy-on-write copy for dry runs.
+///
+/// ```
+/// use luthier_sched::{NodeInfo, PodInfo, Resources, Snapshot};
+///
+/// let mut cluster = Snapshot::default();
+/// let node = cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(4_000, 0)));
+/// cluster.place(&PodInfo::new("web").with_requests(Resources::new(500, 0)).into(), node);
+/// assert_eq!(cluster.cpu().requested[node.index()], 500);
+/// ```
 #[derive(Debug, Default)]
 pub struct Snapshot {
     state: State,
-    /// Which of the states that are in the history.
+    /// The number of this state in the history.
     number: u64,
     history: Arc<History>,
 }
 
-/// How much of one resource each node has, and how much of it its pods have asked for.
+/// The allocatable and requested amounts of one resource on every node.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ResourceColumns {
-    /// For pods, by [`NodeId`].
+    /// The allocatable amount, indexed by [`NodeId`].
     pub allocatable: Vec<i64>,
-    /// By the pods that are there, by [`NodeId`].
+    /// The sum of the requests of the node's pods, indexed by [`NodeId`].
     pub requested: Vec<i64>,
 }
 
-/// Which pods have a port of the host for themselves.
+/// The host ports in use, keyed by protocol and port number.
 type Ports = BTreeMap<(crate::Protocol, u16), Vec<(NodeId, HostPort)>>;
 
-/// By name: the size that the first node told, and the nodes that have it, lowest first.
+/// For each image name, the size reported by the first node and the nodes that have it, in
+/// ascending order.
 type Images = BTreeMap<Arc<str>, (i64, Vec<NodeId>)>;
 
 #[derive(Clone, Debug, Default)]
@@ -61,14 +73,14 @@ struct State {
     unschedulable: NodeSet,
     infos: Arc<Vec<Option<Arc<NodeInfo>>>>,
     pods: Arc<Vec<Arc<NodePods>>>,
-    /// Each change of a node's pods gives it a number that no other has had.
+    /// For each node, a version that gets a new, unique value whenever its pods change.
     pods_versions: Arc<Vec<u64>>,
-    /// Nodes with pods that say something about others.
-    choosy: NodeSet,
-    /// When a node last came, went or said something else about itself.
+    /// The nodes that have pods with affinity or anti-affinity terms.
+    nodes_with_pod_affinity: NodeSet,
+    /// A version that changes whenever a node or a namespace changes.
     nodes_version: u64,
     namespaces: Arc<BTreeMap<Arc<str>, LabelMap>>,
-    /// Pods for which room is being made, and where.
+    /// The nominated pods and their nodes.
     nominated: Arc<nominations::Nominations>,
     budgets: Arc<BTreeMap<Arc<str>, DisruptionBudget>>,
     cpu: Arc<ResourceColumns>,
@@ -76,7 +88,7 @@ struct State {
     ephemeral_storage: Arc<ResourceColumns>,
     pod_counts: Arc<ResourceColumns>,
     others: BTreeMap<Arc<str>, Arc<ResourceColumns>>,
-    /// Like `requested` of cpu and memory, with [`PodInfo::floor`].
+    /// The CPU and memory requests on each node, summed from [`PodInfo::floor`].
     floors: Arc<(Vec<i64>, Vec<i64>)>,
     labels: Arc<NodeLabelIndex>,
     taints: Arc<Taints>,
@@ -84,69 +96,71 @@ struct State {
     images: Arc<Images>,
     storage: Arc<Storage>,
     devices: Arc<devices::Devices>,
-    /// By driver, how many volumes each node takes.
+    /// The volume attach limit of each node, by driver.
     attach_limits: Arc<BTreeMap<Arc<str>, Vec<i64>>>,
     columns: Vec<Arc<dyn Column>>,
 }
 
 impl Snapshot {
-    /// The nodes that are there now.
+    /// Returns the nodes that currently exist.
     pub fn nodes(&self) -> &NodeSet {
         &self.state.live
     }
 
-    /// How long the columns are: every [`NodeId`] is below it.
+    /// Returns the length of the columns. Every [`NodeId`] is less than this.
     pub fn slots(&self) -> usize {
         self.state.names.len()
     }
 
-    /// A node's name.
+    /// Returns a node's name.
     ///
     /// # Panics
-    /// When `node` is of another cluster.
+    ///
+    /// If `node` is out of range, as an ID from another snapshot may be.
     pub fn name(&self, node: NodeId) -> &str {
         &self.state.names[node.index()]
     }
 
-    /// The node of that name, if it is there.
+    /// Returns the ID of the node with this name, if it exists.
     pub fn node(&self, name: &str) -> Option<NodeId> {
         let id = *self.state.by_name.get(name)?;
         self.state.live.contains(id).then_some(id)
     }
 
-    /// What a node said about itself last.
+    /// Returns a node's current properties.
     pub fn info(&self, node: NodeId) -> Option<&Arc<NodeInfo>> {
         self.state.infos.get(node.index())?.as_ref()
     }
 
-    /// The pods on a node, in no order.
+    /// Returns the pods on a node, in no particular order.
     pub fn pods(&self, node: NodeId) -> &[Arc<PodInfo>] {
         self.state.pods.get(node.index()).map_or(&[], |p| &p[..])
     }
 
-    /// For each node a number that changes with its pods and never comes again, so that what was worked out for a node's pods can be kept.
+    /// Returns a version for each node that changes with its pods and is never reused. Use it to
+    /// cache results that depend on a node's pods.
     pub fn pods_versions(&self) -> &[u64] {
         &self.state.pods_versions
     }
 
-    /// A number that changes whenever a node comes, goes or says something else about itself.
+    /// Returns a version that changes whenever a node is added, updated or removed.
     pub fn nodes_version(&self) -> u64 {
         self.state.nodes_version
     }
 
-    /// The nodes with pods that say something about other pods.
+    /// Returns the nodes that have pods with affinity or anti-affinity terms.
     pub fn nodes_with_pod_affinity(&self) -> &NodeSet {
-        &self.state.choosy
+        &self.state.nodes_with_pod_affinity
     }
 
-    /// The labels of a namespace; none for one that is not known.
+    /// Returns the labels of a namespace, or `None` if it is unknown.
     pub fn namespace(&self, name: &str) -> Option<&LabelMap> {
         self.state.namespaces.get(name)
     }
 
-    /// Sets the labels of a namespace, or forgets it.
+    /// Sets the labels of a namespace, or removes the namespace if `labels` is `None`.
     pub fn set_namespace(&mut self, name: impl Into<Arc<str>>, labels: Option<LabelMap>) {
-        self.changed(Change::Namespaces);
+        self.record_change(Change::Namespaces);
         self.state.nodes_version = self.history.version();
         let all = Arc::make_mut(&mut self.state.namespaces);
         match labels {
@@ -155,9 +169,9 @@ impl Snapshot {
         };
     }
 
-    /// Sets how many pods of a kind may be ended now, under a name of the caller's, or forgets it.
+    /// Sets or removes a disruption budget, under a name that the caller chooses.
     pub fn set_budget(&mut self, name: impl Into<Arc<str>>, budget: Option<DisruptionBudget>) {
-        self.changed(Change::Budgets);
+        self.record_change(Change::Budgets);
         let all = Arc::make_mut(&mut self.state.budgets);
         match budget {
             Some(budget) => all.insert(name.into(), budget),
@@ -165,81 +179,84 @@ impl Snapshot {
         };
     }
 
-    /// In the order of their names.
+    /// Returns the disruption budgets in name order.
     pub fn budgets(&self) -> impl Iterator<Item = &DisruptionBudget> + Clone {
         self.state.budgets.values()
     }
 
-    /// Thousandths of cores.
+    /// Returns the CPU columns, in millicores.
     pub fn cpu(&self) -> &ResourceColumns {
         &self.state.cpu
     }
 
-    /// Bytes of memory.
+    /// Returns the memory columns, in bytes.
     pub fn memory(&self) -> &ResourceColumns {
         &self.state.memory
     }
 
-    /// Bytes of ephemeral storage.
+    /// Returns the ephemeral storage columns, in bytes.
     pub fn ephemeral_storage(&self) -> &ResourceColumns {
         &self.state.ephemeral_storage
     }
 
-    /// Numbers of pods.
+    /// Returns the pod capacity and the pod count of each node.
     pub fn pod_counts(&self) -> &ResourceColumns {
         &self.state.pod_counts
     }
 
-    /// Any other resource. `None`: no node ever had it.
+    /// Returns the columns of any other resource, or `None` if no node or placed pod has ever named
+    /// it.
     pub fn other(&self, resource: &str) -> Option<&ResourceColumns> {
         self.state.others.get(resource).map(|a| &**a)
     }
 
-    /// What the pods of each node ask for in cpu and in memory, counted with [`PodInfo::floor`].
+    /// Returns the CPU and memory requests on each node, summed from [`PodInfo::floor`].
+    #[doc(alias = "non_zero_requested")]
     pub fn floors(&self) -> (&[i64], &[i64]) {
         (&self.state.floors.0, &self.state.floors.1)
     }
 
-    /// Nodes by label.
+    /// Returns the index of nodes by label.
     pub fn labels(&self) -> &NodeLabelIndex {
         &self.state.labels
     }
 
-    /// The different sets of taints, and for each node the index of its own.
+    /// Returns the distinct taint sets, and for each node the index of its set.
     pub fn taints(&self) -> (impl Iterator<Item = &[Taint]>, &[u32]) {
         let taints = &self.state.taints;
         (taints.sets.iter().map(|(set, _)| &set[..]), &taints.of)
     }
 
-    /// How many volumes a driver can attach to each node. `None`: any number everywhere.
+    /// Returns each node's volume attach limit for `driver`, or `None` if no node has one.
     pub fn attach_limits(&self, driver: &str) -> Option<&[i64]> {
         self.state.attach_limits.get(driver).map(|l| &l[..])
     }
 
-    /// Cordoned nodes.
+    /// Returns the cordoned nodes.
     pub fn unschedulable(&self) -> &NodeSet {
         &self.state.unschedulable
     }
 
-    /// The nodes on which a pod has a port that conflicts with `port`.
+    /// Returns the nodes on which a pod uses a host port that conflicts with `port`.
     pub fn port_taken<'a>(&'a self, port: &'a HostPort) -> impl Iterator<Item = NodeId> + 'a {
         let key = (port.protocol, port.port);
         let users = self.state.ports.get(&key).into_iter().flatten();
         users.filter(|(_, p)| p.conflicts(port)).map(|(n, _)| *n)
     }
 
-    /// An image's size in bytes and the nodes that have it, lowest first. `None`: no node has it.
+    /// Returns an image's size in bytes and the nodes that have it, in ascending order. Returns
+    /// `None` if no node has it.
     pub fn image(&self, name: &str) -> Option<(i64, &[NodeId])> {
         let (size, nodes) = self.state.images.get(name)?;
         Some((*size, nodes))
     }
 
-    /// Adds a node, or says anew what it is like. Its pods stay.
+    /// Adds or updates a node. Its pods are kept.
     pub fn set_node(&mut self, info: impl Into<Arc<NodeInfo>>) -> NodeId {
         let info = info.into();
         let id = self.slot(&info.name);
-        self.forget_info(id);
-        self.changed(Change::Nodes);
+        self.clear_node_info(id);
+        self.record_change(Change::Nodes);
         self.state.nodes_version = self.history.version();
         let s = &mut self.state;
         s.live.insert(id);
@@ -266,20 +283,21 @@ impl Snapshot {
         id
     }
 
-    /// Takes a node out. Pods that are still said to be on it are kept for when it comes back.
+    /// Removes a node. Pods that are still assigned to it are kept in case it is added again.
     pub fn remove_node(&mut self, name: &str) -> Option<NodeId> {
         let id = self.node(name)?;
-        self.forget_info(id);
+        self.clear_node_info(id);
         self.free_if_unused(id);
         Some(id)
     }
 
-    /// The place of a node that may not have been seen yet. For pods that are on it already: follow it with [`place`](Self::place).
+    /// Returns the ID for a node name, and allocates one if the node is not known yet. Use it to
+    /// [`place`](Self::place) a pod that is seen before its node.
     pub fn slot(&mut self, name: &str) -> NodeId {
         if let Some(id) = self.state.by_name.get(name) {
             return *id;
         }
-        self.changed(Change::Nodes);
+        self.record_change(Change::Nodes);
         let s = &mut self.state;
         let name: Arc<str> = name.into();
         let id = s.free.pop().unwrap_or(NodeId(s.names.len() as u32));
@@ -289,21 +307,22 @@ impl Snapshot {
         Arc::make_mut(&mut s.names)[id.index()] = name.clone();
         Arc::make_mut(&mut s.by_name).insert(name, id);
         for column in &mut s.columns {
-            columns::owned(column).reset(id.index());
+            columns::make_mut(column).reset(id.index());
         }
         id
     }
 
-    /// Puts a pod on a node and counts what it takes.
+    /// Adds a pod to a node and accounts for its requests.
+    #[doc(alias = "add_pod")]
     pub fn place(&mut self, pod: &Arc<PodInfo>, node: NodeId) {
-        self.changed(Change::Placed(pod.clone(), node));
+        self.record_change(Change::Placed(pod.clone(), node));
         self.put(pod, node);
     }
 
-    /// Takes a pod off a node. `None` when it is not there.
+    /// Removes a pod from a node. Returns `None` if it is not on that node.
     pub fn remove_pod(&mut self, pod: &PodUid, node: NodeId) -> Option<Arc<PodInfo>> {
         let pod = self.take(pod, node)?;
-        self.changed(Change::Left(pod.clone(), node));
+        self.record_change(Change::Left(pod.clone(), node));
         self.free_if_unused(node);
         Some(pod)
     }
@@ -313,10 +332,10 @@ impl Snapshot {
         let s = &mut self.state;
         Arc::make_mut(&mut s.pods_versions)[node.index()] = version;
         if pod.has_pod_affinity() {
-            s.choosy.insert(node);
+            s.nodes_with_pod_affinity.insert(node);
         }
         if !pod.volumes.is_empty() {
-            Arc::make_mut(&mut s.storage).use_claims(pod, node);
+            Arc::make_mut(&mut s.storage).add_claim_users(pod, node);
         }
         Arc::make_mut(&mut Arc::make_mut(&mut s.pods)[node.index()]).push(pod.clone());
         s.count(pod, node, 1);
@@ -338,10 +357,10 @@ impl Snapshot {
         let pod = Arc::make_mut(&mut Arc::make_mut(&mut s.pods)[node.index()]).swap_remove(at);
         s.count(&pod, node, -1);
         if !pod.volumes.is_empty() {
-            Arc::make_mut(&mut s.storage).leave_claims(&pod, node);
+            Arc::make_mut(&mut s.storage).remove_claim_users(&pod, node);
         }
         if pod.has_pod_affinity() && !s.pods[node.index()].iter().any(|p| p.has_pod_affinity()) {
-            s.choosy.remove(node);
+            s.nodes_with_pod_affinity.remove(node);
         }
         for port in &pod.ports {
             let key = (port.protocol, port.port);
@@ -358,7 +377,16 @@ impl Snapshot {
         Some(pod)
     }
 
-    /// Another cluster that is like this one now. What happens to either is not seen by the other.
+    /// Returns a copy-on-write copy. Later changes to either snapshot do not affect the other.
+    ///
+    /// ```
+    /// use luthier_sched::{NodeInfo, Snapshot};
+    ///
+    /// let cluster = Snapshot::default();
+    /// let mut fork = cluster.fork();
+    /// fork.set_node(NodeInfo::new("a"));
+    /// assert!(fork.node("a").is_some() && cluster.node("a").is_none());
+    /// ```
     pub fn fork(&self) -> Self {
         Self {
             state: self.state.clone(),
@@ -367,39 +395,51 @@ impl Snapshot {
         }
     }
 
-    /// Adds a column of one's own, with `T::default()` for every node. It is forked with the rest.
+    /// Adds a custom column with `T::default()` for every node. Forks include it.
+    ///
+    /// ```
+    /// use luthier_sched::{NodeInfo, Snapshot};
+    ///
+    /// let mut cluster = Snapshot::default();
+    /// let price = cluster.add_column::<u32>();
+    /// let node = cluster.set_node(NodeInfo::new("a"));
+    /// cluster.column_mut(price)[node.index()] = 90;
+    /// assert_eq!(cluster.column(price), [90]);
+    /// ```
     pub fn add_column<T>(&mut self) -> ColumnKey<T>
     where
         T: Clone + Default + fmt::Debug + Send + Sync + 'static,
     {
-        self.changed(Change::Others);
+        self.record_change(Change::Others);
         let column = vec![T::default(); self.slots()];
         self.state.columns.push(Arc::new(column));
         ColumnKey::new(self.state.columns.len() - 1)
     }
 
-    /// A column of one's own.
+    /// Returns a custom column.
     ///
     /// # Panics
-    /// When the key is from another cluster.
+    ///
+    /// May panic if `key` belongs to an unrelated snapshot.
     pub fn column<T: 'static>(&self, key: ColumnKey<T>) -> &[T] {
         columns::read(&*self.state.columns[key.index()])
     }
 
-    /// A column of one's own, to be changed.
+    /// Returns a custom column mutably.
     ///
     /// # Panics
-    /// When the key is from another cluster.
+    ///
+    /// May panic if `key` belongs to an unrelated snapshot.
     pub fn column_mut<T: 'static>(&mut self, key: ColumnKey<T>) -> &mut [T] {
-        self.changed(Change::Others);
-        columns::write(columns::owned(&mut self.state.columns[key.index()]))
+        self.record_change(Change::Others);
+        columns::write(columns::make_mut(&mut self.state.columns[key.index()]))
     }
 
-    fn forget_info(&mut self, id: NodeId) {
+    fn clear_node_info(&mut self, id: NodeId) {
         let Some(old) = self.state.infos[id.index()].clone() else {
             return;
         };
-        self.changed(Change::Nodes);
+        self.record_change(Change::Nodes);
         let s = &mut self.state;
         s.nodes_version = self.history.version();
         Arc::make_mut(&mut s.infos)[id.index()] = None;
@@ -428,7 +468,7 @@ impl Snapshot {
         let s = &self.state;
         let known = s.infos[id.index()].is_some() || !s.pods[id.index()].is_empty();
         if !known && self.nominees(id).next().is_none() {
-            self.changed(Change::Nodes);
+            self.record_change(Change::Nodes);
             let s = &mut self.state;
             let name = std::mem::take(&mut Arc::make_mut(&mut s.names)[id.index()]);
             Arc::make_mut(&mut s.by_name).remove(&name);
@@ -483,7 +523,7 @@ impl State {
             limits.for_each(|l| l.push(i64::MAX));
         }
         for column in &mut self.columns {
-            columns::owned(column).grow();
+            columns::make_mut(column).grow();
         }
     }
 

@@ -1,22 +1,23 @@
-//! What outlives pods: claims to storage, the volumes that meet them, and where volumes can be had.
+//! Persistent storage: claims, volumes, storage classes and capacity.
 
 use crate::{LabelMap, NodeSelector, PodSelector, PodUid};
 use std::sync::Arc;
 
-/// Something that a pod mounts and that limits where it can run.
+/// A pod volume that constrains where the pod can run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PodVolume {
-    /// A [`Claim`] of the pod's namespace, by name.
+    /// The name of a [`Claim`] in the pod's namespace.
     Claim(Arc<str>),
-    /// Likewise, and made for this pod alone.
+    /// The name of the [`Claim`] of a generic ephemeral volume. The pod must be its owner.
+    #[doc(alias = "Ephemeral")]
     OwnClaim(Arc<str>),
-    /// A disk that the pod names itself.
+    /// An inline network disk.
     Disk(Disk),
 }
 
 impl PodVolume {
-    /// The claim, whoever it was made for.
+    /// Returns the name of the claim, whether ephemeral or not.
     pub fn claim(&self) -> Option<&Arc<str>> {
         match self {
             Self::Claim(name) | Self::OwnClaim(name) => Some(name),
@@ -25,18 +26,18 @@ impl PodVolume {
     }
 }
 
-/// A disk on the network that only one pod of a node may write.
+/// An inline network disk, which pods on one node can share only if all mount it read-only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Disk {
-    /// Every name that it goes by: disks that share one are the same.
+    /// The disk's identifiers. Disks that share an identifier are the same disk.
     pub ids: Vec<Arc<str>>,
-    /// Several may read it at once.
+    /// Whether the pod mounts the disk read-only.
     pub read_only: bool,
 }
 
 impl Disk {
-    /// A disk.
+    /// Creates a disk.
     pub fn new(ids: impl IntoIterator<Item = Arc<str>>, read_only: bool) -> Self {
         Self {
             ids: ids.into_iter().collect(),
@@ -44,64 +45,83 @@ impl Disk {
         }
     }
 
-    /// Whether pods with these disks cannot be on one node.
+    /// Returns whether pods with these two disks cannot run on the same node.
     pub fn conflicts(&self, other: &Self) -> bool {
         !(self.read_only && other.read_only) && self.ids.iter().any(|id| other.ids.contains(id))
     }
 }
 
-/// Who may use a volume at once, and how.
+/// The access mode of a volume.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum AccessMode {
-    /// One node writes.
+    /// `ReadWriteOnce`: writable from one node.
+    #[doc(alias = "ReadWriteOnce")]
     OneNode,
-    /// One pod writes.
+    /// `ReadWriteOncePod`: writable by one pod.
+    #[doc(alias = "ReadWriteOncePod")]
     OnePod,
-    /// Many nodes read.
+    /// `ReadOnlyMany`: readable from many nodes.
+    #[doc(alias = "ReadOnlyMany")]
     ManyRead,
-    /// Many nodes write.
+    /// `ReadWriteMany`: writable from many nodes.
+    #[doc(alias = "ReadWriteMany")]
     ManyWrite,
 }
 
-/// A wish for storage that outlives the pods which use it.
+/// A PersistentVolumeClaim: a request for storage that outlives the pods that use it.
+///
+/// ```
+/// use luthier_sched::{AccessMode, Claim, ClaimRef, Volume};
+///
+/// let claim = Claim::new("shop", "data").with_size(1 << 30).with_access(AccessMode::OneNode);
+/// let volume = Volume::new("pv-1", 1 << 30).with_claim(ClaimRef::to(&claim));
+/// assert!(volume.claim.unwrap().refers_to(&claim));
+/// ```
+#[doc(alias = "PersistentVolumeClaim")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Claim {
-    /// Of the pods that may use it.
+    /// The namespace of the claim and of the pods that may use it.
     pub namespace: Arc<str>,
-    /// Unique in its namespace.
+    /// The claim's name, unique in its namespace.
     pub name: Arc<str>,
-    /// Tells it from another that had its name before.
+    /// The UID, which distinguishes the claim from earlier ones with the same name.
     pub uid: Arc<str>,
-    /// Its [`StorageClass`]. Empty: none.
+    /// The name of the [`StorageClass`], or empty for none.
     pub class: Arc<str>,
-    /// Bytes, if it says how many.
+    /// The requested size in bytes, if any.
     pub size: Option<i64>,
-    /// Everything that it wants to be possible.
+    /// The access modes that the volume must support.
     pub access: Vec<AccessMode>,
-    /// It wants a device, not a file system.
+    /// Whether the claim requests a raw block device rather than a file system.
+    #[doc(alias = "volumeMode")]
     pub block: bool,
-    /// What else it wants of the volume, by the name of such a list. Empty: nothing.
+    /// The name of the VolumeAttributesClass, or empty for none.
+    #[doc(alias = "volumeAttributesClassName")]
     pub attributes: Arc<str>,
-    /// Volumes that will do, by their labels.
+    /// The selector that the volume's labels must match.
+    #[doc(alias = "selector")]
     pub volumes: Option<PodSelector>,
-    /// The volume that it has, or is to have.
+    /// The name of the volume that is bound or is to be bound.
+    #[doc(alias = "volumeName")]
     pub volume: Option<Arc<str>>,
-    /// It has its volume, and the volume knows.
+    /// Whether binding is complete on both the claim and the volume.
     pub bound: bool,
-    /// Its volume is gone.
+    /// Whether the bound volume no longer exists.
     pub lost: bool,
-    /// It is being deleted.
+    /// Whether the claim is being deleted.
+    #[doc(alias = "terminating")]
     pub ending: bool,
-    /// The one pod that it was made for.
+    /// The pod that owns the claim, for a generic ephemeral volume.
     pub owner: Option<PodUid>,
-    /// A volume is being made for it that this node can reach.
+    /// The node for which a volume is being provisioned.
+    #[doc(alias = "selected_node")]
     pub node: Option<Arc<str>>,
 }
 
 impl Claim {
-    /// A claim that asks for nothing yet.
+    /// Creates a claim without requirements.
     pub fn new(namespace: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -110,31 +130,31 @@ impl Claim {
         }
     }
 
-    /// Sets its identity.
+    /// Sets the UID.
     pub fn with_uid(mut self, uid: impl Into<Arc<str>>) -> Self {
         self.uid = uid.into();
         self
     }
 
-    /// Sets its class.
+    /// Sets the storage class.
     pub fn with_class(mut self, class: impl Into<Arc<str>>) -> Self {
         self.class = class.into();
         self
     }
 
-    /// Sets how many bytes it wants.
+    /// Sets the requested size in bytes.
     pub fn with_size(mut self, bytes: i64) -> Self {
         self.size = Some(bytes);
         self
     }
 
-    /// Adds something that must be possible.
+    /// Adds a required access mode.
     pub fn with_access(mut self, access: AccessMode) -> Self {
         self.access.push(access);
         self
     }
 
-    /// Gives it its volume.
+    /// Sets the volume's name and whether binding is complete.
     pub fn with_volume(mut self, volume: impl Into<Arc<str>>, bound: bool) -> Self {
         self.volume = Some(volume.into());
         self.bound = bound;
@@ -142,38 +162,44 @@ impl Claim {
     }
 }
 
-/// A piece of storage.
+/// A PersistentVolume.
+#[doc(alias = "PersistentVolume")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Volume {
-    /// Unique in the cluster.
+    /// The volume's name, unique in the cluster.
     pub name: Arc<str>,
-    /// Its [`StorageClass`]. Empty: none.
+    /// The name of the [`StorageClass`], or empty for none.
     pub class: Arc<str>,
-    /// Bytes.
+    /// The capacity in bytes.
     pub size: i64,
-    /// What is possible.
+    /// The supported access modes.
     pub access: Vec<AccessMode>,
-    /// It is a device, not a file system.
+    /// Whether the volume is a raw block device rather than a file system.
+    #[doc(alias = "volumeMode")]
     pub block: bool,
-    /// See [`Claim::attributes`].
+    /// The name of the VolumeAttributesClass, or empty for none.
+    #[doc(alias = "volumeAttributesClassName")]
     pub attributes: Arc<str>,
-    /// What claims choose by, and in which zones it is.
+    /// The labels, which claims select by and which may name the volume's zones.
     pub labels: LabelMap,
-    /// Whose it is.
+    /// The claim to which the volume is bound or pre-bound.
+    #[doc(alias = "claimRef")]
     pub claim: Option<ClaimRef>,
-    /// It can be given to a claim.
+    /// Whether the volume is available for binding.
     pub available: bool,
-    /// It is being deleted.
+    /// Whether the volume is being deleted.
+    #[doc(alias = "terminating")]
     pub ending: bool,
-    /// The nodes that reach it. `None`: all.
+    /// The nodes that can access the volume. `None` means all nodes.
+    #[doc(alias = "nodeAffinity")]
     pub nodes: Option<NodeSelector>,
-    /// The driver that attaches it, and what that calls it.
+    /// The CSI driver and the volume handle.
     pub handle: Option<(Arc<str>, Arc<str>)>,
 }
 
 impl Volume {
-    /// A free volume of so many bytes.
+    /// Creates an available volume with a capacity of `bytes`.
     pub fn new(name: impl Into<Arc<str>>, bytes: i64) -> Self {
         Self {
             name: name.into(),
@@ -183,57 +209,57 @@ impl Volume {
         }
     }
 
-    /// Sets its class.
+    /// Sets the storage class.
     pub fn with_class(mut self, class: impl Into<Arc<str>>) -> Self {
         self.class = class.into();
         self
     }
 
-    /// Adds something that is possible.
+    /// Adds a supported access mode.
     pub fn with_access(mut self, access: AccessMode) -> Self {
         self.access.push(access);
         self
     }
 
-    /// Gives it to a claim.
+    /// Binds the volume to a claim, which makes it unavailable to others.
     pub fn with_claim(mut self, claim: ClaimRef) -> Self {
         self.claim = Some(claim);
         self.available = false;
         self
     }
 
-    /// Sets which nodes reach it.
+    /// Sets the nodes that can access the volume.
     pub fn with_nodes(mut self, nodes: NodeSelector) -> Self {
         self.nodes = Some(nodes);
         self
     }
 
-    /// Sets who attaches it, and under which name.
+    /// Sets the CSI driver and the volume handle.
     pub fn with_handle(mut self, driver: impl Into<Arc<str>>, id: impl Into<Arc<str>>) -> Self {
         self.handle = Some((driver.into(), id.into()));
         self
     }
 }
 
-/// A claim as its volume names it.
+/// A reference to a PersistentVolumeClaim or a ResourceClaim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct ClaimRef {
-    /// Of the claim.
+    /// The claim's namespace.
     pub namespace: Arc<str>,
-    /// Of the claim.
+    /// The claim's name.
     pub name: Arc<str>,
-    /// Empty: any claim of that name.
+    /// The claim's UID. If empty, the reference matches any claim with that name.
     pub uid: Arc<str>,
 }
 
 impl ClaimRef {
-    /// That claim and no later one of its name.
+    /// Creates a reference to `claim` that includes its UID.
     pub fn to(claim: &Claim) -> Self {
         Self::new(&claim.namespace, &claim.name, &claim.uid)
     }
 
-    /// By name, and by identity if there is one.
+    /// Creates a reference from its parts. `uid` may be empty.
     pub fn new(namespace: &Arc<str>, name: &Arc<str>, uid: &Arc<str>) -> Self {
         Self {
             namespace: namespace.clone(),
@@ -242,7 +268,7 @@ impl ClaimRef {
         }
     }
 
-    /// Whether `claim` is meant.
+    /// Returns whether this is a reference to `claim`.
     pub fn refers_to(&self, claim: &Claim) -> bool {
         self.namespace == claim.namespace
             && self.name == claim.name
@@ -250,58 +276,65 @@ impl ClaimRef {
     }
 }
 
-/// How volumes come to be.
+/// A storage class, which determines how volumes are provisioned and bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StorageClass {
-    /// Unique in the cluster.
+    /// The class's name, unique in the cluster.
     pub name: Arc<str>,
-    /// Who makes volumes when there is none. `None`: nobody.
+    /// The provisioner, or `None` if the class has no dynamic provisioning.
+    #[doc(alias = "provisioner")]
     pub maker: Option<Arc<str>>,
-    /// A claim waits for its first pod before it gets a volume, so that both end up in the same place.
+    /// Whether binding waits for the first pod (`WaitForFirstConsumer`), so that the volume is
+    /// accessible from the pod's node.
+    #[doc(alias = "volumeBindingMode")]
     pub waits: bool,
-    /// The nodes for which volumes can be made. `None`: all.
+    /// The nodes for which volumes can be provisioned. `None` means all nodes.
+    #[doc(alias = "allowedTopologies")]
     pub nodes: Option<NodeSelector>,
 }
 
 impl StorageClass {
-    /// A class; its claims wait for their pods.
-    pub fn new(name: impl Into<Arc<str>>, maker: Option<Arc<str>>) -> Self {
+    /// Creates a class with `WaitForFirstConsumer` binding.
+    pub fn new(name: impl Into<Arc<str>>, provisioner: Option<Arc<str>>) -> Self {
         Self {
             name: name.into(),
-            maker,
+            maker: provisioner,
             waits: true,
             nodes: None,
         }
     }
 
-    /// Says whether claims wait for their first pod.
+    /// Sets the binding mode: `WaitForFirstConsumer` (`true`) or `Immediate` (`false`).
     pub fn with_waiting(mut self, waits: bool) -> Self {
         self.waits = waits;
         self
     }
 
-    /// Sets for which nodes volumes can be made.
+    /// Sets the nodes for which volumes can be provisioned.
     pub fn with_nodes(mut self, nodes: NodeSelector) -> Self {
         self.nodes = Some(nodes);
         self
     }
 }
 
-/// Room for new volumes of a class, near some nodes.
+/// A CSIStorageCapacity: the capacity for new volumes of one class that some nodes can access.
+#[doc(alias = "CSIStorageCapacity")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StorageCapacity {
-    /// Of this class.
+    /// The name of the storage class.
     pub class: Arc<str>,
-    /// Bytes of the largest volume that still fits. `None`: not known, so none does.
+    /// The size in bytes of the largest volume that can be provisioned. If `None`, no volume fits.
+    #[doc(alias = "maximumVolumeSize")]
     pub largest: Option<i64>,
-    /// The nodes that reach it. `None`: none.
+    /// The nodes that can access the storage. `None` means no node.
+    #[doc(alias = "nodeTopology")]
     pub nodes: Option<NodeSelector>,
 }
 
 impl StorageCapacity {
-    /// Room for a volume of up to so many bytes, for these nodes.
+    /// Creates a capacity for volumes of up to `largest` bytes on `nodes`.
     pub fn new(class: impl Into<Arc<str>>, largest: i64, nodes: NodeSelector) -> Self {
         Self {
             class: class.into(),
@@ -311,20 +344,22 @@ impl StorageCapacity {
     }
 }
 
-/// A volume that a driver has attached to a node, or is about to.
+/// A VolumeAttachment: a volume that is attached or being attached to a node.
+#[doc(alias = "VolumeAttachment")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Attachment {
-    /// Who attaches it.
+    /// The CSI driver that attaches the volume.
+    #[doc(alias = "attacher")]
     pub driver: Arc<str>,
-    /// To which node.
+    /// The node's name.
     pub node: Arc<str>,
     /// The volume's name.
     pub volume: Arc<str>,
 }
 
 impl Attachment {
-    /// An attachment.
+    /// Creates an attachment.
     pub fn new(
         driver: impl Into<Arc<str>>,
         node: impl Into<Arc<str>>,

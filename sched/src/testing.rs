@@ -1,76 +1,85 @@
-//! What every [`Scheduler`](crate::Scheduler) must do, as functions that any implementation can be run through.
+//! Contract tests for implementations of [`Scheduler`].
+//!
+//! Pass [`verify`] a function that creates the scheduler under test.
 //!
 //! ```
 //! use luthier_sched::{FirstFit, testing};
 //!
-//! for outcome in testing::run(&|| Box::new(FirstFit)) {
-//!     println!("{outcome}");
-//!     assert!(outcome.result.is_ok(), "{outcome}");
-//! }
+//! testing::verify(&|| Box::new(FirstFit)).assert_passed();
 //! ```
 
-mod clauses;
+mod cases;
 
 use crate::Scheduler;
+use luthier_env::contract::{Report, Status};
 use std::{fmt, panic};
 
 #[allow(deprecated)]
 pub use crate::compat::testing::{Clause, Outcome, clauses};
-pub use clauses::test_cases;
+pub use cases::test_cases;
 
-/// Makes a new scheduler each time it is called.
+/// A function that returns a new scheduler on each call.
 pub type Fixture<'a> = &'a dyn Fn() -> Box<dyn Scheduler>;
 
-/// How much of the trait an implementation has.
+/// The part of the trait that a test case covers.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Level {
-    /// Without it pods are lost or nodes overrun.
+    /// Required behaviour, without which pods are lost or nodes are overcommitted.
     Basic,
-    /// Pods that start together.
+    /// Gang scheduling.
     Groups,
 }
 
-/// One thing that must hold.
+/// One test of the contract.
 #[derive(Copy, Clone, Debug)]
 #[non_exhaustive]
 pub struct TestCase {
-    /// What must hold, in words.
+    /// The requirement, as a sentence.
     pub name: &'static str,
-    /// Which part of the trait it is about.
+    /// The part of the trait that the test covers.
     pub level: Level,
-    /// Tries it: `Err` or a panic says what did not hold.
+    /// Runs the test. An `Err` or a panic describes the violation.
     pub check: fn(Fixture<'_>) -> Result<(), String>,
 }
 
-/// How one clause went.
+/// The result of one [`TestCase`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TestResult {
-    /// Which.
+    /// The test case that ran.
+    #[doc(alias = "test_case")]
     pub clause: TestCase,
-    /// What did not hold, if something did not.
+    /// The violation, if the test failed.
     pub result: Result<(), String>,
 }
 
 impl fmt::Display for TestResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
-            Ok(()) => write!(f, "holds: {}", self.clause.name),
-            Err(why) => write!(f, "BROKEN: {}: {why}", self.clause.name),
+            Ok(()) => write!(f, "passed: {}", self.clause.name),
+            Err(why) => write!(f, "FAILED: {}: {why}", self.clause.name),
         }
     }
 }
 
-/// Runs every clause on schedulers that `make` gives.
-pub fn run(make: Fixture<'_>) -> Vec<TestResult> {
-    let outcome = |clause: TestCase| TestResult {
+/// Runs all contract tests against schedulers that `fixture` creates.
+pub fn verify(fixture: Fixture<'_>) -> Report {
+    let status =
+        |result: Result<(), String>| result.map_or_else(Status::Failed, |()| Status::Passed);
+    let results = run(fixture).into_iter();
+    results.map(|r| (r.clause.name, status(r.result))).collect()
+}
+
+/// Runs every test case, like [`verify`], and returns each result with its [`TestCase`].
+pub fn run(fixture: Fixture<'_>) -> Vec<TestResult> {
+    let run_case = |clause: TestCase| TestResult {
         clause,
-        result: panic::catch_unwind(panic::AssertUnwindSafe(|| (clause.check)(make)))
-            .unwrap_or_else(|_| Err("it panicked".into())),
+        result: panic::catch_unwind(panic::AssertUnwindSafe(|| (clause.check)(fixture)))
+            .unwrap_or_else(|_| Err("the scheduler or the test panicked".into())),
     };
-    test_cases().iter().copied().map(outcome).collect()
+    test_cases().iter().copied().map(run_case).collect()
 }
 
 #[cfg(test)]
-mod liars;
+mod contract_tests;

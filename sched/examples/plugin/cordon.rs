@@ -1,6 +1,6 @@
 use luthier_sched::*;
 
-/// Keeps pods off nodes that are cordoned, unless they tolerate it.
+/// A filter that rejects cordoned nodes, unless the pod tolerates the unschedulable taint.
 #[derive(Debug)]
 pub(crate) struct Cordon;
 

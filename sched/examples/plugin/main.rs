@@ -1,6 +1,8 @@
-//! A plugin of one's own among those of Kubernetes, and how fast it is beside the same rule built in.
+//! Adds a custom filter to the built-in plugins, and compares its speed with the equivalent
+//! built-in filter.
 //!
-//! `cargo run --release -p luthier-sched --example plugin`. The rule is in a file of its own, `cordon.rs`.
+//! Run it with `cargo run --release -p luthier-sched --example plugin`. The filter is in
+//! `cordon.rs`.
 
 mod cordon;
 
@@ -16,14 +18,14 @@ const PODS: usize = 10_000;
 fn cluster() -> Snapshot {
     let mut cluster = Snapshot::default();
     for n in 0..NODES {
-        let room = Resources::new(32_000, 128 << 30);
-        let node = NodeInfo::new(format!("node-{n}")).with_allocatable(room);
+        let allocatable = Resources::new(32_000, 128 << 30);
+        let node = NodeInfo::new(format!("node-{n}")).with_allocatable(allocatable);
         cluster.set_node(node.with_unschedulable(n % 10 == 0));
     }
     cluster
 }
 
-fn rest(framework: Framework) -> Framework {
+fn add_other_plugins(framework: Framework) -> Framework {
     framework
         .filter(plugins::TaintToleration::default())
         .filter(plugins::NodeResourcesFit::default())
@@ -31,37 +33,44 @@ fn rest(framework: Framework) -> Framework {
         .score(plugins::BalancedAllocation::default(), 1)
 }
 
-/// Decisions a second. One pod in `odd` is like no other.
+/// Returns the number of decisions per second. One pod in `vary_every` has a different CPU request.
 #[expect(clippy::disallowed_methods, reason = "it measures real time")]
-fn speed(mut scheduler: Framework, odd: usize) -> f64 {
+fn decisions_per_second(mut scheduler: Framework, vary_every: usize) -> f64 {
     let mut cluster = cluster();
-    let begun = Instant::now();
+    let start = Instant::now();
     for n in 0..PODS {
-        let cpu = if n % odd == 0 { n as i64 % 997 } else { 100 };
+        let cpu = if n % vary_every == 0 {
+            n as i64 % 997
+        } else {
+            100
+        };
         let pod = PodInfo::new(format!("pod-{n}")).with_requests(Resources::new(cpu, 1 << 20));
         let pod = Arc::new(pod);
         let decision = scheduler.schedule(std::slice::from_ref(&pod), &cluster);
         let Decision::Bind(node) = decision else {
-            unreachable!("there is room")
+            unreachable!("the cluster has capacity for all pods")
         };
         assert!(!cluster.unschedulable().contains(node));
         scheduler.reserve(&pod, node, &mut cluster);
     }
-    PODS as f64 / begun.elapsed().as_secs_f64()
+    PODS as f64 / start.elapsed().as_secs_f64()
 }
 
 fn main() {
-    for (pods, odd) in [("one pod in ten differs", 10), ("all pods differ", 1)] {
-        let (mut own, mut built_in) = (0f64, 0f64);
+    for (pods, vary_every) in [("one pod in ten differs", 10), ("all pods differ", 1)] {
+        let (mut custom, mut built_in) = (0f64, 0f64);
         for _ in 0..5 {
             let cordon = Framework::default().filter(PerNodeFilter::new(Cordon));
-            own = own.max(speed(rest(cordon), odd));
-            let same = Framework::default().filter(plugins::NodeUnschedulable::new());
-            built_in = built_in.max(speed(rest(same), odd));
+            custom = custom.max(decisions_per_second(add_other_plugins(cordon), vary_every));
+            let unschedulable = Framework::default().filter(plugins::NodeUnschedulable::new());
+            built_in = built_in.max(decisions_per_second(
+                add_other_plugins(unschedulable),
+                vary_every,
+            ));
         }
         println!(
-            "{pods}: one's own {own:.0} decisions a second, built in {built_in:.0}: {:.2}",
-            own / built_in
+            "{pods}: custom {custom:.0} decisions/s, built-in {built_in:.0} decisions/s, ratio {:.2}",
+            custom / built_in
         );
     }
 }

@@ -1,9 +1,10 @@
-//! How many pods a second are placed on one core, by the workloads that kube-scheduler is measured with; what a large cluster takes in memory;
-//! and how long a simulation takes.
+//! Benchmarks the scheduler: throughput on one core with the workloads of scheduler_perf, memory
+//! use in a large cluster, and the duration of simulations.
 //!
-//! `cargo xtask bench sched [NAME..] [--nodes N] [--json FILE]`. `docs/scheduler-speed.md` explains the figures.
+//! Run it with `cargo xtask bench sched [NAME..] [--nodes N] [--json FILE]`.
+//! `docs/scheduler-speed.md` explains the workloads.
 
-mod kernel;
+mod calibration;
 mod memory;
 mod simulations;
 mod throughput;
@@ -12,12 +13,13 @@ mod workloads;
 use std::{error::Error, time::Instant};
 use workloads::{WORKLOADS, Workload};
 
-/// The size of cluster that the bars are for.
+/// The cluster size to which the targets apply.
 const NODES: usize = 5_000;
-/// What the kernel takes on the reference machine.
-const REFERENCE_US: f64 = 65.0;
-const P99_BAR_US: f64 = 200.0;
-const MEMORY_BAR_GB: f64 = 2.0;
+/// The duration of the calibration loop on the reference machine. On a slower machine, the
+/// throughput and latency targets are relaxed in proportion.
+const REFERENCE_CALIBRATION_US: f64 = 65.0;
+const P99_TARGET_US: f64 = 200.0;
+const MEMORY_TARGET_GB: f64 = 2.0;
 
 #[expect(clippy::disallowed_methods, reason = "it measures real time")]
 fn now() -> Instant {
@@ -28,10 +30,10 @@ fn micros(since: Instant) -> f64 {
     (now() - since).as_secs_f64() * 1e6
 }
 
-/// Prints figures as they come, and keeps them.
+/// The benchmark results, which are printed as they are measured and collected for the JSON file.
 #[derive(Default)]
 struct Report {
-    /// Members of a JSON object.
+    /// The members of the JSON object.
     json: Vec<String>,
     missed: Vec<&'static str>,
 }
@@ -44,21 +46,25 @@ fn main() -> Result<(), Box<dyn Error>> {
             "--nodes" => {
                 let nodes = args.next().and_then(|n| n.parse().ok());
                 let nodes = nodes.filter(|n| (500..=1_000_000).contains(n));
-                sizes = vec![nodes.ok_or("--nodes wants a number from 500 to 1000000")?];
+                sizes = vec![nodes.ok_or("--nodes requires a number from 500 to 1000000")?];
             }
-            "--json" => json = Some(args.next().ok_or("--json wants a file")?),
+            "--json" => json = Some(args.next().ok_or("--json requires a file name")?),
             _ => names.push(arg),
         }
     }
     let known = WORKLOADS.iter().map(|w| w.name);
     let known: Vec<_> = known.chain(["simulate", "memory"]).collect();
     if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
-        return Err(format!("no workload {name}; there are: {}", known.join(" ")).into());
+        return Err(format!(
+            "unknown workload {name}: expected one of {}",
+            known.join(" ")
+        )
+        .into());
     }
     let wanted = |name: &str| names.is_empty() || names.iter().any(|n| n == name);
 
     let mut report = Report::default();
-    // First, while nothing else has left memory behind
+    // Measure memory first, before other benchmarks leave freed memory in the heap.
     if wanted("memory") {
         report.memory()?;
     }
@@ -73,8 +79,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         std::fs::write(file, format!("{{\n  {}\n}}\n", report.json.join(",\n  ")))?;
     }
     match &report.missed[..] {
-        [] => println!("no bar is missed"),
-        missed => println!("missed their bar: {}", missed.join(", ")),
+        [] => println!("all targets met"),
+        missed => println!("targets missed: {}", missed.join(", ")),
     }
     Ok(())
 }
@@ -88,34 +94,38 @@ impl Report {
             total,
         } = memory::measure()?;
         let (nodes, pods, gb) = (memory::NODES, memory::PODS, total as f64 / 1e9);
-        println!("memory, {nodes} nodes with {pods} pods: {gb:.2} GB (bar {MEMORY_BAR_GB})");
+        println!("memory, {nodes} nodes with {pods} pods: {gb:.2} GB (target {MEMORY_TARGET_GB})");
         let mb = caches / 1_000_000;
-        println!("{per_node} bytes a node, {per_pod} bytes a pod, {mb} MB of caches\n");
+        println!("{per_node} bytes per node, {per_pod} bytes per pod, {mb} MB of caches\n");
         self.json.push(format!(
             r#""bytes": {total}, "bytes_per_node": {per_node}, "bytes_per_pod": {per_pod}"#
         ));
-        if gb >= MEMORY_BAR_GB {
+        if gb >= MEMORY_TARGET_GB {
             self.missed.push("memory");
         }
         Ok(())
     }
 
     fn workloads(&mut self, workloads: &[&Workload], sizes: &[usize]) {
-        let kernel = kernel::run().as_secs_f64() * 1e6;
-        let slower = (kernel / REFERENCE_US).max(1.0);
-        let p99_bar = P99_BAR_US * slower;
-        println!("kernel: {kernel:.1} us, {REFERENCE_US} on the reference machine");
-        println!("bars are divided by {slower:.2}; p99 must be below {p99_bar:.0} us\n");
+        let calibration = calibration::run().as_secs_f64() * 1e6;
+        let slowdown = (calibration / REFERENCE_CALIBRATION_US).max(1.0);
+        let p99_target = P99_TARGET_US * slowdown;
+        println!(
+            "calibration loop: {calibration:.1} us, {REFERENCE_CALIBRATION_US} on the reference machine"
+        );
+        println!(
+            "throughput targets are divided by {slowdown:.2}; p99 must be below {p99_target:.0} us\n"
+        );
         if sizes.contains(&NODES) {
-            let heads = [
+            let headers = [
                 "pods/s",
-                "bar",
+                "target",
                 "p50 us",
                 "p99 us",
                 "x threshold",
                 "x algorithm",
             ];
-            row(&format!("{NODES} nodes"), heads);
+            row(&format!("{NODES} nodes"), headers);
         }
         let (mut json, mut costs) = (vec![], vec![]);
         for workload in workloads {
@@ -134,32 +144,38 @@ impl Report {
                 if *nodes != NODES {
                     continue;
                 }
-                let bar = workload.bar.map(|bar| bar / slower);
-                // What upstream's algorithm would take here, be this machine slower or faster
-                let upstream_ms = workload.upstream_ms.map(|ms| ms * kernel / REFERENCE_US);
+                let target = workload.target.map(|target| target / slowdown);
+                // The estimated time of kube-scheduler's algorithm, scaled to this machine's speed.
+                let upstream_ms = workload
+                    .upstream_ms
+                    .map(|ms| ms * calibration / REFERENCE_CALIBRATION_US);
                 let whole = |n: Option<f64>| n.map_or("-".into(), |n| format!("{n:.0}"));
                 let cells = [
                     whole(Some(rate)),
-                    whole(bar),
+                    whole(target),
                     format!("{p50:.1}"),
                     format!("{p99:.1}"),
-                    whole(workload.upstream_threshold.map(|theirs| rate / theirs)),
+                    whole(
+                        workload
+                            .upstream_threshold
+                            .map(|threshold| rate / threshold),
+                    ),
                     whole(upstream_ms.map(|ms| rate * ms / 1e3)),
                 ];
                 row(name, cells);
-                if bar.is_some_and(|bar| rate < bar) || p99 >= p99_bar {
+                if target.is_some_and(|target| rate < target) || p99 >= p99_target {
                     self.missed.push(name);
                 }
             }
         }
         println!();
-        row("us a pod, by nodes", sizes);
+        row("us per pod, by nodes", sizes);
         for (workload, costs) in workloads.iter().zip(costs.chunks(sizes.len())) {
             row(workload.name, costs);
         }
         println!();
         let json = json.join(",\n    ");
-        self.json.push(format!(r#""kernel_us": {kernel:.1}"#));
+        self.json.push(format!(r#""kernel_us": {calibration:.1}"#));
         self.json.push(format!("\"workloads\": [\n    {json}\n  ]"));
     }
 

@@ -1,4 +1,4 @@
-//! What a very large cluster takes in memory.
+//! Measures the memory use of a very large cluster.
 
 use crate::workloads;
 use luthier_sched::{
@@ -11,11 +11,11 @@ pub(crate) const NODES: usize = 50_000;
 pub(crate) const PODS: usize = 1_500_000;
 const DEPLOYMENTS: usize = 15_000;
 
-/// Growth of the resident set, in bytes.
+/// The growth of the resident set, in bytes.
 pub(crate) struct Memory {
     pub(crate) per_node: usize,
     pub(crate) per_pod: usize,
-    /// Of a scheduler that has seen more kinds of pods than it remembers.
+    /// The caches of a scheduler that has seen more classes of pods than they hold.
     pub(crate) caches: usize,
     pub(crate) total: usize,
 }
@@ -48,7 +48,7 @@ pub(crate) fn measure() -> Result<Memory, Box<dyn Error>> {
     })
 }
 
-/// A pod of a Deployment, with all that Kubernetes adds to one.
+/// Returns a pod of a Deployment, with the labels and tolerations that Kubernetes adds.
 fn pod(n: usize) -> PodInfo {
     let deployment = n % DEPLOYMENTS;
     let (app, hash) = (format!("app-{deployment}"), format!("{deployment:010x}"));

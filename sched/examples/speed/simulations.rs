@@ -1,4 +1,4 @@
-//! How long `simulate` takes for a full cluster.
+//! Measures the duration of `simulate` on a full cluster.
 
 use crate::{NODES, micros, now, workloads};
 use luthier_sched::{Interner, NodeId, PodInfo, SimulatedChange, Snapshot, plugins, simulate};
@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 pub(crate) const PODS: usize = 150_000;
 
-/// For each question, the median of the milliseconds that it takes a scheduler that has never seen the cluster and scores all nodes.
+/// Returns the median duration of each scenario in milliseconds, with cold caches and all nodes
+/// scored.
 pub(crate) fn measure() -> [(&'static str, f64); 3] {
     let mut cluster = Snapshot::default();
     for n in 0..NODES {
@@ -14,16 +15,16 @@ pub(crate) fn measure() -> [(&'static str, f64); 3] {
     }
     let mut interner = Interner::default();
     for n in 0..PODS {
-        // The thirty pods of a node are of thirty Deployments
+        // The 30 pods of a node belong to 30 different Deployments.
         let node = NodeId((n / (PODS / NODES)) as u32);
-        cluster.place(&interner.pod(&workloads::of_a_deployment(n)), node);
+        cluster.place(&interner.pod(&workloads::deployment_pod(n)), node);
     }
     let time = |changes: &[SimulatedChange], placed: usize| {
         let mut times = [(); 5].map(|()| {
-            let begun = now();
+            let start = now();
             let result = simulate(&mut plugins::kubernetes(), &cluster, changes.to_vec());
             assert_eq!(result.placed.len() - result.preempted.len(), placed);
-            micros(begun) / 1e3
+            micros(start) / 1e3
         });
         times.sort_unstable_by(f64::total_cmp);
         times[2]
@@ -37,7 +38,7 @@ pub(crate) fn measure() -> [(&'static str, f64); 3] {
         ("drain 3 nodes", time(&drain, 90)),
         (
             "add 100 replicas",
-            add(100, |n| workloads::of_a_deployment(n * 50)),
+            add(100, |n| workloads::deployment_pod(n * 50)),
         ),
         ("add a pod that preempts 20", add(1, workloads::preemptor)),
     ]

@@ -1,24 +1,24 @@
-//! One workload in steady state.
+//! Measures the steady-state throughput of one workload.
 
 use crate::{
     NODES, micros, now,
-    workloads::{NODE_CPU, Workload},
+    workloads::{NODE_MILLICORES, Workload},
 };
 use luthier_sched::{Decision, Framework, NodeId, PodInfo, PodUid, Scheduler, Snapshot, plugins};
 use std::{collections::VecDeque, sync::Arc};
 
-/// What a run came to.
+/// The result of one run.
 pub(crate) struct Throughput {
-    /// Pods a second: deciding, and writing the decision to the snapshot.
+    /// Pods per second, including the decision and the update of the snapshot.
     pub(crate) rate: f64,
-    /// Microseconds a decision, per pod for gangs.
+    /// The latency of a decision in microseconds, per pod for gangs.
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    /// Of the nodes that were chosen. A change that only makes the scheduler faster leaves it as it is.
+    /// A hash of the chosen nodes. A pure optimization must not change it.
     pub(crate) digest: u32,
 }
 
-/// A cluster that pods come to and leave.
+/// A cluster in which pods are continuously scheduled and removed.
 struct Bench {
     cluster: Snapshot,
     scheduler: Framework,
@@ -28,19 +28,20 @@ struct Bench {
     digest: u32,
 }
 
-/// A pod that waits for its victims to end.
+/// A preemptor that is waiting for its victims to terminate.
 struct Preemption {
     pod: Arc<PodInfo>,
     node: NodeId,
     victims: Vec<PodUid>,
-    /// The number of the pod after which they have.
+    /// The index of the pod after which the victims have terminated.
     due: usize,
 }
 
 pub(crate) fn measure(workload: &Workload, nodes: usize) -> Throughput {
     let initial = workload.initial * nodes / NODES;
     let running = workload.running * nodes.min(NODES) / NODES;
-    // A smaller cluster has less room, a larger one takes longer
+    // Measure fewer pods in a smaller cluster, which has less capacity, and in a larger one, which
+    // is slower.
     let measured = workload.measured * nodes.min(NODES) / nodes.max(NODES);
     let mut bench = Bench::new(workload, nodes, initial);
     let (mut spent, mut count) = (0.0, 0);
@@ -48,14 +49,14 @@ pub(crate) fn measure(workload: &Workload, nodes: usize) -> Throughput {
         (workload.event)(&mut bench.cluster, n);
         let pods = (n..n + workload.gang).map(workload.pod);
         let pods: Vec<_> = pods.map(Arc::new).collect();
-        bench.end_all_but(running);
-        let begun = now();
-        bench.schedule(&pods, n + workload.grace);
+        bench.remove_all_but(running);
+        let start = now();
+        bench.schedule(&pods, n + workload.termination_delay);
         bench.finish_preemption(n);
         if n < initial + running {
             bench.times.clear();
         } else {
-            spent += micros(begun);
+            spent += micros(start);
             count += pods.len();
         }
     }
@@ -82,7 +83,8 @@ impl Bench {
         }
         Self {
             cluster,
-            scheduler: plugins::kubernetes().with_percentage_of_nodes_to_score(workload.sample),
+            scheduler: plugins::kubernetes()
+                .with_percentage_of_nodes_to_score(workload.percentage_of_nodes_to_score),
             running: VecDeque::new(),
             preemptions: VecDeque::new(),
             times: Vec::with_capacity(2 * workload.measured),
@@ -90,7 +92,7 @@ impl Bench {
         }
     }
 
-    fn end_all_but(&mut self, newest: usize) {
+    fn remove_all_but(&mut self, newest: usize) {
         let old = self.running.len().saturating_sub(newest);
         for (pod, node) in self.running.drain(..old) {
             self.scheduler.release(&pod, node, &mut self.cluster);
@@ -98,14 +100,17 @@ impl Bench {
     }
 
     fn schedule(&mut self, pods: &[Arc<PodInfo>], due: usize) {
-        let begun = now();
+        let start = now();
         let decision = self.scheduler.schedule(pods, &self.cluster);
-        self.times.push(micros(begun) / pods.len() as f64);
+        self.times.push(micros(start) / pods.len() as f64);
         match decision {
             Decision::Bind(node) => self.reserve(pods, &[node]),
             Decision::Group(nodes) => self.reserve(pods, &nodes),
             Decision::Preempt { node, victims, .. } => {
-                assert!(pods[0].nominated.is_none(), "its room was taken");
+                assert!(
+                    pods[0].nominated.is_none(),
+                    "a nominated pod had to preempt again"
+                );
                 let pod = Arc::new((*pods[0]).clone().with_nominated(self.cluster.name(node)));
                 self.cluster.nominate(&pod, Some(node));
                 self.preemptions.push_back(Preemption {
@@ -115,7 +120,7 @@ impl Bench {
                     due,
                 });
             }
-            refusal => assert!(pods[0].requests.cpu > NODE_CPU, "{refusal:?}"),
+            rejection => assert!(pods[0].requests.cpu > NODE_MILLICORES, "{rejection:?}"),
         }
     }
 
@@ -123,14 +128,14 @@ impl Bench {
         for (pod, node) in pods.iter().zip(nodes) {
             self.scheduler.reserve(pod, *node, &mut self.cluster);
             self.digest = self.digest.wrapping_mul(31).wrapping_add(node.0);
-            // A preemptor stays, or the next would find room without preempting
+            // Never remove a preemptor, or the next one would fit without preempting.
             if pod.nominated.is_none() {
                 self.running.push_back((pod.uid.clone(), *node));
             }
         }
     }
 
-    /// Ends the victims whose time has come, and schedules their preemptor again.
+    /// Removes the victims that are due, and schedules their preemptor again.
     fn finish_preemption(&mut self, n: usize) {
         if let Some(done) = self.preemptions.pop_front_if(|p| p.due <= n) {
             for victim in &done.victims {

@@ -1,4 +1,5 @@
-//! The shapes of scheduler_perf, which kube-scheduler is measured with, and harder ones in which no two pods are alike.
+//! The workloads of scheduler_perf, kube-scheduler's benchmark, plus harder ones in which all pods
+//! differ.
 
 use luthier_sched::{
     AccessMode, AffinityTerm, Claim, ClaimRef, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo,
@@ -9,40 +10,42 @@ use luthier_sched::{
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 const MIB: i64 = 1 << 20;
-/// The cpu of a node, in thousandths of a core. A pod that asks for more must be refused, and no other.
-pub(crate) const NODE_CPU: i64 = 4_000;
+/// The allocatable CPU of a node. Only pods that request more may be rejected.
+pub(crate) const NODE_MILLICORES: i64 = 4_000;
 
-/// A kind of load. Numbers of pods are for 5,000 nodes.
+/// A benchmark workload. Pod counts are for 5,000 nodes.
 pub(crate) struct Workload {
     pub(crate) name: &'static str,
-    /// Pods a second that we want, on the reference machine.
-    pub(crate) bar: Option<f64>,
-    /// Pods a second that kube-scheduler must reach in scheduler_perf, API server included.
+    /// The target throughput on the reference machine, in pods per second.
+    pub(crate) target: Option<f64>,
+    /// The throughput that kube-scheduler must reach in scheduler_perf, in pods per second,
+    /// including the API server.
     pub(crate) upstream_threshold: Option<f64>,
-    /// Milliseconds a pod that kube-scheduler's algorithm alone takes at best, on one core of the reference machine.
+    /// The best time per pod of kube-scheduler's algorithm alone, in milliseconds on one core of
+    /// the reference machine.
     pub(crate) upstream_ms: Option<f64>,
     pub(crate) node: fn(usize) -> NodeInfo,
-    /// Pods that are there from the start, dealt out to the nodes in turn.
+    /// The number of pods that exist at the start, assigned to the nodes round-robin.
     pub(crate) initial: usize,
-    /// What they are like, if not like the others.
+    /// The constructor for the initial pods, if they differ from the measured ones.
     pub(crate) initial_pod: Option<fn(usize) -> PodInfo>,
-    /// Pods that are scheduled before the measurement. From then on the oldest ends for each that comes.
+    /// The number of pods scheduled as a warm-up. After that, each new pod replaces the oldest.
     pub(crate) running: usize,
     pub(crate) measured: usize,
     pub(crate) pod: fn(usize) -> PodInfo,
-    /// Pods that are placed together.
+    /// The number of pods that are scheduled together.
     pub(crate) gang: usize,
-    /// Pods that are scheduled while the victims of a preemption end.
-    pub(crate) grace: usize,
-    /// What else happens before the pod with that number comes.
+    /// The number of pods that are scheduled while the victims of a preemption terminate.
+    pub(crate) termination_delay: usize,
+    /// A change to apply to the cluster before the pod with the given index is scheduled.
     pub(crate) event: fn(&mut Snapshot, usize),
-    /// See `Framework::with_percentage_of_nodes_to_score`.
-    pub(crate) sample: u32,
+    /// The argument to `Framework::with_percentage_of_nodes_to_score`.
+    pub(crate) percentage_of_nodes_to_score: u32,
 }
 
 const PLAIN: Workload = Workload {
     name: "",
-    bar: None,
+    target: None,
     upstream_threshold: None,
     upstream_ms: None,
     node,
@@ -52,26 +55,27 @@ const PLAIN: Workload = Workload {
     measured: 50_000,
     pod: plain,
     gang: 1,
-    grace: 0,
+    termination_delay: 0,
     event: |_, _| {},
-    sample: 0,
+    percentage_of_nodes_to_score: 0,
 };
 
-/// Four pods on each node leave room for small ones only.
+/// A cluster with four large pods on each node, where only small pods fit.
 const CROWDED: Workload = Workload {
     initial: 20_000,
     initial_pod: Some(|n| sized(n, 900, 500)),
     ..PLAIN
 };
 
-// Upstream paces its disturbances by the clock. Here they come once in as many pods as upstream's threshold schedules in that time.
-const PREEMPTOR_EVERY: usize = 32;
-const CHURN_EVERY: usize = 265;
+// scheduler_perf injects preemptors and churn on a timer. Here, the interval is the number of pods
+// that its threshold rate schedules in that time.
+const PODS_PER_PREEMPTOR: usize = 32;
+const PODS_PER_CHURN_EVENT: usize = 265;
 
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "basic",
-        bar: Some(100_000.0),
+        target: Some(100_000.0),
         upstream_threshold: Some(270.0),
         upstream_ms: Some(1.3),
         initial: 1_000,
@@ -80,21 +84,21 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "all-differ",
-        pod: differs,
+        pod: unique_requests,
         measured: 20_000,
         ..PLAIN
     },
     Workload {
         name: "all-differ-all-nodes",
-        bar: Some(14_000.0),
-        pod: differs,
+        target: Some(14_000.0),
+        pod: unique_requests,
         measured: 10_000,
-        sample: 100,
+        percentage_of_nodes_to_score: 100,
         ..PLAIN
     },
     Workload {
         name: "deployments",
-        pod: of_a_deployment,
+        pod: deployment_pod,
         measured: 20_000,
         ..PLAIN
     },
@@ -107,7 +111,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "preemption",
-        bar: Some(8_000.0),
+        target: Some(8_000.0),
         pod: preemptor,
         running: 400,
         measured: 4_000,
@@ -115,18 +119,18 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "preemption-async",
-        bar: Some(8_000.0),
+        target: Some(8_000.0),
         upstream_threshold: Some(160.0),
-        pod: |n| match n % PREEMPTOR_EVERY {
+        pod: |n| match n % PODS_PER_PREEMPTOR {
             0 => preemptor(n),
             _ => plain(n),
         },
-        grace: PREEMPTOR_EVERY / 2,
+        termination_delay: PODS_PER_PREEMPTOR / 2,
         ..CROWDED
     },
     Workload {
         name: "unschedulable",
-        bar: Some(60_000.0),
+        target: Some(60_000.0),
         upstream_threshold: Some(170.0),
         upstream_ms: Some(6.0),
         initial_pod: Some(plain),
@@ -135,7 +139,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "unschedulable-all-differ",
-        bar: Some(60_000.0),
+        target: Some(60_000.0),
         upstream_ms: Some(6.0),
         initial_pod: Some(plain),
         pod: |n| sized(n, 9_000 + n as i64, 500).with_priority(10),
@@ -146,7 +150,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         upstream_threshold: Some(265.0),
         initial: 0,
         running: 10_000,
-        pod: |n| match n % CHURN_EVERY {
+        pod: |n| match n % PODS_PER_CHURN_EVENT {
             0 => too_large(n),
             _ => plain(n),
         },
@@ -155,26 +159,26 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "anti-affinity",
-        bar: Some(90_000.0),
+        target: Some(90_000.0),
         upstream_threshold: Some(60.0),
         upstream_ms: Some(4.7),
         initial: 1_000,
         running: 2_000,
-        pod: apart,
+        pod: anti_affine,
         ..PLAIN
     },
     Workload {
         name: "matching-anti-affinity",
-        bar: Some(90_000.0),
+        target: Some(90_000.0),
         upstream_threshold: Some(600.0),
         initial: 1_000,
-        initial_pod: Some(apart),
+        initial_pod: Some(anti_affine),
         pod: green,
         ..PLAIN
     },
     Workload {
         name: "affinity",
-        bar: Some(80_000.0),
+        target: Some(80_000.0),
         upstream_threshold: Some(35.0),
         upstream_ms: Some(9.0),
         pod: |n| green(n).with_affinity(term(ZONE)),
@@ -205,44 +209,46 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "spread",
-        bar: Some(75_000.0),
+        target: Some(75_000.0),
         upstream_threshold: Some(85.0),
         upstream_ms: Some(2.9),
         initial_pod: Some(plain),
-        pod: |n| green(n).with_spread(SpreadConstraint::new(5, ZONE, greens())),
+        pod: |n| green(n).with_spread(SpreadConstraint::new(5, ZONE, green_selector())),
         ..PLAIN
     },
     Workload {
         name: "preferred-spread",
-        bar: Some(75_000.0),
+        target: Some(75_000.0),
         upstream_threshold: Some(125.0),
         initial_pod: Some(plain),
         pod: |n| {
-            green(n).with_spread(SpreadConstraint::new(5, ZONE, greens()).with_required(false))
+            green(n)
+                .with_spread(SpreadConstraint::new(5, ZONE, green_selector()).with_required(false))
         },
         ..PLAIN
     },
     Workload {
         name: "node-inclusion-policy",
-        bar: Some(75_000.0),
+        target: Some(75_000.0),
         upstream_threshold: Some(68.0),
         node: |n| match n % 5 {
             0 => node(n).with_taint(Taint::new("foo", "", TaintEffect::NoSchedule)),
             _ => node(n),
         },
         initial: 0,
-        // Half of the 4,000 that fill the cluster in upstream's run
+        // Half of the 4,000 pods that fill the cluster in scheduler_perf.
         running: 2_000,
         pod: |n| {
             green(n).with_spread(
-                SpreadConstraint::new(1, HOSTNAME, greens()).with_node_inclusion(true, true),
+                SpreadConstraint::new(1, HOSTNAME, green_selector())
+                    .with_node_inclusion(true, true),
             )
         },
         ..PLAIN
     },
     Workload {
         name: "volumes",
-        bar: Some(20_000.0),
+        target: Some(20_000.0),
         upstream_threshold: Some(48.0),
         node: |n| node(n).with_attach_limit("disks", 39),
         event: bind_claim,
@@ -260,7 +266,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
 pub(crate) fn node(n: usize) -> NodeInfo {
     let name = format!("n{n}");
     NodeInfo::new(&*name)
-        .with_allocatable(Resources::new(NODE_CPU, 32 << 30))
+        .with_allocatable(Resources::new(NODE_MILLICORES, 32 << 30))
         .with_label(HOSTNAME, &*name)
         .with_label(ZONE, format!("zone-{}", n % 3))
 }
@@ -284,13 +290,13 @@ fn too_large(n: usize) -> PodInfo {
     sized(n, 9_000, 500).with_priority(10)
 }
 
-/// No two of 96,709 pods in a row ask for the same.
-fn differs(n: usize) -> PodInfo {
+/// Returns a pod whose requests are unique among any 96,709 consecutive pods.
+fn unique_requests(n: usize) -> PodInfo {
     sized(n, 100 + n as i64 % 97, 100 + n as i64 % 997)
 }
 
-/// One of fifty Deployments, which are spread by default.
-pub(crate) fn of_a_deployment(n: usize) -> PodInfo {
+/// Returns a pod of one of 50 Deployments, to which the default spread constraints apply.
+pub(crate) fn deployment_pod(n: usize) -> PodInfo {
     let app = format!("app-{}", n % 50);
     plain(n)
         .with_label("app", &*app)
@@ -306,26 +312,26 @@ fn green(n: usize) -> PodInfo {
     plain(n).with_label("color", "green")
 }
 
-fn greens() -> PodSelector {
+fn green_selector() -> PodSelector {
     PodSelector::label("color", "green")
 }
 
 fn term(topology: &str) -> AffinityTerm {
-    AffinityTerm::new(topology, "default", greens())
+    AffinityTerm::new(topology, "default", green_selector())
 }
 
-fn apart(n: usize) -> PodInfo {
+fn anti_affine(n: usize) -> PodInfo {
     green(n).with_anti_affinity(term(HOSTNAME))
 }
 
-/// A node without room comes, and goes the next time.
+/// Alternately adds and removes a node without allocatable resources.
 fn churn(cluster: &mut Snapshot, n: usize) {
-    if n.is_multiple_of(CHURN_EVERY) && cluster.remove_node("churn").is_none() {
+    if n.is_multiple_of(PODS_PER_CHURN_EVENT) && cluster.remove_node("churn").is_none() {
         cluster.set_node(NodeInfo::new("churn"));
     }
 }
 
-/// Each pod has a claim and a volume of its own.
+/// Creates the bound claim and volume of pod `n`.
 fn bind_claim(cluster: &mut Snapshot, n: usize) {
     let (claim_name, volume_name) = (format!("c{n}"), format!("v{n}"));
     let claim = Claim::new("default", &*claim_name)

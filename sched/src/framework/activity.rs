@@ -1,3 +1,5 @@
+//! Tracks which plugin is running.
+
 use super::{FilterPlugin, PreFilterResult, Scope, ScorePlugin};
 use crate::{Event, NodeId, NodeSet, PodInfo, PodUid, Rejection, Remedy, Snapshot};
 use std::sync::{
@@ -5,23 +7,23 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// Which plugin of a scheduler has been called and has not returned: it runs, or it has panicked.
+/// A handle that reports which plugin of a scheduler is running or has panicked.
 ///
-/// Clones show the same, on any thread.
+/// Clones share their state and can be read from any thread.
 #[derive(Clone, Debug, Default)]
-pub struct PluginActivity(Arc<Plugins>);
+pub struct PluginActivity(Arc<Shared>);
 
 #[derive(Debug, Default)]
-struct Plugins {
+struct Shared {
     names: Mutex<Vec<&'static str>>,
-    /// The position in `names`, from 1. 0: none.
-    called: AtomicUsize,
+    /// The 1-based index in `names` of the running plugin, or 0 if none is running.
+    running: AtomicUsize,
 }
 
 impl PluginActivity {
-    /// The plugin's name. `None` between calls.
+    /// Returns the name of the plugin whose call has not returned, or `None` between calls.
     pub fn plugin(&self) -> Option<&'static str> {
-        let index = self.0.called.load(Relaxed).checked_sub(1)?;
+        let index = self.0.running.load(Relaxed).checked_sub(1)?;
         let names = self.0.names.lock().unwrap_or_else(PoisonError::into_inner);
         names.get(index).copied()
     }
@@ -29,29 +31,30 @@ impl PluginActivity {
     pub(super) fn trace<P>(&self, name: &'static str, plugin: P) -> Traced<P> {
         let mut names = self.0.names.lock().unwrap_or_else(PoisonError::into_inner);
         names.push(name);
-        let mark = Mark(self.clone(), names.len());
-        Traced { plugin, mark }
+        let marker = Marker(self.clone(), names.len());
+        Traced { plugin, marker }
     }
 }
 
-/// A plugin whose calls show in an [`PluginActivity`].
+/// A plugin whose calls are recorded in a [`PluginActivity`].
 #[derive(Debug)]
 pub(super) struct Traced<P> {
     plugin: P,
-    mark: Mark,
+    marker: Marker,
 }
 
 #[derive(Debug)]
-struct Mark(PluginActivity, usize);
+struct Marker(PluginActivity, usize);
 
-impl Mark {
-    /// A panic leaves the mark set, for whoever catches it.
+impl Marker {
+    /// Marks the plugin as running during `call`. A panic leaves the mark set, so that the code
+    /// that catches it can name the plugin.
     #[inline(always)]
     fn during<T>(&self, call: impl FnOnce() -> T) -> T {
         let Self(PluginActivity(plugins), position) = self;
-        plugins.called.store(*position, Relaxed);
+        plugins.running.store(*position, Relaxed);
         let result = call();
-        plugins.called.store(0, Relaxed);
+        plugins.running.store(0, Relaxed);
         result
     }
 }
@@ -65,32 +68,34 @@ impl<P: FilterPlugin> FilterPlugin for Traced<P> {
         self.plugin.scope()
     }
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
-        self.mark.during(|| self.plugin.prepare(pod, cluster))
+        self.marker.during(|| self.plugin.prepare(pod, cluster))
     }
     fn filter(&mut self, p: &PodInfo, c: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
-        self.mark.during(|| self.plugin.filter(p, c, nodes, why));
+        self.marker.during(|| self.plugin.filter(p, c, nodes, why));
     }
     fn fits_without(
         &self,
         p: &PodInfo,
         c: &Snapshot,
         node: NodeId,
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> Option<bool> {
-        self.mark
-            .during(|| self.plugin.fits_without(p, c, node, gone))
+        self.marker
+            .during(|| self.plugin.fits_without(p, c, node, removed))
     }
     fn remedies(&self, p: &PodInfo, c: &Snapshot, node: NodeId) -> Vec<Remedy> {
-        self.mark.during(|| self.plugin.remedies(p, c, node))
+        self.marker.during(|| self.plugin.remedies(p, c, node))
     }
     fn reserve(&mut self, pod: &PodInfo, node: NodeId, cluster: &mut Snapshot) {
-        self.mark.during(|| self.plugin.reserve(pod, node, cluster));
+        self.marker
+            .during(|| self.plugin.reserve(pod, node, cluster));
     }
     fn release(&mut self, pod: &PodUid, node: NodeId, cluster: &mut Snapshot) {
-        self.mark.during(|| self.plugin.release(pod, node, cluster));
+        self.marker
+            .during(|| self.plugin.release(pod, node, cluster));
     }
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
-        self.mark.during(|| self.plugin.may_help(pod, event))
+        self.marker.during(|| self.plugin.may_help(pod, event))
     }
 }
 
@@ -106,12 +111,12 @@ impl<P: ScorePlugin> ScorePlugin for Traced<P> {
         self.plugin.stands_alone()
     }
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> bool {
-        self.mark.during(|| self.plugin.prepare(pod, cluster))
+        self.marker.during(|| self.plugin.prepare(pod, cluster))
     }
     fn score(&mut self, p: &PodInfo, c: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        self.mark.during(|| self.plugin.score(p, c, nodes, out));
+        self.marker.during(|| self.plugin.score(p, c, nodes, out));
     }
     fn normalize(&self, out: &mut [i64]) {
-        self.mark.during(|| self.plugin.normalize(out));
+        self.marker.during(|| self.plugin.normalize(out));
     }
 }

@@ -1,39 +1,74 @@
+//! The plugin traits: the framework's extension points.
+
 use crate::{Event, NodeId, NodeSet, PodInfo, PodUid, Rejection, Remedy, Snapshot};
 use std::{fmt::Debug, sync::Arc};
 
-/// What a plugin's answer for a node depends on, beside what the pod [asks of nodes](PodInfo::is_equivalent_to). The less it is, the longer it is kept.
+/// The cluster state that a plugin's result for a node depends on.
+///
+/// Results with a narrower scope are cached for longer, and shared between
+/// [equivalent](PodInfo::is_equivalent_to) pods.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scope {
-    /// On what the nodes say about themselves.
+    /// The [`NodeInfo`](crate::NodeInfo) of the nodes.
     Node,
-    /// On what this node says, and on the pods that are there.
+    /// The [`NodeInfo`](crate::NodeInfo) of this node and the pods on it.
     Load,
-    /// On anything: it is asked for every pod.
+    /// Any state. The plugin is called for every pod.
     #[default]
     Cluster,
 }
 
-/// Takes nodes away from a pod.
+/// A plugin for the PreFilter, Filter and Reserve extension points.
 ///
-/// One call a pod, over all nodes at once: a plugin reads whole columns, and the cost of the call does not grow with the cluster. For a rule that
-/// looks at one node at a time write a [`NodeFilter`](crate::NodeFilter) and wrap it in [`PerNodeFilter`](crate::PerNodeFilter).
+/// It is called once per pod with all nodes, so it can read whole columns and the number of calls
+/// does not grow with the cluster. To evaluate one node at a time, implement
+/// [`NodeFilter`](crate::NodeFilter) and wrap it in [`PerNodeFilter`](crate::PerNodeFilter).
+///
+/// ```
+/// use luthier_sched::*;
+///
+/// #[derive(Debug)]
+/// struct SsdOnly;
+///
+/// impl FilterPlugin for SsdOnly {
+///     fn name(&self) -> &'static str { "SsdOnly" }
+///
+///     fn filter(&mut self, _: &PodInfo, c: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
+///         let mut rejected = nodes.clone();
+///         rejected.subtract(&c.select(&NodeSelector::label("disk", "ssd")));
+///         let reason = Reason::fixed("node(s) had no SSD", Resolution::None);
+///         why.refuse("SsdOnly", &reason, &rejected);
+///         nodes.subtract(&rejected);
+///     }
+/// }
+///
+/// let mut cluster = Snapshot::default();
+/// cluster.set_node(NodeInfo::new("a"));
+/// let mut scheduler = Framework::default().filter(SsdOnly);
+/// let rejection = scheduler.feasible(&PodInfo::new("db"), &cluster).unwrap_err();
+/// assert_eq!(rejection.to_string(), "0/1 nodes are available: 1 node(s) had no SSD.");
+/// ```
 pub trait FilterPlugin: Debug + Send {
-    /// As people know it; it stands in every refusal.
+    /// Returns the plugin's name, which is recorded with every rejection.
     fn name(&self) -> &'static str;
 
-    /// What its answers depend on.
+    /// Returns the cluster state that the plugin's results depend on.
     fn scope(&self) -> Scope {
         Scope::Cluster
     }
 
-    /// Looks at the pod before any node. Called once for each pod, before [`filter`](Self::filter), which may find here what was worked out.
+    /// Runs PreFilter. Called for each pod before [`filter`](Self::filter), which may use the state
+    /// computed here.
+    #[doc(alias = "pre_filter")]
     fn prepare(&mut self, _pod: &PodInfo, _cluster: &Snapshot) -> PreFilterResult {
         PreFilterResult::Filter
     }
 
-    /// Takes out of `nodes` those that will not do, and tells `why`. May be called several times after one [`prepare`](Self::prepare), with
-    /// other nodes of the same cluster.
+    /// Removes the infeasible nodes from `nodes` and records the reasons in `why`.
+    ///
+    /// May be called several times after one [`prepare`](Self::prepare), with different nodes of
+    /// the same snapshot.
     fn filter(
         &mut self,
         pod: &PodInfo,
@@ -42,8 +77,10 @@ pub trait FilterPlugin: Debug + Send {
         why: &mut Rejection,
     );
 
-    /// Whether the pod fits on `node` once the pods `gone` have left it, as far as this plugin is concerned. `None`: it must be tried on a fork of
-    /// the cluster, which takes much longer.
+    /// Returns whether the pod would pass this plugin on `node` once the given pods are removed
+    /// from it.
+    ///
+    /// `None` makes the framework run the filters on a fork of the snapshot, which is much slower.
     fn fits_without(
         &self,
         _pod: &PodInfo,
@@ -54,34 +91,42 @@ pub trait FilterPlugin: Debug + Send {
         None
     }
 
-    /// What would get the pod past this plugin on a node that it refuses. For people.
+    /// Returns the changes that would let the pod pass this plugin on a node that it rejected. They
+    /// are shown to users.
     fn remedies(&self, _pod: &PodInfo, _cluster: &Snapshot, _node: NodeId) -> Vec<Remedy> {
         vec![]
     }
 
-    /// Writes down in `cluster` what follows for this plugin from `pod` running on `node`, beside what is counted anyway.
+    /// Runs Reserve: records in `cluster` the plugin's own state for `pod` running on `node`. The
+    /// pod and its requests are accounted for separately.
     fn reserve(&mut self, _pod: &PodInfo, _node: NodeId, _cluster: &mut Snapshot) {}
 
-    /// Takes [`reserve`](Self::reserve) back.
+    /// Runs Unreserve: reverts [`reserve`](Self::reserve).
+    #[doc(alias = "unreserve")]
     fn release(&mut self, _pod: &PodUid, _node: NodeId, _cluster: &mut Snapshot) {}
 
-    /// Whether `event` may undo a refusal of this plugin's. Yes in vain costs an attempt; a wrong no leaves the pod waiting.
+    /// Returns the queueing hint: whether `event` may make a pod schedulable that this plugin
+    /// rejected.
+    ///
+    /// A false positive costs one scheduling attempt. A false negative leaves the pod pending.
+    #[doc(alias = "queueing_hint")]
     fn may_help(&self, _pod: &PodInfo, _event: &Event) -> bool {
         true
     }
 }
 
-/// What a plugin knows of a pod before it sees a node.
+/// The result of a plugin's PreFilter step.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum PreFilterResult {
-    /// It will look at the nodes.
+    /// Run the filter on all nodes.
     Filter,
-    /// It has nothing to say about this pod.
+    /// Skip the filter for this pod.
     Skip,
-    /// No other nodes than these need be looked at, and it will look at them.
+    /// Run the filter, and consider only these nodes.
     Only(NodeSet),
-    /// No node will do, for a reason that lies in the pod.
+    /// Reject the pod with this message, regardless of the nodes.
+    #[doc(alias = "UnschedulableAndUnresolvable")]
     Refuse(String),
 }
 
@@ -100,9 +145,9 @@ impl<P: FilterPlugin + ?Sized> FilterPlugin for Box<P> {
         pod: &PodInfo,
         cluster: &Snapshot,
         node: NodeId,
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> Option<bool> {
-        (**self).fits_without(pod, cluster, node, gone)
+        (**self).fits_without(pod, cluster, node, removed)
     }
     fn filter(&mut self, p: &PodInfo, c: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
         (**self).filter(p, c, nodes, why);
@@ -121,30 +166,59 @@ impl<P: FilterPlugin + ?Sized> FilterPlugin for Box<P> {
     }
 }
 
-/// Gives points to the nodes that are left.
+/// A plugin for the PreScore, Score and NormalizeScore extension points.
+///
+/// ```
+/// use luthier_sched::*;
+///
+/// #[derive(Debug)]
+/// struct PreferB;
+///
+/// impl ScorePlugin for PreferB {
+///     fn name(&self) -> &'static str { "PreferB" }
+///
+///     fn score(&mut self, _: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
+///         for (node, score) in nodes.iter().zip(out) {
+///             *score = if cluster.name(*node) == "b" { 100 } else { 0 };
+///         }
+///     }
+/// }
+///
+/// let mut cluster = Snapshot::default();
+/// let [_, b] = ["a", "b"].map(|name| cluster.set_node(NodeInfo::new(name)));
+/// let mut scheduler = Framework::default().score(PreferB, 1);
+/// assert_eq!(scheduler.schedule(&[PodInfo::new("web").into()], &cluster), Decision::Bind(b));
+/// ```
 pub trait ScorePlugin: Debug + Send {
-    /// As people know it.
+    /// Returns the plugin's name.
     fn name(&self) -> &'static str;
 
-    /// What its points depend on, before [`normalize`](Self::normalize).
+    /// Returns the cluster state that the scores depend on, before [`normalize`](Self::normalize).
     fn scope(&self) -> Scope {
         Scope::Cluster
     }
 
-    /// Whether a node's points are the same whatever other nodes there are: then [`normalize`](Self::normalize) changes nothing.
+    /// Returns whether a node's score is independent of the other nodes, so that
+    /// [`normalize`](Self::normalize) changes nothing.
+    #[doc(alias = "is_absolute")]
     fn stands_alone(&self) -> bool {
         false
     }
 
-    /// Looks at the pod first; `false` when it has no opinion on it, and then adds nothing. Called once before [`score`](Self::score).
+    /// Runs PreScore, once before [`score`](Self::score). Returns `false` to skip the plugin for
+    /// this pod.
+    #[doc(alias = "pre_score")]
     fn prepare(&mut self, _pod: &PodInfo, _cluster: &Snapshot) -> bool {
         true
     }
 
-    /// Writes the points of `nodes[i]` to `out[i]`, which is 0 before; `nodes` ascend. From 0 to 100 once [`normalize`](Self::normalize)d.
+    /// Writes the score of `nodes[i]` to `out[i]`, which is initially 0.
+    ///
+    /// `nodes` is in ascending order. Scores must be in `0..=100` after
+    /// [`normalize`](Self::normalize).
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]);
 
-    /// Brings the points of all nodes to the scale from 0 to 100.
+    /// Runs NormalizeScore: rescales the scores of all nodes to `0..=100`.
     fn normalize(&self, _out: &mut [i64]) {}
 }
 

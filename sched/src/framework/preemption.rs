@@ -1,41 +1,45 @@
-use super::{Framework, Scope, choice::draw, prepare};
+//! Preemption, as in kube-scheduler's DefaultPreemption plugin.
+
+use super::{Framework, Scope, prepare, selection::uid_hash};
 use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot};
 use luthier_env::Wall;
 use std::{cmp::Reverse, sync::Arc};
 
-/// A node on which a pod fits once others have ended.
+/// A node on which a pod would fit after preempting the listed victims.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct PreemptionCandidate {
-    /// Where.
+    /// The node that hosts the victims.
     pub node: NodeId,
-    /// Who has to end, most important first.
+    /// The pods to preempt, most important first.
     pub victims: Vec<Arc<PodInfo>>,
-    /// How many of them against a [`DisruptionBudget`](crate::DisruptionBudget).
+    /// The number of victims whose preemption violates a
+    /// [`DisruptionBudget`](crate::DisruptionBudget).
     pub violations: usize,
 }
 
-/// More important first: by priority, then by how long it has been running. One that has not begun is the youngest.
-fn rank(pod: &PodInfo) -> (Reverse<i32>, Wall) {
+/// Returns a key that sorts more important pods first: by priority, then by start time. A pod that
+/// has not started counts as the youngest.
+fn importance(pod: &PodInfo) -> (Reverse<i32>, Wall) {
     (Reverse(pod.priority), pod.started.unwrap_or(Wall(u64::MAX)))
 }
 
-/// Where room may be made for a pod.
+/// The parameters of a search for preemption candidates.
 struct Search {
     nodes: NodeSet,
-    /// Where the search begins.
+    /// The node at which the search starts.
     first: NodeId,
-    /// So many that will do are enough.
-    most: usize,
-    /// The filters that have something to say.
+    /// The number of candidates after which the search may stop.
+    max_candidates: usize,
+    /// For each filter, whether it is active.
     active: Vec<bool>,
-    /// They can say so offhand.
-    offhand: bool,
+    /// Whether all active filters can evaluate a preemption without a fork.
+    forkless: bool,
     contested: NodeSet,
 }
 
 impl Search {
-    /// `nodes` in the order in which they are tried.
+    /// Returns `nodes` in the order in which they are evaluated.
     fn in_order(&self, nodes: &NodeSet) -> impl Iterator<Item = NodeId> {
         let before = nodes.iter().take_while(|node| *node < self.first);
         nodes
@@ -48,12 +52,13 @@ impl Search {
 pub(super) type Cost = (usize, i32, i64, usize, Reverse<Wall>);
 
 impl PreemptionCandidate {
-    /// What makes one better than another: fewer budgets broken, then less important, fewer and younger victims.
+    /// Returns a key that sorts better candidates first: fewer budget violations, then less
+    /// important, fewer and younger victims.
     fn cost(&self) -> Cost {
         let highest = self.victims.first().map_or(i32::MIN, |v| v.priority);
-        // Each victim counts, however low its priority
+        // The offset makes every victim add to the sum, even one with a negative priority.
         let each = |v: &Arc<PodInfo>| i64::from(v.priority) + (1 << 31);
-        let oldest = self.victims.first().map_or(Wall(0), |v| rank(v).1);
+        let oldest = self.victims.first().map_or(Wall(0), |v| importance(v).1);
         let sum = self.victims.iter().map(each).sum();
         (
             self.violations,
@@ -66,7 +71,8 @@ impl PreemptionCandidate {
 }
 
 impl Framework {
-    /// Where ending pods of lower priority makes room for `pod`, which was refused with `why`: the best of [`preemption_candidates`](Self::preemption_candidates).
+    /// Returns the best of the [`preemption_candidates`](Self::preemption_candidates) for `pod`,
+    /// which was rejected with `why`.
     pub fn select_candidate(
         &mut self,
         pod: &PodInfo,
@@ -74,60 +80,84 @@ impl Framework {
         why: &Rejection,
     ) -> Option<PreemptionCandidate> {
         let search = self.search(pod, cluster, why)?;
-        let kept = self.attempts.take_if(|_| search.offhand);
-        let Some(mut attempts) = kept else {
-            let rooms = self.try_all(pod, cluster, &search);
-            return rooms.into_iter().min_by(|a, b| a.cost().cmp(&b.cost()));
+        let cached = self.candidate_cache.take_if(|_| search.forkless);
+        let Some(mut candidate_cache) = cached else {
+            let candidates = self.find_candidates(pod, cluster, &search);
+            return candidates
+                .into_iter()
+                .min_by(|a, b| a.cost().cmp(&b.cost()));
         };
-        let mut tried = attempts.recall(pod, cluster);
-        // What was found on a node holds only while no rival is nominated to it
-        let mut known = tried.nodes.clone();
+        let mut evaluated = candidate_cache.take_refreshed(pod, cluster);
+        // A cached result for a node is valid only while no competing pod is nominated to it.
+        let mut known = evaluated.nodes.clone();
         known.intersect(&search.nodes);
         known.subtract(&search.contested);
-        let rooms = tried
-            .rooms
+        let candidates = evaluated
+            .candidates
             .values()
-            .filter(|(_, room)| known.contains(room.node));
+            .filter(|(_, candidate)| known.contains(candidate.node));
         let mut found = 0;
-        let mut best = rooms
+        let mut best = candidates
             .inspect(|_| found += 1)
             .min_by_key(|(cost, _)| cost)
             .cloned();
-        let mut untried = search.nodes.clone();
-        untried.subtract(&known);
-        for node in search.in_order(&untried) {
-            let harmless = best.as_ref().is_some_and(|(_, room)| room.violations == 0);
-            if found >= search.most && harmless {
+        let mut unevaluated = search.nodes.clone();
+        unevaluated.subtract(&known);
+        for node in search.in_order(&unevaluated) {
+            let respects_budgets = best
+                .as_ref()
+                .is_some_and(|(_, candidate)| candidate.violations == 0);
+            if found >= search.max_candidates && respects_budgets {
                 break;
             }
             let contested = search.contested.contains(node);
-            let room = self.room_on(pod, node, cluster, &search.active, contested);
-            let room = room.map(|room| (room.cost(), room));
-            if let Some((cost, _)) = &room {
+            let candidate =
+                self.select_victims_on_node(pod, node, cluster, &search.active, contested);
+            let candidate = candidate.map(|candidate| (candidate.cost(), candidate));
+            if let Some((cost, _)) = &candidate {
                 found += 1;
                 if best.as_ref().is_none_or(|(least, _)| cost < least) {
-                    best.clone_from(&room);
+                    best.clone_from(&candidate);
                 }
             }
             if !contested {
-                tried.nodes.insert(node);
-                tried.rooms.extend(room.map(|room| (node, room)));
+                evaluated.nodes.insert(node);
+                evaluated
+                    .candidates
+                    .extend(candidate.map(|candidate| (node, candidate)));
             }
         }
-        attempts.keep(tried);
-        self.attempts = Some(attempts);
-        best.map(|(_, room)| room)
+        candidate_cache.put_back(evaluated);
+        self.candidate_cache = Some(candidate_cache);
+        best.map(|(_, candidate)| candidate)
     }
 
-    /// Those among `rooms` than which none is better.
+    /// Returns the candidates that tie for the lowest cost.
     pub fn best_candidates(
-        rooms: &[PreemptionCandidate],
+        candidates: &[PreemptionCandidate],
     ) -> impl Iterator<Item = &PreemptionCandidate> {
-        let least = rooms.iter().map(PreemptionCandidate::cost).min();
-        rooms.iter().filter(move |room| Some(room.cost()) == least)
+        let least = candidates.iter().map(PreemptionCandidate::cost).min();
+        candidates
+            .iter()
+            .filter(move |candidate| Some(candidate.cost()) == least)
     }
 
-    /// The nodes on which ending pods of lower priority would make room for `pod`, and whom it would take there.
+    /// Returns nodes on which preempting lower-priority pods would let `pod` fit, each with its
+    /// victims.
+    ///
+    /// ```
+    /// use luthier_sched::*;
+    ///
+    /// let mut cluster = Snapshot::default();
+    /// let node = cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(1_000, 0)));
+    /// let pod = |name: &str| PodInfo::new(name).with_requests(Resources::new(1_000, 0));
+    /// cluster.place(&pod("batch").into(), node);
+    ///
+    /// let (mut scheduler, urgent) = (plugins::kubernetes(), pod("urgent").with_priority(10));
+    /// let rejection = scheduler.feasible(&urgent, &cluster).unwrap_err();
+    /// let candidates = scheduler.preemption_candidates(&urgent, &cluster, &rejection);
+    /// assert_eq!(&*candidates[0].victims[0].name, "batch");
+    /// ```
     pub fn preemption_candidates(
         &mut self,
         pod: &PodInfo,
@@ -135,67 +165,85 @@ impl Framework {
         why: &Rejection,
     ) -> Vec<PreemptionCandidate> {
         let search = self.search(pod, cluster, why);
-        search.map_or(vec![], |search| self.try_all(pod, cluster, &search))
+        search.map_or(vec![], |search| self.find_candidates(pod, cluster, &search))
     }
 
-    fn try_all(
+    fn find_candidates(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
         search: &Search,
     ) -> Vec<PreemptionCandidate> {
-        let mut rooms: Vec<PreemptionCandidate> = vec![];
+        let mut candidates: Vec<PreemptionCandidate> = vec![];
         for node in search.in_order(&search.nodes) {
             let contested = search.contested.contains(node);
-            rooms.extend(self.room_on(pod, node, cluster, &search.active, contested));
-            if rooms.len() >= search.most && rooms.iter().any(|r| r.violations == 0) {
+            candidates.extend(self.select_victims_on_node(
+                pod,
+                node,
+                cluster,
+                &search.active,
+                contested,
+            ));
+            if candidates.len() >= search.max_candidates
+                && candidates.iter().any(|r| r.violations == 0)
+            {
                 break;
             }
         }
-        rooms
+        candidates
     }
 
-    /// Where to look. `None`: this pod has nobody make room for it.
+    /// Returns the search parameters, or `None` if preemption is disabled or cannot help the pod.
     fn search(&mut self, pod: &PodInfo, cluster: &Snapshot, why: &Rejection) -> Option<Search> {
-        let (percent, least) = self.tried?;
-        let mut possible = why.resolvable_nodes();
-        if pod.patient || possible.is_empty() || why.awaits_victims(pod, cluster) {
+        let (percent, least) = self.candidate_limits?;
+        let mut resolvable = why.resolvable_nodes();
+        if pod.patient || resolvable.is_empty() || why.awaits_victims(pod, cluster) {
             return None;
         }
         let mut scratch = Rejection::default();
         let (_, active) = prepare(&mut self.filters, pod, cluster, &mut scratch)?;
-        let count = possible.len();
-        let most = least.max(count * percent / 100);
-        // Not always the same nodes, where not all are tried
-        let skipped = if count > most { draw(pod) % count } else { 0 };
-        let first = possible.iter().nth(skipped)?;
-        let contested = cluster.contested(pod, &possible);
-        if !contested.is_empty() && self.is_local(&active) {
-            // Most of them are lost to their rivals whoever ends, which is quickly seen
-            let crowded = self.crowded(pod, cluster, &contested);
+        let count = resolvable.len();
+        let max_candidates = least.max(count * percent / 100);
+        // Vary the starting node between pods if the search may stop early.
+        let skipped = if count > max_candidates {
+            uid_hash(pod) % count
+        } else {
+            0
+        };
+        let first = resolvable.iter().nth(skipped)?;
+        let contested = cluster.contested(pod, &resolvable);
+        if !contested.is_empty() && self.filters_are_node_local(&active) {
+            // Fast path: on most contested nodes, the nominated pods leave too little even without
+            // any lower-priority pod.
+            let with_nominees = self.with_nominees(pod, cluster, &contested);
             for node in contested.iter() {
-                if self.fits_without(pod, node, &crowded, &active, &lower(pod, node, cluster))
-                    == Some(false)
+                if self.fits_without(
+                    pod,
+                    node,
+                    &with_nominees,
+                    &active,
+                    &lower_priority_pods(pod, node, cluster),
+                ) == Some(false)
                 {
-                    possible.remove(node);
+                    resolvable.remove(node);
                 }
             }
-            self.crowd = crowded;
+            self.nominee_fork = with_nominees;
         }
         Some(Search {
-            offhand: self
+            forkless: self
                 .fits_without(pod, first, cluster, &active, &[])
                 .is_some(),
             contested,
             active,
-            nodes: possible,
+            nodes: resolvable,
             first,
-            most,
+            max_candidates,
         })
     }
 
-    /// Tries one node.
-    pub(super) fn room_on(
+    /// Selects the victims on one node. Returns `None` if preemption does not help there.
+    pub(super) fn select_victims_on_node(
         &mut self,
         pod: &PodInfo,
         node: NodeId,
@@ -203,36 +251,41 @@ impl Framework {
         active: &[bool],
         contested: bool,
     ) -> Option<PreemptionCandidate> {
-        let mut gone = lower(pod, node, cluster);
-        if gone.is_empty() {
+        let mut removed = lower_priority_pods(pod, node, cluster);
+        if removed.is_empty() {
             return None;
         }
-        gone.sort_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.uid.cmp(&b.uid)));
-        let mut fits = |gone: &[Arc<PodInfo>]| {
+        removed.sort_by(|a, b| {
+            importance(a)
+                .cmp(&importance(b))
+                .then_with(|| a.uid.cmp(&b.uid))
+        });
+        let mut fits = |removed: &[Arc<PodInfo>]| {
             let known = if contested {
                 None
             } else {
-                self.fits_without(pod, node, cluster, active, gone)
+                self.fits_without(pod, node, cluster, active, removed)
             };
-            known.unwrap_or_else(|| self.fits_on_trial(pod, node, cluster, gone))
+            known.unwrap_or_else(|| self.fits_on_fork(pod, node, cluster, removed))
         };
-        if !fits(&gone) {
+        if !fits(&removed) {
             return None;
         }
-        // Whoever need not end stays: first those that a budget protects, then the more important
-        let (protected, free) = protected(&gone, cluster);
+        // Reprieve as many pods as possible: first those protected by a budget, then the rest by
+        // importance.
+        let (protected, free) = partition_by_budget_violation(&removed, cluster);
         let protected = protected.into_iter().map(|p| (p, true));
         let (mut victims, mut violations) = (vec![], 0);
         for (pod, is_protected) in protected.chain(free.into_iter().map(|p| (p, false))) {
-            let at = gone.iter().position(|p| Arc::ptr_eq(p, &pod))?;
-            gone.remove(at);
-            if !fits(&gone) {
-                gone.insert(at, pod.clone());
+            let at = removed.iter().position(|p| Arc::ptr_eq(p, &pod))?;
+            removed.remove(at);
+            if !fits(&removed) {
+                removed.insert(at, pod.clone());
                 victims.push(pod);
                 violations += usize::from(is_protected);
             }
         }
-        victims.sort_by_key(|p| (rank(p), p.uid.clone()));
+        victims.sort_by_key(|p| (importance(p), p.uid.clone()));
         (!victims.is_empty()).then_some(PreemptionCandidate {
             node,
             victims,
@@ -240,45 +293,50 @@ impl Framework {
         })
     }
 
-    /// Whether `pod` fits on `node` without `gone`, if all that are to be asked can say so offhand.
+    /// Returns whether `pod` fits on `node` without the `removed` pods, or `None` if an active
+    /// filter needs a fork to decide.
     fn fits_without(
         &self,
         pod: &PodInfo,
         node: NodeId,
         cluster: &Snapshot,
         active: &[bool],
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> Option<bool> {
         let mut fits = true;
         let asked = self.filters.iter().zip(active).filter(|(_, a)| **a);
-        // Who looks at the node alone has let it pass
+        // Filters that depend only on the node have already accepted it.
         for (plugin, _) in asked.filter(|(f, _)| f.scope() != Scope::Node) {
-            fits &= plugin.fits_without(pod, cluster, node, gone)?;
+            fits &= plugin.fits_without(pod, cluster, node, removed)?;
         }
         Some(fits)
     }
 
-    fn fits_on_trial(
+    fn fits_on_fork(
         &mut self,
         pod: &PodInfo,
         node: NodeId,
         cluster: &Snapshot,
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> bool {
-        let mut trial = std::mem::take(&mut self.trial);
-        trial.follow(cluster);
-        for victim in gone {
-            trial.remove_pod(&victim.uid, node);
+        let mut trial_fork = std::mem::take(&mut self.trial_fork);
+        trial_fork.follow(cluster);
+        for victim in removed {
+            trial_fork.remove_pod(&victim.uid, node);
         }
         let one = NodeSet::from_iter([node]);
-        let fits = self.among(pod, &trial, &one, &mut Rejection::default());
-        self.trial = trial;
+        let fits = self.filter_nodes(pod, &trial_fork, &one, &mut Rejection::default());
+        self.trial_fork = trial_fork;
         !fits.is_empty()
     }
 }
 
-/// The pods of a node that `pod` may preempt.
-pub(super) fn lower(pod: &PodInfo, node: NodeId, cluster: &Snapshot) -> Vec<Arc<PodInfo>> {
+/// Returns the pods on `node` that `pod` may preempt.
+pub(super) fn lower_priority_pods(
+    pod: &PodInfo,
+    node: NodeId,
+    cluster: &Snapshot,
+) -> Vec<Arc<PodInfo>> {
     let there = cluster.pods(node).iter();
     there
         .filter(|p| p.priority < pod.priority)
@@ -286,8 +344,12 @@ pub(super) fn lower(pod: &PodInfo, node: NodeId, cluster: &Snapshot) -> Vec<Arc<
         .collect()
 }
 
-/// Those whose end would break a budget, if all of `pods` were to end in this order, and the others.
-fn protected(pods: &[Arc<PodInfo>], cluster: &Snapshot) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
+/// Splits `pods` into those whose preemption would violate a budget, if all were preempted in this
+/// order, and the others.
+fn partition_by_budget_violation(
+    pods: &[Arc<PodInfo>],
+    cluster: &Snapshot,
+) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut left: Vec<_> = cluster.budgets().map(|b| b.allowed).collect();
     pods.iter().cloned().partition(|pod| {
         let mut broken = false;

@@ -1,31 +1,32 @@
-//! What a pod that must wait is told, as kube-scheduler words it.
+//! The message for an unschedulable pod, in kube-scheduler's wording.
 
-use super::{Framework, preemption::lower};
+use super::{Framework, preemption::lower_priority_pods};
 use crate::{
     FilterPlugin, NodeSet, PodInfo, Reason, Rejection, Resolution, Snapshot, SnapshotVersion,
     plugins::DynamicResources,
 };
 
 const PLUGIN: &str = "DefaultPreemption";
-const NOT_HELPFUL: Reason =
+const PREEMPTION_NOT_HELPFUL: Reason =
     Reason::fixed("Preemption is not helpful for scheduling", Resolution::None);
 const NO_VICTIMS: Reason = Reason::fixed(
     "No preemption victims found for incoming pod",
     Resolution::None,
 );
 
-/// The last dry run over all nodes. The replicas of a workload come one after the other, and are told the same.
+/// The last preemption dry run over all nodes. Replicas of a workload arrive consecutively and get
+/// the same message.
 #[derive(Debug)]
-pub(super) struct Reported {
-    /// Without name and uid.
+pub(super) struct CachedDryRun {
+    /// The pod, with its name and UID cleared.
     pod: PodInfo,
-    possible: NodeSet,
-    at: SnapshotVersion,
+    resolvable: NodeSet,
+    version: SnapshotVersion,
     text: String,
 }
 
 impl Framework {
-    /// The refusal, and what the plugins of PostFilter could not do about it.
+    /// Returns the rejection message, followed by the messages of the PostFilter plugins.
     pub(super) fn report(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
         let allocates = self
             .filters
@@ -40,7 +41,7 @@ impl Framework {
                 None => "still not schedulable",
             },
         );
-        let preemption = self.why_no_room(pod, cluster, why);
+        let preemption = self.preemption_message(pod, cluster, why);
         let after: Vec<_> = claims.into_iter().chain(preemption.as_deref()).collect();
         match why.nodes() == 0 || after.is_empty() {
             true => why.to_string(),
@@ -48,16 +49,16 @@ impl Framework {
         }
     }
 
-    /// Why preemption does not help `pod`, which was refused with `why`. `None` where preemption is off.
-    fn why_no_room(
+    /// Returns the reason that preemption does not help `pod`, or `None` if preemption is disabled.
+    fn preemption_message(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
         why: &Rejection,
     ) -> Option<String> {
-        self.tried?;
-        let mut possible = why.resolvable_nodes();
-        possible.intersect(cluster.nodes());
+        self.candidate_limits?;
+        let mut resolvable = why.resolvable_nodes();
+        resolvable.intersect(cluster.nodes());
         if pod.patient {
             return Some("preemption: not eligible due to preemptionPolicy=Never.".into());
         }
@@ -66,54 +67,62 @@ impl Framework {
                 "preemption: not eligible due to a terminating pod on the nominated node.".into(),
             );
         }
-        let like = PodInfo {
+        let template = PodInfo {
             uid: Default::default(),
             name: Default::default(),
             ..pod.clone()
         };
-        let same = |last: &&Reported| {
-            last.at == cluster.version() && last.pod == like && last.possible == possible
+        let same = |last: &&CachedDryRun| {
+            last.version == cluster.version()
+                && last.pod == template
+                && last.resolvable == resolvable
         };
-        let known = self.reported.as_ref().filter(same);
+        let known = self.last_dry_run.as_ref().filter(same);
         let text = match known {
             Some(last) => return Some(last.text.clone()),
-            None => format!("preemption: {}", self.dry_run(pod, cluster, &possible)),
+            None => format!("preemption: {}", self.dry_run(pod, cluster, &resolvable)),
         };
-        let reported = Reported {
-            pod: like,
-            possible,
-            at: cluster.version(),
+        let last_dry_run = CachedDryRun {
+            pod: template,
+            resolvable,
+            version: cluster.version(),
             text,
         };
-        Some(self.reported.insert(reported).text.clone())
+        Some(self.last_dry_run.insert(last_dry_run).text.clone())
     }
 
-    /// What still keeps `pod` from each node once all pods of lower priority have left it.
-    fn dry_run(&mut self, pod: &PodInfo, cluster: &Snapshot, possible: &NodeSet) -> Rejection {
-        let mut left = Rejection::of(cluster.nodes().len());
-        let mut hopeless = cluster.nodes().clone();
-        hopeless.subtract(possible);
-        left.refuse(PLUGIN, &NOT_HELPFUL, &hopeless);
+    /// Returns the reasons for which each node rejects `pod` even after all lower-priority pods are
+    /// removed.
+    fn dry_run(&mut self, pod: &PodInfo, cluster: &Snapshot, resolvable: &NodeSet) -> Rejection {
+        let mut rejection = Rejection::of(cluster.nodes().len());
+        let mut unresolvable = cluster.nodes().clone();
+        unresolvable.subtract(resolvable);
+        rejection.refuse(PLUGIN, &PREEMPTION_NOT_HELPFUL, &unresolvable);
         let mut without_victims = NodeSet::default();
-        let mut trial = None;
-        for node in possible.iter() {
-            let lower = lower(pod, node, cluster);
-            if lower.is_empty() {
+        let mut trial_fork = None;
+        for node in resolvable.iter() {
+            let lower_priority_pods = lower_priority_pods(pod, node, cluster);
+            if lower_priority_pods.is_empty() {
                 without_victims.insert(node);
                 continue;
             }
-            let trial = trial.get_or_insert_with(|| cluster.fork());
-            trial.follow(cluster);
-            for victim in lower {
-                trial.remove_pod(&victim.uid, node);
+            let trial_fork = trial_fork.get_or_insert_with(|| cluster.fork());
+            trial_fork.follow(cluster);
+            for victim in lower_priority_pods {
+                trial_fork.remove_pod(&victim.uid, node);
             }
-            let mut here = Rejection::default();
-            let fits = self.among(pod, trial, &NodeSet::from_iter([node]), &mut here);
+            let mut node_rejection = Rejection::default();
+            let fits = self.filter_nodes(
+                pod,
+                trial_fork,
+                &NodeSet::from_iter([node]),
+                &mut node_rejection,
+            );
             without_victims.union(&fits);
-            here.forget(&hopeless);
-            left.extend(&here);
+            node_rejection.forget(&unresolvable);
+            rejection.extend(&node_rejection);
         }
-        left.refuse(PLUGIN, &NO_VICTIMS, &without_victims);
-        left
+        rejection.refuse(PLUGIN, &NO_VICTIMS, &without_victims);
+        rejection
     }
 }

@@ -3,7 +3,7 @@ use crate::{
     Scope, Snapshot,
 };
 
-/// Keeps pods that need something of the node's agent on nodes whose agent says that it has it.
+/// A filter that requires a node to declare every feature that the pod needs.
 #[derive(Debug, Default)]
 pub struct NodeDeclaredFeatures;
 

@@ -1,31 +1,34 @@
+//! Topology domains: the groups of nodes that share the value of a label.
+
 use crate::{NodeId, NodeSet, Snapshot, SnapshotVersion};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Which nodes share the value of a label.
+/// The topology domains of one topology key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Domains {
-    /// For each node the number of its domain.
-    of: Vec<u32>,
-    /// The nodes, domain by domain, and where each domain begins.
+    /// The domain index of each node.
+    domain_of: Vec<u32>,
+    /// The nodes sorted by domain, and the offset at which each domain starts.
     nodes: Vec<NodeId>,
     starts: Vec<usize>,
     /// All nodes that have the label.
-    pub(super) known: NodeSet,
-    /// Some node does not have it.
+    pub(super) labelled: NodeSet,
+    /// Whether some node lacks the label.
     partial: bool,
-    /// Where there are few domains, each as a set.
+    /// The nodes of each domain as a set. Empty if there are more than [`MAX_DOMAIN_SETS`] domains.
     sets: Vec<NodeSet>,
 }
 
-/// A node without the label.
-const NONE: u32 = u32::MAX;
-/// With more domains than this most of a set would be empty.
-const FEW: usize = 16;
+/// The domain index of a node without the label.
+const NO_DOMAIN: u32 = u32::MAX;
+/// The maximum number of domains that are stored as sets. With more, the sets would be mostly
+/// empty.
+const MAX_DOMAIN_SETS: usize = 16;
 
 impl Domains {
-    fn by(cluster: &Snapshot, label: &str) -> Self {
+    fn for_key(cluster: &Snapshot, label: &str) -> Self {
         let mut domains = Self {
-            of: vec![NONE; cluster.slots()],
+            domain_of: vec![NO_DOMAIN; cluster.slots()],
             ..Self::default()
         };
         for (_, nodes) in cluster.labels().values(label) {
@@ -33,12 +36,12 @@ impl Domains {
             domains.starts.push(domains.nodes.len());
             domains.nodes.extend(nodes);
             for node in nodes {
-                domains.of[node.index()] = number;
-                domains.known.insert(*node);
+                domains.domain_of[node.index()] = number;
+                domains.labelled.insert(*node);
             }
         }
         domains.partial = domains.nodes.len() < cluster.nodes().len();
-        if domains.count() <= FEW {
+        if domains.count() <= MAX_DOMAIN_SETS {
             let set = |d| domains.nodes(d).iter().copied().collect();
             domains.sets = (0..domains.count()).map(set).collect();
         }
@@ -50,11 +53,12 @@ impl Domains {
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<usize> {
-        let domain = *self.of.get(node.index())?;
-        (domain != NONE).then_some(domain as usize)
+        let domain = *self.domain_of.get(node.index())?;
+        (domain != NO_DOMAIN).then_some(domain as usize)
     }
 
-    /// In how many domains `nodes` are. Those without the label are in one more.
+    /// Returns the number of domains that `nodes` span. Nodes without the label count as one more
+    /// domain.
     pub(super) fn count_among(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
         let possible = self.count() + usize::from(self.partial);
         let mut seen = vec![false; self.count() + 1];
@@ -68,7 +72,7 @@ impl Domains {
         &self.nodes[self.starts[domain]..end.unwrap_or(self.nodes.len())]
     }
 
-    /// Puts the nodes of a domain into `set`.
+    /// Adds the nodes of `domain` to `set`.
     pub(super) fn add_to(&self, set: &mut NodeSet, domain: usize) {
         match self.sets.get(domain) {
             Some(nodes) => set.union(nodes),
@@ -76,7 +80,7 @@ impl Domains {
         }
     }
 
-    pub(super) fn take_from(&self, set: &mut NodeSet, domain: usize) {
+    pub(super) fn remove_from(&self, set: &mut NodeSet, domain: usize) {
         match self.sets.get(domain) {
             Some(nodes) => set.subtract(nodes),
             None => self.nodes(domain).iter().for_each(|n| set.remove(*n)),
@@ -84,28 +88,28 @@ impl Domains {
     }
 }
 
-/// The domains of each label, kept until a node changes.
+/// A cache of the domains of each topology key, cleared when a node changes.
 #[derive(Debug, Default)]
-pub(super) struct Topology {
-    kept: BTreeMap<Arc<str>, Arc<Domains>>,
-    when: Option<(SnapshotVersion, u64)>,
+pub(super) struct DomainCache {
+    by_key: BTreeMap<Arc<str>, Arc<Domains>>,
+    synced_to: Option<(SnapshotVersion, u64)>,
 }
 
-impl Topology {
-    pub(super) fn by(&mut self, cluster: &Snapshot, label: &Arc<str>) -> Arc<Domains> {
+impl DomainCache {
+    pub(super) fn for_key(&mut self, cluster: &Snapshot, label: &Arc<str>) -> Arc<Domains> {
         let version = cluster.nodes_version();
         let same = |(s, v): &(SnapshotVersion, u64)| {
             *v == version && s.has_same_origin(&cluster.version())
         };
-        if !self.when.as_ref().is_some_and(same) {
-            self.kept.clear();
-            self.when = Some((cluster.version(), version));
+        if !self.synced_to.as_ref().is_some_and(same) {
+            self.by_key.clear();
+            self.synced_to = Some((cluster.version(), version));
         }
-        if let Some(known) = self.kept.get(label) {
-            return known.clone();
+        if let Some(cached) = self.by_key.get(label) {
+            return cached.clone();
         }
-        let domains = Arc::new(Domains::by(cluster, label));
-        self.kept.insert(label.clone(), domains.clone());
+        let domains = Arc::new(Domains::for_key(cluster, label));
+        self.by_key.insert(label.clone(), domains.clone());
         domains
     }
 }

@@ -9,20 +9,23 @@ use allocator::{Allocator, Failure};
 mod allocator;
 mod search;
 
-/// Keeps a pod on nodes where all its [claims to devices](crate::devices) can be met, and decides with which devices. As a score it prefers
-/// nodes that meet earlier alternatives. Nobody is preempted for a device.
+/// A plugin that requires a node to satisfy all of the pod's [ResourceClaims](crate::devices), and
+/// allocates the devices.
+///
+/// As a score plugin, it prefers nodes that satisfy earlier alternatives. It never preempts pods to
+/// free a device.
 #[derive(Debug, Default)]
 pub struct DynamicResources;
 
 const NAME: &str = "DynamicResources";
-const ELSEWHERE: Reason =
+const NOT_AVAILABLE_ON_NODE: Reason =
     Reason::fixed("resourceclaim not available on the node", Resolution::None);
 
-/// Limits of resource.k8s.io/v1: of `reservedFor` and of `firstAvailable`.
-const MOST_CONSUMERS: usize = 256;
-const MOST_ALTERNATIVES: usize = 8;
+/// The maximum lengths of `reservedFor` and `firstAvailable` in resource.k8s.io/v1.
+const MAX_CONSUMERS: usize = 256;
+const MAX_ALTERNATIVES: usize = 8;
 
-/// The claims of one pod, each once.
+/// The claims of one pod, without duplicates.
 #[derive(Default)]
 struct Claims<'a> {
     allocated: Vec<(&'a DeviceClaim, &'a Allocation)>,
@@ -33,8 +36,8 @@ impl<'a> Claims<'a> {
     fn of(pod: &PodInfo, devices: &'a Devices) -> Result<Self, String> {
         let mut all = Self::default();
         let mut seen = std::collections::BTreeSet::new();
-        for named in &pod.device_claims {
-            let claim = usable(pod, named, devices)?;
+        for reference in &pod.device_claims {
+            let claim = usable_claim(pod, reference, devices)?;
             if !seen.insert(&claim.id.name) {
                 continue;
             }
@@ -50,16 +53,16 @@ impl<'a> Claims<'a> {
     }
 }
 
-/// The claim that a pod names, if the pod may use it.
-fn usable<'a>(
+/// Returns the claim that the pod references, or the reason that the pod cannot use it.
+fn usable_claim<'a>(
     pod: &PodInfo,
-    named: &PodClaim,
+    reference: &PodClaim,
     devices: &'a Devices,
 ) -> Result<&'a DeviceClaim, String> {
-    let (namespace, who) = (&pod.namespace, &pod.name);
-    let Some(name) = named.name() else {
+    let (namespace, pod_name) = (&pod.namespace, &pod.name);
+    let Some(name) = reference.name() else {
         return Err(format!(
-            "pod \"{namespace}/{who}\": ResourceClaim not created yet"
+            "pod \"{namespace}/{pod_name}\": ResourceClaim not created yet"
         ));
     };
     let Some(claim) = devices.claim(namespace, name) else {
@@ -70,20 +73,20 @@ fn usable<'a>(
     if claim.ending {
         return Err(format!("resourceclaim \"{name}\" is being deleted"));
     }
-    if matches!(named, PodClaim::Own(_)) && claim.owner.as_ref() != Some(&pod.uid) {
+    if matches!(reference, PodClaim::Own(_)) && claim.owner.as_ref() != Some(&pod.uid) {
         return Err(format!(
-            "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{who} (Pod is not owner)"
+            "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{pod_name} (Pod is not owner)"
         ));
     }
     let consumers = devices.consumers(&claim.id);
-    if consumers.len() >= MOST_CONSUMERS && !consumers.contains(&pod.uid) {
+    if consumers.len() >= MAX_CONSUMERS && !consumers.contains(&pod.uid) {
         return Err("resourceclaim in use".into());
     }
     Ok(claim)
 }
 
-/// Those of `nodes` that do not reach the devices.
-fn out_of_reach(allocation: &Allocation, cluster: &Snapshot, nodes: &NodeSet) -> NodeSet {
+/// Returns the `nodes` that cannot access the allocated devices.
+fn nodes_without_access(allocation: &Allocation, cluster: &Snapshot, nodes: &NodeSet) -> NodeSet {
     let Some(selector) = &allocation.nodes else {
         return NodeSet::default();
     };
@@ -93,16 +96,19 @@ fn out_of_reach(allocation: &Allocation, cluster: &Snapshot, nodes: &NodeSet) ->
 }
 
 impl DynamicResources {
-    /// A claim that `pod`, refused with `why`, should give up (PostFilter): its devices keep the pod from a node, and it is reserved for the pod
-    /// or for nobody. The loop removes the pod's reservation, and the allocation if no other is left.
+    /// Runs PostFilter: returns a claim to deallocate for `pod`, which was rejected with `why`.
+    ///
+    /// The claim's allocation keeps the pod off a node, and the claim is either reserved for the
+    /// pod or not reserved at all. The scheduling loop removes the pod's reservation, and also the
+    /// allocation if no other reservation is left.
     pub fn blocking_claim(pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> Option<ClaimRef> {
         let claims = Claims::of(pod, cluster.devices()).ok()?;
         let blocking = claims.allocated.iter().find(|(claim, allocation)| {
             let consumers = cluster.devices().consumers(&claim.id);
-            let blocks = |nodes| !out_of_reach(allocation, cluster, nodes).is_empty();
+            let blocks = |nodes| !nodes_without_access(allocation, cluster, nodes).is_empty();
             claim.allocation.is_some()
                 && (consumers.is_empty() || consumers.contains(&pod.uid))
-                && why.refused_for(&ELSEWHERE).is_some_and(blocks)
+                && why.refused_for(&NOT_AVAILABLE_ON_NODE).is_some_and(blocks)
         });
         blocking.map(|(claim, _)| claim.id.clone())
     }
@@ -151,15 +157,15 @@ impl FilterPlugin for DynamicResources {
             }
         }
         for (_, allocation) in allocated {
-            let others = out_of_reach(allocation, cluster, nodes);
-            why.refuse(NAME, &ELSEWHERE, &others);
+            let others = nodes_without_access(allocation, cluster, nodes);
+            why.refuse(NAME, &NOT_AVAILABLE_ON_NODE, &others);
             nodes.subtract(&others);
         }
     }
 
     fn reserve(&mut self, pod: &PodInfo, node: NodeId, cluster: &mut Snapshot) {
         if !pod.device_claims.is_empty()
-            && let Some(claims) = decide(pod, node, cluster)
+            && let Some(claims) = allocate_claims(pod, node, cluster)
         {
             cluster.reserve_devices(&pod.uid, claims);
         }
@@ -178,7 +184,8 @@ impl FilterPlugin for DynamicResources {
                 let mut names = pod.device_claims.iter().filter_map(PodClaim::name);
                 claim.namespace == pod.namespace && names.any(|name| *name == claim.name)
             }
-            // It was never bound, so no claim may tell that what was decided for it is free
+            // The pod was never bound, so there may be no claim update to report that its assumed
+            // devices are free.
             Event::PodRemoved(other) => {
                 other.node_name.is_none() && !other.device_claims.is_empty()
             }
@@ -188,8 +195,9 @@ impl FilterPlugin for DynamicResources {
     }
 }
 
-/// The claims of a pod on `node`, with an allocation for each that has none. `None`: they cannot be met there.
-fn decide(
+/// Returns the pod's claims, with a new allocation on `node` for each unallocated one. Returns
+/// `None` if they cannot be satisfied there.
+fn allocate_claims(
     pod: &PodInfo,
     node: NodeId,
     cluster: &Snapshot,
@@ -207,12 +215,13 @@ fn decide(
     Some(old.chain(new).collect())
 }
 
-/// 8 for each request whose first alternative is `met`, 7 for the second, and so on.
-fn points(claim: &DeviceClaim, met: impl Fn(&str) -> bool) -> usize {
+/// Scores a claim: 8 for each request whose first alternative is `satisfied`, 7 for the second, and
+/// so on.
+fn claim_score(claim: &DeviceClaim, satisfied: impl Fn(&str) -> bool) -> usize {
     let scored = claim.requests.iter().filter(|r| r.scored);
-    let ranks = scored.filter_map(|r| r.alternatives.iter().position(|s| met(&s.name)));
+    let ranks = scored.filter_map(|r| r.alternatives.iter().position(|s| satisfied(&s.name)));
     ranks
-        .map(|rank| MOST_ALTERNATIVES.saturating_sub(rank))
+        .map(|rank| MAX_ALTERNATIVES.saturating_sub(rank))
         .sum()
 }
 
@@ -228,15 +237,15 @@ impl ScorePlugin for DynamicResources {
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
         let Claims { allocated, pending } = Claims::of(pod, cluster.devices()).unwrap_or_default();
-        let old = allocated
-            .iter()
-            .map(|(claim, a)| points(claim, |name| a.devices.iter().any(|d| *d.request == *name)));
+        let old = allocated.iter().map(|(claim, a)| {
+            claim_score(claim, |name| a.devices.iter().any(|d| *d.request == *name))
+        });
         let old: usize = old.sum();
         let mut allocator = Allocator::new(&pending, cluster);
         for (node, out) in nodes.iter().zip(out) {
             let picks = allocator.allocate(*node).unwrap_or_default();
             let new = pending.iter().enumerate().map(|(i, claim)| {
-                points(claim, |name| {
+                claim_score(claim, |name| {
                     picks
                         .iter()
                         .any(|p| p.claim == i && *p.subrequest.name == *name)

@@ -6,17 +6,18 @@ use crate::{
 };
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Keeps a pod on the nodes that its selector names, and prefers those that it would rather run on.
+/// A plugin that enforces a pod's node selector and required node affinity, and scores its
+/// preferred node affinity.
 #[derive(Debug, Default)]
 pub struct NodeAffinity {
     selected: NodeSet,
-    /// Holds for every pod, beside its own.
+    /// Node affinity that applies to every pod in addition to its own.
     added: Option<NodeSelector>,
     added_preferred: Vec<PreferredNodeTerm>,
 }
 
 impl NodeAffinity {
-    /// Asks more of every node than the pods do.
+    /// Adds node affinity that applies to every pod, like kube-scheduler's `addedAffinity`.
     pub fn with_added(
         mut self,
         required: Option<NodeSelector>,
@@ -33,21 +34,21 @@ const REASON: Reason = Reason::fixed(
     Resolution::None,
 );
 
-const ENFORCED: Reason = Reason::fixed(
+const ADDED_AFFINITY_MISMATCH: Reason = Reason::fixed(
     "node(s) didn't match scheduler-enforced node affinity",
     Resolution::None,
 );
 
-/// The only names that `terms` can match; `None` when one of them says nothing about names.
+/// Returns the only node names that `terms` can match, or `None` if a term does not restrict names.
 fn names(terms: &[NodeTerm]) -> Option<BTreeSet<&Arc<str>>> {
     let mut all = BTreeSet::new();
     for term in terms {
         let mut lists = term.names.iter().filter(|r| r.operator == Operator::In);
-        let mut here: BTreeSet<_> = lists.next()?.values.iter().collect();
+        let mut term_names: BTreeSet<_> = lists.next()?.values.iter().collect();
         for list in lists {
-            here.retain(|name| list.values.contains(name));
+            term_names.retain(|name| list.values.contains(name));
         }
-        all.extend(here);
+        all.extend(term_names);
     }
     Some(all)
 }
@@ -91,15 +92,15 @@ impl FilterPlugin for NodeAffinity {
         why: &mut Rejection,
     ) {
         if let Some(added) = &self.added {
-            let mut others = nodes.clone();
-            others.subtract(&cluster.select(added));
-            why.refuse("NodeAffinity", &ENFORCED, &others);
-            nodes.subtract(&others);
+            let mut rejected = nodes.clone();
+            rejected.subtract(&cluster.select(added));
+            why.refuse("NodeAffinity", &ADDED_AFFINITY_MISMATCH, &rejected);
+            nodes.subtract(&rejected);
         }
-        let mut others = nodes.clone();
-        others.subtract(&self.selected);
-        why.refuse("NodeAffinity", &REASON, &others);
-        nodes.subtract(&others);
+        let mut rejected = nodes.clone();
+        rejected.subtract(&self.selected);
+        why.refuse("NodeAffinity", &REASON, &rejected);
+        nodes.subtract(&rejected);
     }
 
     fn remedies(&self, pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> Vec<Remedy> {
@@ -119,8 +120,8 @@ impl FilterPlugin for NodeAffinity {
             _ if event.is_taint_update() => true,
             Event::NodeAdded(node) => added(node) && matches(node),
             Event::NodeChanged { old, new } => {
-                let opened = !matches(old) || !added(old);
-                added(new) && matches(new) && opened
+                let did_not_match = !matches(old) || !added(old);
+                added(new) && matches(new) && did_not_match
             }
             Event::Changed { old } => old.selector != pod.selector,
             _ => false,

@@ -3,7 +3,7 @@ use crate::{
     Snapshot,
 };
 
-/// Keeps a pod that names its node on that node.
+/// A filter that restricts a pod with a `nodeName` to that node.
 #[derive(Debug, Default)]
 pub struct NodeName;
 
@@ -35,12 +35,12 @@ impl FilterPlugin for NodeName {
         nodes: &mut NodeSet,
         why: &mut Rejection,
     ) {
-        let mut others = nodes.clone();
-        if let Some(own) = pod.node_name.as_ref().and_then(|name| cluster.node(name)) {
-            others.remove(own);
+        let mut rejected = nodes.clone();
+        if let Some(named_node) = pod.node_name.as_ref().and_then(|name| cluster.node(name)) {
+            rejected.remove(named_node);
         }
-        why.refuse(self.name(), &REASON, &others);
-        nodes.subtract(&others);
+        why.refuse(self.name(), &REASON, &rejected);
+        nodes.subtract(&rejected);
     }
 
     fn may_help(&self, _pod: &PodInfo, event: &Event) -> bool {

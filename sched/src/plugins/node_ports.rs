@@ -4,7 +4,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Keeps pods apart that want the same port of the host.
+/// A filter that rejects nodes on which one of the pod's host ports is in use.
 #[derive(Debug, Default)]
 pub struct NodePorts;
 
@@ -13,7 +13,7 @@ const REASON: Reason = Reason::fixed(
     Resolution::Preemption,
 );
 
-fn collide(a: &PodInfo, b: &PodInfo) -> bool {
+fn ports_conflict(a: &PodInfo, b: &PodInfo) -> bool {
     let mut ports = a.ports.iter();
     ports.any(|port| b.ports.iter().any(|other| port.conflicts(other)))
 }
@@ -54,18 +54,18 @@ impl FilterPlugin for NodePorts {
         pod: &PodInfo,
         cluster: &Snapshot,
         node: NodeId,
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> Option<bool> {
-        let stays = |p: &&Arc<PodInfo>| !gone.iter().any(|g| g.uid == p.uid);
+        let stays = |p: &&Arc<PodInfo>| !removed.iter().any(|g| g.uid == p.uid);
         let mut taken = cluster.pods(node).iter().filter(stays);
-        Some(!taken.any(|p| collide(pod, p)))
+        Some(!taken.any(|p| ports_conflict(pod, p)))
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         match event {
             _ if event.is_taint_update() => true,
             Event::NodeAdded(_) => true,
-            Event::PodRemoved(other) => collide(pod, other),
+            Event::PodRemoved(other) => ports_conflict(pod, other),
             _ => false,
         }
     }

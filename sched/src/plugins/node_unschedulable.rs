@@ -3,7 +3,8 @@ use crate::{
     Resolution, Scope, Snapshot, Taint, TaintEffect,
 };
 
-/// Keeps pods off cordoned nodes, unless they tolerate the taint `node.kubernetes.io/unschedulable`.
+/// A filter that rejects cordoned nodes, unless the pod tolerates the taint
+/// `node.kubernetes.io/unschedulable`.
 #[derive(Debug)]
 pub struct NodeUnschedulable {
     taint: Taint,
@@ -12,7 +13,7 @@ pub struct NodeUnschedulable {
 const REASON: Reason = Reason::fixed("node(s) were unschedulable", Resolution::None);
 
 impl NodeUnschedulable {
-    /// The plugin.
+    /// Creates the plugin.
     pub fn new() -> Self {
         let key = "node.kubernetes.io/unschedulable";
         Self {

@@ -1,49 +1,50 @@
-//! Brings raw points to the scale from 0 to 100.
+//! Normalizes raw scores to the range `0..=100`.
 
 use std::hint::cold_path;
 
-/// Scales points so that the highest becomes 100.
-pub(super) fn up_to_100(points: &mut [i64]) {
-    // Most pods get no points anywhere, and this pass is vectorised
-    if points.iter().fold(0, |any, p| any | p) == 0 {
+/// Scales the scores so that the highest becomes 100.
+pub(super) fn up_to_100(scores: &mut [i64]) {
+    // Most pods score 0 on every node, and this pass is vectorised.
+    if scores.iter().fold(0, |any, p| any | p) == 0 {
         return;
     }
-    let (least, most) = extremes(points.iter().copied());
-    if most > 0 {
-        rescale(points, (least, most), |p| 100 * p / most);
+    let (min, max) = min_max(scores.iter().copied());
+    if max > 0 {
+        rescale(scores, (min, max), |p| 100 * p / max);
     }
 }
 
-/// Scales points so that none becomes 100 and the highest 0.
-pub(super) fn down_from_100(points: &mut [i64]) {
-    up_to_100(points);
-    points.iter_mut().for_each(|p| *p = 100 - *p);
+/// Scales and reverses the scores, so that 0 becomes 100 and the highest becomes 0.
+pub(super) fn down_from_100(scores: &mut [i64]) {
+    up_to_100(scores);
+    scores.iter_mut().for_each(|p| *p = 100 - *p);
 }
 
-/// The lowest and the highest; zeros when there are no points.
-pub(super) fn extremes(mut points: impl Iterator<Item = i64>) -> (i64, i64) {
-    let first = points.next().unwrap_or(0);
-    points.fold((first, first), |(least, most), p| {
-        if (least..=most).contains(&p) {
-            return (least, most);
+/// Returns the minimum and the maximum, or zeros if there are no scores.
+pub(super) fn min_max(mut scores: impl Iterator<Item = i64>) -> (i64, i64) {
+    let first = scores.next().unwrap_or(0);
+    scores.fold((first, first), |(min, max), p| {
+        if (min..=max).contains(&p) {
+            return (min, max);
         }
         cold_path();
-        (least.min(p), most.max(p))
+        (min.min(p), max.max(p))
     })
 }
 
-/// Replaces each of `points` that lies from `least` to `most` by `scale` of it, and others by 0.
+/// Replaces each score in `min..=max` by `scale(score)`, and every other score by 0.
 ///
-/// Scales divide, and many nodes have the same points: so each result is worked out once where there are few.
-pub(super) fn rescale(points: &mut [i64], (least, most): (i64, i64), scale: impl Fn(i64) -> i64) {
-    if most.abs_diff(least) < points.len() as u64 / 2 {
-        let table: Vec<_> = (least..=most).map(scale).collect();
-        for p in points {
-            *p = table.get((*p - least) as usize).copied().unwrap_or(0);
+/// `scale` usually divides and many nodes share a score, so a small range is computed once into a
+/// lookup table.
+pub(super) fn rescale(scores: &mut [i64], (min, max): (i64, i64), scale: impl Fn(i64) -> i64) {
+    if max.abs_diff(min) < scores.len() as u64 / 2 {
+        let table: Vec<_> = (min..=max).map(scale).collect();
+        for p in scores {
+            *p = table.get((*p - min) as usize).copied().unwrap_or(0);
         }
     } else {
-        for p in points {
-            *p = if (least..=most).contains(p) {
+        for p in scores {
+            *p = if (min..=max).contains(p) {
                 scale(*p)
             } else {
                 0
@@ -57,11 +58,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_points_are_scaled_like_few() {
+    fn lookup_table_and_direct_scaling_agree() {
         for times in [1, 50] {
-            let mut points = [3, 7, 2, 5].repeat(times);
-            up_to_100(&mut points);
-            assert_eq!(points, [42, 100, 28, 71].repeat(times));
+            let mut scores = [3, 7, 2, 5].repeat(times);
+            up_to_100(&mut scores);
+            assert_eq!(scores, [42, 100, 28, 71].repeat(times));
         }
     }
 }

@@ -1,8 +1,8 @@
 use super::{
-    domains::Topology,
-    normalize::{extremes, rescale},
-    presence::{Gift, Presence},
-    terms::{Terms, means},
+    domains::DomainCache,
+    matching_pods::{MatchingPods, PendingScore},
+    normalize::{min_max, rescale},
+    term_index::{TermIndex, term_matches},
 };
 use crate::{
     AffinityTerm, Change, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason,
@@ -10,41 +10,44 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Keeps pods near those that they need and away from those that they must not meet, and heeds their wishes about others.
+/// A plugin that enforces required pod affinity and anti-affinity, and scores the preferred terms.
 ///
-/// Pods of a workload ask for the same, so what it knows it keeps, and brings up to date pod by pod.
+/// The pods of a workload have the same terms, so the matching pods are cached and updated
+/// incrementally.
 #[derive(Debug)]
 pub struct InterPodAffinity {
-    /// Points for being near those who need it.
-    needed: i64,
-    /// Who has no wishes himself is not bothered with those of others.
-    deaf: bool,
-    /// Of which state of the cluster the following is.
-    at: Option<SnapshotVersion>,
+    /// The score for co-location with an existing pod whose required affinity matches the incoming
+    /// pod.
+    hard_affinity_weight: i64,
+    /// Whether to skip scoring for pods without preferred terms of their own.
+    ignore_existing_preferences: bool,
+    /// The snapshot version that the following fields reflect.
+    synced_to: Option<SnapshotVersion>,
     changes: Vec<Change>,
-    topology: Topology,
-    /// Whom pods that are there must not have near them.
-    repelling: Terms<()>,
-    /// Whom they need or want near them, or away, and how much.
-    wishing: Terms<i64>,
-    /// Pods that are all meant by several terms, which pods asked for lately.
-    asked: Lru<Asked, 64>,
-    near: Vec<NodeSet>,
-    /// The nodes that have all the labels which the pod's needs are about.
-    known: Option<NodeSet>,
-    /// Nobody is there whom the pod must be near, and it is one of them itself: it may go first.
-    first: bool,
-    unwelcome: NodeSet,
-    apart: NodeSet,
-    gifts: Vec<Gift>,
+    topology: DomainCache,
+    /// The required anti-affinity terms of existing pods.
+    existing_anti_affinity: TermIndex<()>,
+    /// The required affinity terms and the preferred terms of existing pods, with their weights.
+    existing_weighted_terms: TermIndex<i64>,
+    /// The pods that match recently queried lists of terms.
+    queries: Lru<CachedQuery, 64>,
+    affinity_nodes: Vec<NodeSet>,
+    /// The nodes that have every topology key of the pod's required affinity.
+    labelled: Option<NodeSet>,
+    /// Whether no existing pod matches the required affinity but the pod itself does, so that it
+    /// may be scheduled as the first of its group.
+    is_first_of_group: bool,
+    repelled_nodes: NodeSet,
+    anti_affinity_nodes: NodeSet,
+    pending_scores: Vec<PendingScore>,
     scratch: Vec<i64>,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct CachedQuery {
     terms: Vec<AffinityTerm>,
     topology: Arc<str>,
-    there: Presence,
+    matching: MatchingPods,
 }
 
 impl Default for InterPodAffinity {
@@ -54,57 +57,62 @@ impl Default for InterPodAffinity {
 }
 
 const NAME: &str = "InterPodAffinity";
-const ALONE: Reason = Reason::fixed("node(s) didn't match pod affinity rules", Resolution::None);
-const CROWDED: Reason = Reason::fixed(
+const AFFINITY_MISMATCH: Reason =
+    Reason::fixed("node(s) didn't match pod affinity rules", Resolution::None);
+const ANTI_AFFINITY_MISMATCH: Reason = Reason::fixed(
     "node(s) didn't match pod anti-affinity rules",
     Resolution::Preemption,
 );
-const UNWELCOME: Reason = Reason::fixed(
+const EXISTING_ANTI_AFFINITY_MISMATCH: Reason = Reason::fixed(
     "node(s) didn't satisfy existing pods anti-affinity rules",
     Resolution::Preemption,
 );
 
 impl InterPodAffinity {
-    /// `needed` points, from 0 to 100, are given for being near pods that need the company. With `deaf`, the wishes of pods that are there count only
-    /// for pods with wishes of their own.
-    pub fn new(needed: i64, deaf: bool) -> Self {
+    /// Creates the plugin with kube-scheduler's arguments.
+    ///
+    /// `hard_affinity_weight` (`hardPodAffinityWeight`, 0 to 100) is the score for co-location with
+    /// an existing pod whose required affinity matches the pod. With `ignore_existing_preferences`
+    /// (`ignorePreferredTermsOfExistingPods`), the terms of existing pods are scored only for pods
+    /// that have preferred terms of their own.
+    pub fn new(hard_affinity_weight: i64, ignore_existing_preferences: bool) -> Self {
         Self {
-            needed,
-            deaf,
-            at: None,
+            hard_affinity_weight,
+            ignore_existing_preferences,
+            synced_to: None,
             changes: vec![],
-            topology: Topology::default(),
-            repelling: Terms::default(),
-            wishing: Terms::default(),
-            asked: Lru::default(),
-            near: vec![],
-            known: None,
-            first: false,
-            unwelcome: NodeSet::default(),
-            apart: NodeSet::default(),
-            gifts: vec![],
+            topology: DomainCache::default(),
+            existing_anti_affinity: TermIndex::default(),
+            existing_weighted_terms: TermIndex::default(),
+            queries: Lru::default(),
+            affinity_nodes: vec![],
+            labelled: None,
+            is_first_of_group: false,
+            repelled_nodes: NodeSet::default(),
+            anti_affinity_nodes: NodeSet::default(),
+            pending_scores: vec![],
             scratch: vec![],
         }
     }
 
-    /// Learns what has changed in the cluster.
+    /// Applies the snapshot's changes since the last call.
     fn sync(&mut self, cluster: &Snapshot) {
         let mut changes = std::mem::take(&mut self.changes);
-        let at = self.at.as_ref();
-        if at.is_some_and(|at| cluster.changes_since(at, &mut changes)) {
+        let synced_to = self.synced_to.as_ref();
+        if synced_to.is_some_and(|synced_to| cluster.changes_since(synced_to, &mut changes)) {
             for change in changes.drain(..) {
                 match change {
                     Change::Placed(pod, node) => self.count(&pod, node, 1, cluster),
                     Change::Left(pod, node) => self.count(&pod, node, -1, cluster),
-                    // Which pods a term means may depend on labels of namespaces
-                    Change::Namespaces => self.asked.clear(),
+                    // The pods that a term matches may depend on namespace labels.
+                    Change::Namespaces => self.queries.clear(),
                     _ => {}
                 }
             }
         } else {
-            self.asked.clear();
-            self.repelling = Terms::default();
-            self.wishing = Terms::default();
+            self.queries.clear();
+            self.existing_anti_affinity = TermIndex::default();
+            self.existing_weighted_terms = TermIndex::default();
             for node in cluster.nodes_with_pod_affinity().iter() {
                 for pod in cluster.pods(node) {
                     self.count(pod, node, 1, cluster);
@@ -112,53 +120,55 @@ impl InterPodAffinity {
             }
         }
         self.changes = changes;
-        self.at = Some(cluster.version());
+        self.synced_to = Some(cluster.version());
     }
 
     fn count(&mut self, pod: &PodInfo, node: NodeId, pods: i64, cluster: &Snapshot) {
         for term in &pod.apart {
-            self.repelling.add(term, (), node, pods);
+            self.existing_anti_affinity.add(term, (), node, pods);
         }
-        if self.needed > 0 {
+        if self.hard_affinity_weight > 0 {
             for term in &pod.near {
-                self.wishing.add(term, self.needed, node, pods);
+                self.existing_weighted_terms
+                    .add(term, self.hard_affinity_weight, node, pods);
             }
         }
-        for wish in &pod.company {
-            self.wishing.add(&wish.term, wish.weight, node, pods);
+        for weighted in &pod.company {
+            self.existing_weighted_terms
+                .add(&weighted.term, weighted.weight, node, pods);
         }
-        for asked in self.asked.iter_mut() {
-            if asked.terms.iter().all(|t| means(t, pod, cluster)) {
-                asked.there.add(node, pods);
+        for cached in self.queries.iter_mut() {
+            if cached.terms.iter().all(|t| term_matches(t, pod, cluster)) {
+                cached.matching.add(node, pods);
             }
         }
     }
 
-    /// Where pods are that all of `terms` mean, and who is near them by `topology`.
-    fn ask(
+    /// Returns the pods that match all `terms`, counted by the domains of `topology`.
+    fn matching_pods(
         &mut self,
         cluster: &Snapshot,
         topology: &Arc<str>,
         terms: &[AffinityTerm],
-    ) -> &Presence {
-        let same = |a: &Asked| a.topology == *topology && a.terms == terms;
-        let asked = self.asked.take(same).unwrap_or_else(|| {
-            let mut there = Presence::new(topology);
+    ) -> &MatchingPods {
+        let same = |a: &CachedQuery| a.topology == *topology && a.terms == terms;
+        let cached = self.queries.take(same).unwrap_or_else(|| {
+            let mut matching = MatchingPods::new(topology);
             let labels = LabelBloom::required(terms.iter().map(|t| &t.pods));
             for (pod, node) in cluster.pods_that_may_have(labels) {
-                if terms.iter().all(|t| means(t, pod, cluster)) {
-                    there.add(node, 1);
+                if terms.iter().all(|t| term_matches(t, pod, cluster)) {
+                    matching.add(node, 1);
                 }
             }
-            Asked {
+            CachedQuery {
                 terms: terms.to_vec(),
                 topology: topology.clone(),
-                there,
+                matching,
             }
         });
-        let asked = self.asked.put(asked);
-        asked.there.refresh(cluster, &mut self.topology);
-        &asked.there
+        let cached = self.queries.put(cached);
+        cached.matching.refresh(cluster, &mut self.topology);
+        &cached.matching
     }
 }
 
@@ -169,45 +179,56 @@ impl FilterPlugin for InterPodAffinity {
 
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.sync(cluster);
-        self.unwelcome = self.repelling.near(pod, cluster, &mut self.topology);
-        self.near.clear();
-        self.known = None;
+        self.repelled_nodes =
+            self.existing_anti_affinity
+                .colocated_nodes(pod, cluster, &mut self.topology);
+        self.affinity_nodes.clear();
+        self.labelled = None;
         for term in &pod.near {
-            let there = self.ask(cluster, &term.topology, &pod.near);
-            let (near, known) = (there.near().clone(), there.known().clone());
-            self.near.push(near);
-            match &mut self.known {
-                Some(all) => all.intersect(&known),
-                none => *none = Some(known),
+            let matching = self.matching_pods(cluster, &term.topology, &pod.near);
+            let (near, labelled) = (
+                matching.colocated_nodes().clone(),
+                matching.labelled().clone(),
+            );
+            self.affinity_nodes.push(near);
+            match &mut self.labelled {
+                Some(all) => all.intersect(&labelled),
+                none => *none = Some(labelled),
             }
         }
-        let nobody = self.near.iter().all(NodeSet::is_empty);
-        self.first = nobody && pod.near.iter().all(|t| means(t, pod, cluster));
-        self.apart.clear();
+        let no_matches = self.affinity_nodes.iter().all(NodeSet::is_empty);
+        self.is_first_of_group =
+            no_matches && pod.near.iter().all(|t| term_matches(t, pod, cluster));
+        self.anti_affinity_nodes.clear();
         for term in &pod.apart {
-            let there = self.ask(cluster, &term.topology, std::slice::from_ref(term));
-            let near = there.near().clone();
-            self.apart.union(&near);
+            let matching = self.matching_pods(cluster, &term.topology, std::slice::from_ref(term));
+            let near = matching.colocated_nodes().clone();
+            self.anti_affinity_nodes.union(&near);
         }
-        if pod.near.is_empty() && pod.apart.is_empty() && self.unwelcome.is_empty() {
+        if pod.near.is_empty() && pod.apart.is_empty() && self.repelled_nodes.is_empty() {
             return PreFilterResult::Skip;
         }
         PreFilterResult::Filter
     }
 
     fn filter(&mut self, _: &PodInfo, _: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
-        if let Some(known) = &self.known {
-            let mut company = nodes.clone();
-            company.intersect(known);
-            if !self.first {
-                self.near.iter().for_each(|near| company.intersect(near));
+        if let Some(labelled) = &self.labelled {
+            let mut matched = nodes.clone();
+            matched.intersect(labelled);
+            if !self.is_first_of_group {
+                self.affinity_nodes
+                    .iter()
+                    .for_each(|near| matched.intersect(near));
             }
-            let mut alone = nodes.clone();
-            alone.subtract(&company);
-            why.refuse(NAME, &ALONE, &alone);
-            *nodes = company;
+            let mut unmatched = nodes.clone();
+            unmatched.subtract(&matched);
+            why.refuse(NAME, &AFFINITY_MISMATCH, &unmatched);
+            *nodes = matched;
         }
-        for (reason, near) in [(&CROWDED, &self.apart), (&UNWELCOME, &self.unwelcome)] {
+        for (reason, near) in [
+            (&ANTI_AFFINITY_MISMATCH, &self.anti_affinity_nodes),
+            (&EXISTING_ANTI_AFFINITY_MISMATCH, &self.repelled_nodes),
+        ] {
             if !near.is_empty() {
                 let mut refused = nodes.clone();
                 refused.intersect(near);
@@ -218,15 +239,17 @@ impl FilterPlugin for InterPodAffinity {
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
-        // Without a cluster at hand, labels of namespaces may always fit
-        let means = |term: &AffinityTerm, pod: &PodInfo| {
+        // No snapshot is available here, so assume that a namespace selector matches.
+        let term_matches = |term: &AffinityTerm, pod: &PodInfo| {
             (term.namespaces.contains(&pod.namespace) || term.namespace_labels.is_some())
                 && term.pods.matches(&pod.labels)
         };
-        let near =
-            |other: &PodInfo| !pod.near.is_empty() && pod.near.iter().all(|t| means(t, other));
+        let near = |other: &PodInfo| {
+            !pod.near.is_empty() && pod.near.iter().all(|t| term_matches(t, other))
+        };
         let apart = |other: &PodInfo| {
-            pod.apart.iter().any(|t| means(t, other)) || other.apart.iter().any(|t| means(t, pod))
+            pod.apart.iter().any(|t| term_matches(t, other))
+                || other.apart.iter().any(|t| term_matches(t, pod))
         };
         let mut terms = pod.near.iter().chain(&pod.apart);
         match event {
@@ -235,8 +258,8 @@ impl FilterPlugin for InterPodAffinity {
             Event::PodRemoved(other) => apart(other),
             Event::PodResized { old, new } => !near(old) && near(new) || apart(old) && !apart(new),
             Event::NodeAdded(node) => {
-                let known = |t: &AffinityTerm| node.labels.contains_key(&t.topology);
-                pod.near.iter().all(known)
+                let labelled = |t: &AffinityTerm| node.labels.contains_key(&t.topology);
+                pod.near.iter().all(labelled)
             }
             Event::NodeChanged { old, new } => {
                 terms.any(|t| old.labels.get(&t.topology) != new.labels.get(&t.topology))
@@ -252,41 +275,49 @@ impl ScorePlugin for InterPodAffinity {
         NAME
     }
 
-    /// The work is done here, since only then it is known whether anybody has a wish.
+    /// Collects the matching terms here, because the plugin is skipped if there are none.
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> bool {
-        if self.deaf && pod.company.is_empty() {
+        if self.ignore_existing_preferences && pod.company.is_empty() {
             return false;
         }
         self.sync(cluster);
-        let mut gifts = std::mem::take(&mut self.gifts);
-        gifts.clear();
-        let mut give = |there: &Presence, points: i64| {
-            if !there.near().is_empty() {
-                gifts.push(there.gift(points));
+        let mut pending_scores = std::mem::take(&mut self.pending_scores);
+        pending_scores.clear();
+        let mut add_score = |matching: &MatchingPods, score: i64| {
+            if !matching.colocated_nodes().is_empty() {
+                pending_scores.push(matching.pending_score(score));
             }
         };
-        for wish in &pod.company {
-            let terms = std::slice::from_ref(&wish.term);
-            give(self.ask(cluster, &wish.term.topology, terms), wish.weight);
+        for weighted in &pod.company {
+            let terms = std::slice::from_ref(&weighted.term);
+            add_score(
+                self.matching_pods(cluster, &weighted.term.topology, terms),
+                weighted.weight,
+            );
         }
-        self.wishing
-            .about(pod, cluster, &mut self.topology, &mut give);
-        self.gifts = gifts;
-        !self.gifts.is_empty()
+        self.existing_weighted_terms.for_each_matching(
+            pod,
+            cluster,
+            &mut self.topology,
+            &mut add_score,
+        );
+        self.pending_scores = pending_scores;
+        !self.pending_scores.is_empty()
     }
 
     fn score(&mut self, _: &PodInfo, _: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        // They must not be kept: what they share with the counts would have to be copied at the next change
-        for gift in self.gifts.drain(..) {
-            gift.give(nodes, out, &mut self.scratch);
+        // Drop the pending scores: they share data with the counts, which the next update would
+        // otherwise have to copy.
+        for pending_score in self.pending_scores.drain(..) {
+            pending_score.apply(nodes, out, &mut self.scratch);
         }
     }
 
     fn normalize(&self, out: &mut [i64]) {
-        let (least, most) = extremes(out.iter().copied());
-        rescale(out, (least, most), |points| match most - least {
+        let (min, max) = min_max(out.iter().copied());
+        rescale(out, (min, max), |score| match max - min {
             0 => 0,
-            range => (100.0 * ((points - least) as f64 / range as f64)) as i64,
+            range => (100.0 * ((score - min) as f64 / range as f64)) as i64,
         });
     }
 }

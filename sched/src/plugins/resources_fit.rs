@@ -1,11 +1,26 @@
-use super::shares::{BATCH, Gather, Share, amount_of, float, floor, percent, shares};
+use super::resource_usage::{
+    BATCH_NODES, GatherBuffer, ResourceUsage, amount_of, float, floor, percent, usages,
+};
 use crate::{
     Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection, Remedy, Resolution,
     ResourceColumns, Resources, Scope, ScorePlugin, Snapshot, framework::add,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Keeps pods off nodes without room for them, and prefers nodes by how full they are.
+/// A plugin that rejects nodes with insufficient resources and scores nodes by their utilization.
+///
+/// ```
+/// use luthier_sched::{plugins::*, *};
+///
+/// let mut cluster = Snapshot::default();
+/// let [small, _] = [("small", 1_000), ("large", 8_000)].map(|(name, cpu)| {
+///     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(cpu, 0)))
+/// });
+/// let bin_packing = NodeResourcesFit::new(ScoringStrategy::MostAllocated, [("cpu".into(), 1)]);
+/// let mut scheduler = Framework::default().score(bin_packing, 1);
+/// let pod = PodInfo::new("web").with_requests(Resources::new(500, 0));
+/// assert_eq!(scheduler.schedule(&[pod.into()], &cluster), Decision::Bind(small));
+/// ```
 #[derive(Debug)]
 pub struct NodeResourcesFit {
     strategy: ScoringStrategy,
@@ -13,39 +28,41 @@ pub struct NodeResourcesFit {
     ignored: BTreeSet<Arc<str>>,
 }
 
-/// Which nodes [`NodeResourcesFit`] prefers.
+/// The scoring strategy of [`NodeResourcesFit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ScoringStrategy {
-    /// The emptiest: pods spread.
+    /// Prefers the emptiest nodes, which spreads pods.
     LeastAllocated,
-    /// The fullest: whole nodes stay free.
+    /// Prefers the fullest nodes, which keeps other nodes free (bin packing).
     MostAllocated,
-    /// By a line through these points: the percentage that is used once the pod is there, and what that is worth from 0 to 100. Percentages rise
-    /// from point to point; before the first and after the last the line is level.
+    /// Scores by a piecewise linear function through these `(utilization, score)` points.
+    ///
+    /// Utilization is a percentage that includes the pod, and must increase from point to point.
+    /// Scores are in `0..=100`. The function is constant before the first point and after the last.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
-/// The height of the line through `points` at `x`.
-fn height(points: &[(i64, i64)], x: i64) -> i64 {
-    let Some(next) = points.iter().position(|(at, _)| x <= *at) else {
-        return points.last().map_or(0, |(_, y)| *y);
+/// Evaluates the piecewise linear function `shape` at `x`.
+fn interpolate(shape: &[(i64, i64)], x: i64) -> i64 {
+    let Some(next) = shape.iter().position(|(at, _)| x <= *at) else {
+        return shape.last().map_or(0, |(_, y)| *y);
     };
-    let (x2, y2) = points[next];
-    match next.checked_sub(1).map(|before| points[before]) {
+    let (x2, y2) = shape[next];
+    match next.checked_sub(1).map(|before| shape[before]) {
         Some((x1, y1)) => y1 + (y2 - y1) * (x - x1) / (x2 - x1),
         None => y2,
     }
 }
 
 const NAME: &str = "NodeResourcesFit";
-const CPU: &str = "Insufficient cpu";
-const MEMORY: &str = "Insufficient memory";
-const STORAGE: &str = "Insufficient ephemeral-storage";
-const PODS: &str = "Too many pods";
+const INSUFFICIENT_CPU: &str = "Insufficient cpu";
+const INSUFFICIENT_MEMORY: &str = "Insufficient memory";
+const INSUFFICIENT_STORAGE: &str = "Insufficient ephemeral-storage";
+const TOO_MANY_PODS: &str = "Too many pods";
 
 impl Default for NodeResourcesFit {
-    /// [`ScoringStrategy::LeastAllocated`] over cpu and memory alike.
+    /// Uses [`ScoringStrategy::LeastAllocated`], with equal weights for CPU and memory.
     fn default() -> Self {
         let weights = [("cpu".into(), 1), ("memory".into(), 1)];
         Self::new(ScoringStrategy::LeastAllocated, weights)
@@ -53,7 +70,8 @@ impl Default for NodeResourcesFit {
 }
 
 impl NodeResourcesFit {
-    /// Scores by the given resources, each as often as its weight says. Names are those of Kubernetes: `cpu`, `memory`, `ephemeral-storage`, others.
+    /// Creates a plugin that scores the given resources with the given weights. Names are those of
+    /// Kubernetes, such as `cpu`, `memory` and `ephemeral-storage`.
     pub fn new(
         strategy: ScoringStrategy,
         weights: impl IntoIterator<Item = (Arc<str>, i64)>,
@@ -65,7 +83,9 @@ impl NodeResourcesFit {
         }
     }
 
-    /// Leaves out devices when it looks for room, by their names or by the group before the slash: somebody else counts them.
+    /// Excludes extended resources from the filter because another component accounts for them.
+    /// Each name is a resource (`ignoredResources`) or the group before its slash
+    /// (`ignoredResourceGroups`).
     pub fn with_ignored(mut self, names: impl IntoIterator<Item = Arc<str>>) -> Self {
         self.ignored.extend(names);
         self
@@ -73,40 +93,43 @@ impl NodeResourcesFit {
 
     fn ignores(&self, resource: &str) -> bool {
         let group = resource.split_once('/').map(|(group, _)| group);
-        // Only devices have a group
+        // Only extended resources have a group.
         group.is_some_and(|g| self.ignored.contains(resource) || self.ignored.contains(g))
     }
 }
 
-/// Takes nodes without `wanted` left out of `left`, and tells which had too little even when empty.
-fn check(
-    has: &ResourceColumns,
+/// Removes from `left` the `nodes` with less than `wanted` free. The rejection is unresolvable for
+/// nodes that would have too little even when empty.
+fn reject_insufficient(
+    column: &ResourceColumns,
     wanted: i64,
     nodes: &NodeSet,
     text: &Reason,
     left: &mut NodeSet,
     why: &mut Rejection,
 ) {
-    let columns = (&has.allocatable[..], &has.requested[..]);
-    // Negative when `free < wanted`: the difference overflows only if `free` is negative itself
+    let columns = (&column.allocatable[..], &column.requested[..]);
+    // Negative if `free < wanted`. The difference overflows only if `free` itself is negative.
     let margin = |free: i64| free | free.wrapping_sub(wanted);
-    let mut short = nodes.where_negative(columns, |has, used| margin(has - used));
-    if short.is_empty() {
+    let mut insufficient =
+        nodes.where_negative(columns, |allocatable, used| margin(allocatable - used));
+    if insufficient.is_empty() {
         return;
     }
-    left.subtract(&short);
-    // Asking for more than a node has at all is past cure; a full house is not
-    let hopeless = match &*text.text {
-        PODS => NodeSet::default(),
-        _ => short.where_negative(columns, |has, _| margin(has)),
+    left.subtract(&insufficient);
+    // Preemption cannot resolve a request that exceeds the allocatable amount. It can resolve "Too
+    // many pods".
+    let unresolvable = match &*text.text {
+        TOO_MANY_PODS => NodeSet::default(),
+        _ => insufficient.where_negative(columns, |allocatable, _| margin(allocatable)),
     };
-    short.subtract(&hopeless);
-    why.refuse(NAME, text, &short);
-    let never = Reason {
+    insufficient.subtract(&unresolvable);
+    why.refuse(NAME, text, &insufficient);
+    let unresolvable_reason = Reason {
         cure: Resolution::None,
         ..text.clone()
     };
-    why.refuse(NAME, &never, &hopeless);
+    why.refuse(NAME, &unresolvable_reason, &unresolvable);
 }
 
 impl FilterPlugin for NodeResourcesFit {
@@ -127,19 +150,19 @@ impl FilterPlugin for NodeResourcesFit {
     ) {
         let asked = &pod.requests;
         let all = nodes.clone();
-        for (has, wanted, text) in [
-            (cluster.pod_counts(), 1, PODS),
-            (cluster.cpu(), asked.cpu, CPU),
-            (cluster.memory(), asked.memory, MEMORY),
+        for (column, wanted, text) in [
+            (cluster.pod_counts(), 1, TOO_MANY_PODS),
+            (cluster.cpu(), asked.cpu, INSUFFICIENT_CPU),
+            (cluster.memory(), asked.memory, INSUFFICIENT_MEMORY),
             (
                 cluster.ephemeral_storage(),
                 asked.ephemeral_storage,
-                STORAGE,
+                INSUFFICIENT_STORAGE,
             ),
         ] {
             if wanted > 0 {
                 let reason = Reason::fixed(text, Resolution::Preemption);
-                check(has, wanted, &all, &reason, nodes, why);
+                reject_insufficient(column, wanted, &all, &reason, nodes, why);
             }
         }
         for (name, wanted) in &asked.others {
@@ -151,8 +174,8 @@ impl FilterPlugin for NodeResourcesFit {
                 cure,
             };
             match cluster.other(name) {
-                Some(has) => check(
-                    has,
+                Some(column) => reject_insufficient(
+                    column,
                     *wanted,
                     &all,
                     &reason(Resolution::Preemption),
@@ -172,36 +195,39 @@ impl FilterPlugin for NodeResourcesFit {
         pod: &PodInfo,
         cluster: &Snapshot,
         node: NodeId,
-        gone: &[Arc<PodInfo>],
+        removed: &[Arc<PodInfo>],
     ) -> Option<bool> {
         let i = node.index();
-        let room = |has: &ResourceColumns, wanted: i64, freed: fn(&PodInfo) -> i64| {
-            let freed: i64 = gone.iter().map(|p| freed(p)).sum();
-            wanted <= 0 || wanted <= has.allocatable[i] - has.requested[i] + freed
+        let fits = |column: &ResourceColumns, wanted: i64, freed: fn(&PodInfo) -> i64| {
+            let freed: i64 = removed.iter().map(|p| freed(p)).sum();
+            wanted <= 0 || wanted <= column.allocatable[i] - column.requested[i] + freed
         };
         let asked = &pod.requests;
         let storage = cluster.ephemeral_storage();
         let others = asked.others.iter().all(|(name, wanted)| {
             let freed = |p: &Arc<PodInfo>| p.requests.others.get(name).copied();
-            let freed: i64 = gone.iter().filter_map(freed).sum();
-            let left = |has: &ResourceColumns| has.allocatable[i] - has.requested[i] + freed;
+            let freed: i64 = removed.iter().filter_map(freed).sum();
+            let left =
+                |column: &ResourceColumns| column.allocatable[i] - column.requested[i] + freed;
             *wanted <= 0
                 || self.ignores(name)
-                || cluster.other(name).is_some_and(|has| *wanted <= left(has))
+                || cluster
+                    .other(name)
+                    .is_some_and(|column| *wanted <= left(column))
         });
         Some(
             others
-                && room(cluster.pod_counts(), 1, |_| 1)
-                && room(cluster.cpu(), asked.cpu, |p| p.requests.cpu)
-                && room(cluster.memory(), asked.memory, |p| p.requests.memory)
-                && room(storage, asked.ephemeral_storage, |p| {
+                && fits(cluster.pod_counts(), 1, |_| 1)
+                && fits(cluster.cpu(), asked.cpu, |p| p.requests.cpu)
+                && fits(cluster.memory(), asked.memory, |p| p.requests.memory)
+                && fits(storage, asked.ephemeral_storage, |p| {
                     p.requests.ephemeral_storage
                 }),
         )
     }
 
     fn remedies(&self, pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> Vec<Remedy> {
-        let short = |(resource, asked): (&str, i64)| {
+        let insufficient = |(resource, asked): (&str, i64)| {
             let amounts = match resource {
                 "cpu" => Some(cluster.cpu()),
                 "memory" => Some(cluster.memory()),
@@ -221,15 +247,19 @@ impl FilterPlugin for NodeResourcesFit {
                 capacity,
             })
         };
-        wanted(pod).chain([("pods", 1)]).filter_map(short).collect()
+        wanted(pod)
+            .chain([("pods", 1)])
+            .filter_map(insufficient)
+            .collect()
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
         let fits = |node: &NodeInfo| {
-            let has = &node.allocatable;
-            has.pods > 0 && wanted(pod).all(|(name, amount)| amount <= amount_of(has, name))
+            let allocatable = &node.allocatable;
+            allocatable.pods > 0
+                && wanted(pod).all(|(name, amount)| amount <= amount_of(allocatable, name))
         };
-        // Whether `more` has more than `less` of anything that the pod wants
+        // Whether `more` exceeds `less` in any resource that the pod requests.
         let grew = |less: &Resources, more: &Resources| {
             wanted(pod).any(|(name, _)| amount_of(more, name) > amount_of(less, name))
         };
@@ -242,19 +272,19 @@ impl FilterPlugin for NodeResourcesFit {
             }
             Event::PodRemoved(_) => true,
             Event::PodResized { old, new } => grew(&new.requests, &old.requests),
-            Event::Changed { old } => asks_for_less(&old.requests, &pod.requests),
+            Event::Changed { old } => requests_decreased(&old.requests, &pod.requests),
             _ => false,
         }
     }
 }
 
-fn asks_for_less(old: &Resources, new: &Resources) -> bool {
+fn requests_decreased(old: &Resources, new: &Resources) -> bool {
     let names = ["cpu", "memory", "ephemeral-storage"].into_iter();
     let mut names = names.chain(old.others.keys().map(|n| &**n));
     names.any(|name| amount_of(new, name) < amount_of(old, name))
 }
 
-/// What the pod asks for, without the zeros.
+/// Returns the pod's non-zero requests.
 fn wanted(pod: &PodInfo) -> impl Iterator<Item = (&str, i64)> {
     let r = &pod.requests;
     let named = [
@@ -283,75 +313,76 @@ impl ScorePlugin for NodeResourcesFit {
     }
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        let shares = shares(pod, cluster, &self.weights, true);
+        let usages = usages(pod, cluster, &self.weights, true);
         if self.strategy != ScoringStrategy::LeastAllocated {
-            return self.score_each(&shares, nodes, out);
+            return self.score_each(&usages, nodes, out);
         }
-        let mut gather = Gather::new();
-        for (nodes, out) in nodes.chunks(BATCH).zip(out.chunks_mut(BATCH)) {
-            if !least_allocated(&shares, &mut gather, nodes, out) {
-                self.score_each(&shares, nodes, out);
+        let mut gather = GatherBuffer::new();
+        for (nodes, out) in nodes.chunks(BATCH_NODES).zip(out.chunks_mut(BATCH_NODES)) {
+            if !least_allocated(&usages, &mut gather, nodes, out) {
+                self.score_each(&usages, nodes, out);
             }
         }
     }
 }
 
-/// Scores a batch of nodes in loops that the compiler vectorises. `false`: their amounts do not allow it.
+/// Scores a batch of nodes in loops that the compiler vectorises. Returns `false` if their amounts
+/// are out of range for that.
 fn least_allocated(
-    shares: &[Share<'_>],
-    gather: &mut Gather,
+    usages: &[ResourceUsage<'_>],
+    gather: &mut GatherBuffer,
     nodes: &[NodeId],
     out: &mut [i64],
 ) -> bool {
-    for share in shares {
-        let Some((has, used)) = gather.columns(share, nodes) else {
+    for usage in usages {
+        let Some((allocatable, used)) = gather.columns(usage, nodes) else {
             return false;
         };
-        let wanted = share.wanted as f64;
-        let points = has.iter().zip(used).map(|(has, used)| {
-            let free = (float(*has) - float(*used) - wanted).max(0.0);
-            floor(free * 100.0 / float(*has))
+        let wanted = usage.wanted as f64;
+        let score = allocatable.iter().zip(used).map(|(allocatable, used)| {
+            let free = (float(*allocatable) - float(*used) - wanted).max(0.0);
+            floor(free * 100.0 / float(*allocatable))
         });
-        add(out, points, share.weight);
+        add(out, score, usage.weight);
     }
-    match shares.iter().map(|s| s.weight).sum::<i64>() {
+    match usages.iter().map(|s| s.weight).sum::<i64>() {
         0 | 1 => {}
-        2 => out.iter_mut().for_each(|points| *points >>= 1),
-        weights => out.iter_mut().for_each(|points| *points /= weights),
+        2 => out.iter_mut().for_each(|score| *score >>= 1),
+        weights => out.iter_mut().for_each(|score| *score /= weights),
     }
     true
 }
 
 impl NodeResourcesFit {
-    /// For every strategy, and nodes that do not have all the resources.
-    fn score_each(&self, shares: &[Share<'_>], nodes: &[NodeId], out: &mut [i64]) {
+    /// Scores one node at a time. Supports every strategy, and nodes that lack a resource.
+    fn score_each(&self, usages: &[ResourceUsage<'_>], nodes: &[NodeId], out: &mut [i64]) {
         for (out, node) in out.iter_mut().zip(nodes) {
-            let (mut points, mut weights) = (0, 0);
-            for s in shares {
-                let has = s.allocatable[node.index()];
-                if has == 0 {
+            let (mut score, mut weights) = (0, 0);
+            for s in usages {
+                let allocatable = s.allocatable[node.index()];
+                if allocatable == 0 {
                     continue;
                 }
-                let used = (s.requested[node.index()] + s.wanted).min(has);
-                let share = match &self.strategy {
-                    ScoringStrategy::LeastAllocated => percent(has - used, has),
-                    ScoringStrategy::MostAllocated => percent(used, has),
+                let used = (s.requested[node.index()] + s.wanted).min(allocatable);
+                let resource_score = match &self.strategy {
+                    ScoringStrategy::LeastAllocated => percent(allocatable - used, allocatable),
+                    ScoringStrategy::MostAllocated => percent(used, allocatable),
                     ScoringStrategy::RequestedToCapacityRatio(line) => {
-                        match height(line, percent(used, has)) {
-                            worth if worth > 0 => worth,
-                            _ => continue, // worth nothing, it does not count at all
+                        match interpolate(line, percent(used, allocatable)) {
+                            value if value > 0 => value,
+                            _ => continue, // A resource that scores 0 adds no weight.
                         }
                     }
                 };
-                points += s.weight * share;
+                score += s.weight * resource_score;
                 weights += s.weight;
             }
             *out = match (&self.strategy, weights) {
                 (_, 0) => 0,
                 (ScoringStrategy::RequestedToCapacityRatio(_), _) => {
-                    (points as f64 / weights as f64).round() as i64
+                    (score as f64 / weights as f64).round() as i64
                 }
-                _ => points / weights,
+                _ => score / weights,
             };
         }
     }

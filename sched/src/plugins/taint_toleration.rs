@@ -4,11 +4,12 @@ use crate::{
     Scope, ScorePlugin, Snapshot, Taint, TaintEffect,
 };
 
-/// Keeps pods off nodes whose taints they do not tolerate, and prefers nodes with fewer taints of the kind that only asks them to keep away.
+/// A plugin that rejects nodes with taints that the pod does not tolerate, and prefers nodes with
+/// fewer untolerated `PreferNoSchedule` taints.
 #[derive(Debug, Default)]
 pub struct TaintToleration {
-    /// For each set of taints in the cluster: what it means to this pod.
-    judged: Vec<i64>,
+    /// For each distinct taint set in the cluster, the number of taints that count against the pod.
+    untolerated_counts: Vec<i64>,
 }
 
 const REASON: Reason = Reason::fixed("node(s) had untolerated taint(s)", Resolution::None);
@@ -22,18 +23,19 @@ fn discourages(pod: &PodInfo, taint: &Taint) -> bool {
 }
 
 impl TaintToleration {
-    /// Counts in each set of taints those that `pod` minds. `false`: none anywhere.
-    fn judge(
+    /// Counts the taints in each set for which `is_untolerated` holds. Returns whether there are
+    /// any.
+    fn count_untolerated(
         &mut self,
         pod: &PodInfo,
         cluster: &Snapshot,
-        minds: fn(&PodInfo, &Taint) -> bool,
+        is_untolerated: fn(&PodInfo, &Taint) -> bool,
     ) -> bool {
-        self.judged.clear();
+        self.untolerated_counts.clear();
         let (sets, _) = cluster.taints();
-        let counts = sets.map(|set| set.iter().filter(|t| minds(pod, t)).count() as i64);
-        self.judged.extend(counts);
-        self.judged.iter().any(|n| *n > 0)
+        let counts = sets.map(|set| set.iter().filter(|t| is_untolerated(pod, t)).count() as i64);
+        self.untolerated_counts.extend(counts);
+        self.untolerated_counts.iter().any(|n| *n > 0)
     }
 }
 
@@ -53,27 +55,27 @@ impl FilterPlugin for TaintToleration {
         nodes: &mut NodeSet,
         why: &mut Rejection,
     ) {
-        if !self.judge(pod, cluster, forbids) {
+        if !self.count_untolerated(pod, cluster, forbids) {
             return;
         }
         let (_, set_of) = cluster.taints();
-        let minded = |n: &NodeId| self.judged[set_of[n.index()] as usize] > 0;
-        let refused = nodes.iter().filter(minded).collect();
-        why.refuse("TaintToleration", &REASON, &refused);
-        nodes.subtract(&refused);
+        let untolerated = |n: &NodeId| self.untolerated_counts[set_of[n.index()] as usize] > 0;
+        let rejected = nodes.iter().filter(untolerated).collect();
+        why.refuse("TaintToleration", &REASON, &rejected);
+        nodes.subtract(&rejected);
     }
 
     fn remedies(&self, pod: &PodInfo, cluster: &Snapshot, node: NodeId) -> Vec<Remedy> {
         let taints = cluster.info(node).into_iter().flat_map(|info| &info.taints);
-        let minded = taints.filter(|t| forbids(pod, t));
-        minded.cloned().map(Remedy::Tolerate).collect()
+        let untolerated = taints.filter(|t| forbids(pod, t));
+        untolerated.cloned().map(Remedy::Tolerate).collect()
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
-        let open = |node: &NodeInfo| !node.taints.iter().any(|t| forbids(pod, t));
+        let is_tolerated = |node: &NodeInfo| !node.taints.iter().any(|t| forbids(pod, t));
         match event {
-            Event::NodeAdded(node) => open(node),
-            Event::NodeChanged { old, new } => !open(old) && open(new),
+            Event::NodeAdded(node) => is_tolerated(node),
+            Event::NodeChanged { old, new } => !is_tolerated(old) && is_tolerated(new),
             Event::Changed { old } => old.tolerations.len() != pod.tolerations.len(),
             _ => false,
         }
@@ -90,10 +92,10 @@ impl ScorePlugin for TaintToleration {
     }
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        if self.judge(pod, cluster, discourages) {
+        if self.count_untolerated(pod, cluster, discourages) {
             let (_, set_of) = cluster.taints();
             for (out, node) in out.iter_mut().zip(nodes) {
-                *out = self.judged[set_of[node.index()] as usize];
+                *out = self.untolerated_counts[set_of[node.index()] as usize];
             }
         }
     }

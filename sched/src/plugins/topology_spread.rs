@@ -1,8 +1,8 @@
 use super::{
     domains::Domains,
-    groups::Groups,
-    normalize::{extremes, rescale},
-    shares::{float, floor},
+    normalize::{min_max, rescale},
+    resource_usage::{float, floor},
+    spread_counts::SpreadCounts,
 };
 use crate::{
     Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, PodSelector, PreFilterResult, Reason,
@@ -10,31 +10,35 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Spreads pods over nodes, zones and whatever else labels of nodes tell apart, as they ask, or by default those that do the same work.
+/// A plugin that enforces and scores topology spread constraints.
+///
+/// A pod without constraints is spread among its [`peers`](PodInfo::peers) by the default
+/// constraints.
 #[derive(Debug)]
 pub struct PodTopologySpread {
     defaults: Vec<SpreadConstraint>,
-    /// Those defaults are for clusters of any kind: a node without a zone is a place all the same.
-    lenient: bool,
-    groups: Groups,
-    must: Vec<Must>,
-    /// Nodes that a wish does not know, by their place among those that are scored.
-    left_out: Vec<usize>,
+    /// Whether these are the system defaults, under which a node without a zone label is still
+    /// scored.
+    system_defaulted: bool,
+    spread_counts: SpreadCounts,
+    hard: Vec<HardConstraint>,
+    /// The indexes, among the scored nodes, of those that lack a topology key.
+    ignored_nodes: Vec<usize>,
     sums: Vec<f64>,
 }
 
-/// A constraint that must hold, worked out for one pod.
+/// A `DoNotSchedule` constraint, evaluated for one pod.
 #[derive(Debug)]
-struct Must {
+struct HardConstraint {
     domains: Arc<Domains>,
-    /// The nodes of the domains that have too many already.
-    full: NodeSet,
+    /// The nodes of the domains in which the pod would exceed the maximum skew.
+    skewed_nodes: NodeSet,
 }
 
 const NAME: &str = "PodTopologySpread";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
-const UNEVEN: Reason = Reason::fixed(
+const SKEW_EXCEEDED: Reason = Reason::fixed(
     "node(s) didn't match pod topology spread constraints",
     Resolution::Preemption,
 );
@@ -44,33 +48,36 @@ const NO_LABEL: Reason = Reason::fixed(
 );
 
 impl Default for PodTopologySpread {
-    /// Pods that do the same work and ask for nothing are spread over nodes, and more so over zones, where that is to be had.
+    /// Uses kube-scheduler's system defaults: `ScheduleAnyway` with a maximum skew of 3 across
+    /// nodes and 5 across zones.
     fn default() -> Self {
-        let wish = |skew, label: &str| {
+        let soft = |skew, label: &str| {
             SpreadConstraint::new(skew, label, PodSelector::default()).with_required(false)
         };
         Self {
-            lenient: true,
-            ..Self::new([wish(3, HOSTNAME), wish(5, ZONE)])
+            system_defaulted: true,
+            ..Self::new([soft(3, HOSTNAME), soft(5, ZONE)])
         }
     }
 }
 
 impl PodTopologySpread {
-    /// Spreads pods that do the same work and ask for nothing by `defaults`, of which [`SpreadConstraint::pods`] is not looked at.
+    /// Creates the plugin with custom default constraints. Their [`SpreadConstraint::pods`] is
+    /// ignored in favour of the pod's [`peers`](PodInfo::peers).
     pub fn new(defaults: impl IntoIterator<Item = SpreadConstraint>) -> Self {
         Self {
             defaults: defaults.into_iter().collect(),
-            lenient: false,
-            groups: Groups::default(),
-            must: vec![],
-            left_out: vec![],
+            system_defaulted: false,
+            spread_counts: SpreadCounts::default(),
+            hard: vec![],
+            ignored_nodes: vec![],
             sums: vec![],
         }
     }
 }
 
-/// The constraints that hold for a pod, its own or else `defaults`, each with the pods that it counts.
+/// Returns the pod's own constraints, or else `defaults`, each with the selector of the pods that
+/// it counts.
 fn constraints<'a>(
     defaults: &'a [SpreadConstraint],
     pod: &'a PodInfo,
@@ -78,17 +85,19 @@ fn constraints<'a>(
 ) -> impl Iterator<Item = (&'a SpreadConstraint, &'a PodSelector)> + Clone {
     let by_default = pod.spread.is_empty() && !pod.peers.is_empty();
     let all = if by_default { defaults } else { &pod.spread };
-    let asked = all.iter().filter(move |s| s.required == required);
-    asked.map(move |s| (s, if by_default { &pod.peers } else { &s.pods }))
+    let applicable = all.iter().filter(move |s| s.required == required);
+    applicable.map(move |s| (s, if by_default { &pod.peers } else { &s.pods }))
 }
 
-/// To the nearest whole number; 0 for those that are negative.
+/// Rounds to the nearest integer. Negative values become 0.
 fn rounded(sum: f64) -> i64 {
     let whole = floor(sum.max(0.0));
     whole + i64::from(sum - float(whole) >= 0.5)
 }
 
-fn labels<'a>(of: impl Iterator<Item = (&'a SpreadConstraint, &'a PodSelector)>) -> Vec<Arc<str>> {
+fn topology_keys<'a>(
+    of: impl Iterator<Item = (&'a SpreadConstraint, &'a PodSelector)>,
+) -> Vec<Arc<str>> {
     of.map(|(s, _)| s.topology.clone()).collect()
 }
 
@@ -98,60 +107,67 @@ impl FilterPlugin for PodTopologySpread {
     }
 
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
-        self.must.clear();
-        let asked = constraints(&self.defaults, pod, true);
-        let known_by = labels(asked.clone());
-        if known_by.is_empty() {
+        self.hard.clear();
+        let applicable = constraints(&self.defaults, pod, true);
+        let required_labels = topology_keys(applicable.clone());
+        if required_labels.is_empty() {
             return PreFilterResult::Skip;
         }
-        self.groups.sync(cluster);
-        for (spread, pods) in asked {
-            let (_, places) = self.groups.of(pod, (spread, pods), &known_by, cluster);
-            let own = i64::from(pods.matches(&pod.labels));
-            let levels = places.levels();
-            self.must.push(Must {
-                full: levels.above(spread.max_skew + levels.fewest(spread.min_places) - own),
-                domains: places.domains.clone(),
+        self.spread_counts.sync(cluster);
+        for (spread, pods) in applicable {
+            let (_, domain_counts) =
+                self.spread_counts
+                    .counts(pod, (spread, pods), &required_labels, cluster);
+            let self_match = i64::from(pods.matches(&pod.labels));
+            let by_count = domain_counts.by_count();
+            self.hard.push(HardConstraint {
+                skewed_nodes: by_count.above(
+                    spread.max_skew + by_count.global_minimum(spread.min_places) - self_match,
+                ),
+                domains: domain_counts.domains.clone(),
             });
         }
         PreFilterResult::Filter
     }
 
     fn filter(&mut self, _: &PodInfo, _: &Snapshot, nodes: &mut NodeSet, why: &mut Rejection) {
-        for must in &self.must {
+        for hard in &self.hard {
             let mut unlabelled = nodes.clone();
-            unlabelled.subtract(&must.domains.known);
+            unlabelled.subtract(&hard.domains.labelled);
             why.refuse(NAME, &NO_LABEL, &unlabelled);
             nodes.subtract(&unlabelled);
-            let mut uneven = must.full.clone();
-            uneven.intersect(nodes);
-            why.refuse(NAME, &UNEVEN, &uneven);
-            nodes.subtract(&uneven);
+            let mut skewed = hard.skewed_nodes.clone();
+            skewed.intersect(nodes);
+            why.refuse(NAME, &SKEW_EXCEEDED, &skewed);
+            nodes.subtract(&skewed);
         }
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {
-        let asked = || constraints(&self.defaults, pod, true);
+        let applicable = || constraints(&self.defaults, pod, true);
         let counted = |other: &PodInfo| {
-            other.namespace == pod.namespace && asked().any(|(_, pods)| pods.matches(&other.labels))
+            other.namespace == pod.namespace
+                && applicable().any(|(_, pods)| pods.matches(&other.labels))
         };
-        let known = |n: &NodeInfo| asked().all(|(s, _)| n.labels.contains_key(&s.topology));
+        let labelled = |n: &NodeInfo| applicable().all(|(s, _)| n.labels.contains_key(&s.topology));
         match event {
             Event::PodPlaced(other) | Event::PodRemoved(other) => counted(other),
             Event::PodResized { old, new } => counted(old) != counted(new),
-            Event::NodeAdded(node) | Event::NodeRemoved(node) => known(node),
+            Event::NodeAdded(node) | Event::NodeRemoved(node) => labelled(node),
             Event::NodeChanged { old, new } => {
-                let place = |s: &SpreadConstraint| {
+                let domain = |s: &SpreadConstraint| {
                     old.labels.get(&s.topology) != new.labels.get(&s.topology)
                 };
-                known(old) != known(new)
-                    || known(new) && (asked().any(|(s, _)| place(s)) || old.taints != new.taints)
+                labelled(old) != labelled(new)
+                    || labelled(new)
+                        && (applicable().any(|(s, _)| domain(s)) || old.taints != new.taints)
             }
             Event::Changed { old } => {
-                let tolerates = old.tolerations != pod.tolerations;
-                let one =
+                let tolerations_changed = old.tolerations != pod.tolerations;
+                let match_changed =
                     |pods: &PodSelector| pods.matches(&old.labels) != pods.matches(&pod.labels);
-                asked().any(|(s, pods)| one(pods) || tolerates && s.heed_taints)
+                applicable()
+                    .any(|(s, pods)| match_changed(pods) || tolerations_changed && s.heed_taints)
             }
             _ => false,
         }
@@ -168,39 +184,45 @@ impl ScorePlugin for PodTopologySpread {
     }
 
     fn score(&mut self, pod: &PodInfo, cluster: &Snapshot, nodes: &[NodeId], out: &mut [i64]) {
-        let asked = constraints(&self.defaults, pod, false);
-        self.groups.sync(cluster);
-        // By default every node is a place; who names constraints himself leaves out those without the labels
-        let known_by = match !pod.spread.is_empty() || !self.lenient {
-            true => labels(asked.clone()),
+        let applicable = constraints(&self.defaults, pod, false);
+        self.spread_counts.sync(cluster);
+        // The system defaults score every node. Other constraints ignore nodes that lack a topology
+        // key.
+        let required_labels = match !pod.spread.is_empty() || !self.system_defaulted {
+            true => topology_keys(applicable.clone()),
             false => vec![],
         };
-        let mut known = cluster.nodes().clone();
-        for label in &known_by {
-            known.intersect(&self.groups.domains(cluster, label).known);
+        let mut labelled = cluster.nodes().clone();
+        for label in &required_labels {
+            labelled.intersect(&self.spread_counts.domains(cluster, label).labelled);
         }
-        self.left_out.clear();
-        if known != *cluster.nodes() {
-            let unknown = (0..nodes.len()).filter(|i| !known.contains(nodes[*i]));
-            self.left_out.extend(unknown);
+        self.ignored_nodes.clear();
+        if labelled != *cluster.nodes() {
+            let unknown = (0..nodes.len()).filter(|i| !labelled.contains(nodes[*i]));
+            self.ignored_nodes.extend(unknown);
         }
         self.sums.clear();
         self.sums.resize(nodes.len(), 0.0);
-        for (spread, pods) in asked {
-            let (by_node, places) = self.groups.of(pod, (spread, pods), &known_by, cluster);
-            let (domains, there) = (&*places.domains, &places.there[..]);
-            let each_node = &*spread.topology == HOSTNAME;
-            let size = match each_node {
-                true => nodes.len() - self.left_out.len(),
-                false => domains.count_among(nodes.iter().copied().filter(|n| known.contains(*n))),
+        for (spread, pods) in applicable {
+            let (by_node, domain_counts) =
+                self.spread_counts
+                    .counts(pod, (spread, pods), &required_labels, cluster);
+            let (domains, pods_by_domain) =
+                (&*domain_counts.domains, &domain_counts.pods_by_domain[..]);
+            let is_hostname = &*spread.topology == HOSTNAME;
+            let size = match is_hostname {
+                true => nodes.len() - self.ignored_nodes.len(),
+                false => {
+                    domains.count_among(nodes.iter().copied().filter(|n| labelled.contains(*n)))
+                }
             };
             let weight = ((size + 2) as f64).ln();
             let allowed = (spread.max_skew - 1) as f64;
             for (sum, node) in self.sums.iter_mut().zip(nodes) {
-                if let Some(place) = domains.of(*node) {
-                    let count = match each_node {
+                if let Some(domain) = domains.of(*node) {
+                    let count = match is_hostname {
                         true => by_node[node.index()],
-                        false => there[place],
+                        false => pods_by_domain[domain],
                     };
                     *sum += count as f64 * weight + allowed;
                 }
@@ -209,16 +231,16 @@ impl ScorePlugin for PodTopologySpread {
         for (out, sum) in out.iter_mut().zip(&self.sums) {
             *out = rounded(*sum);
         }
-        self.left_out.iter().for_each(|i| out[*i] = 0);
+        self.ignored_nodes.iter().for_each(|i| out[*i] = 0);
     }
 
     fn normalize(&self, out: &mut [i64]) {
-        // Below all others, so that they end at 0
-        self.left_out.iter().for_each(|i| out[*i] = -1);
-        let (least, most) = extremes(out.iter().copied().filter(|points| *points >= 0));
-        rescale(out, (least, most), |points| match most {
+        // Put the ignored nodes below the range, so that they are rescaled to 0.
+        self.ignored_nodes.iter().for_each(|i| out[*i] = -1);
+        let (min, max) = min_max(out.iter().copied().filter(|score| *score >= 0));
+        rescale(out, (min, max), |score| match max {
             0 => 100,
-            _ => 100 * (most + least - points) / most,
+            _ => 100 * (max + min - score) / max,
         });
     }
 }

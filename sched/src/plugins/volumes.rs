@@ -1,4 +1,4 @@
-//! The plugins that keep pods near their storage.
+//! The volume plugins.
 
 mod binding;
 mod limits;
@@ -12,13 +12,13 @@ pub use zone::VolumeZone;
 
 use crate::{Claim, PodInfo, PodVolume};
 
-/// Whether `pod` uses `claim`, whoever that was made for.
+/// Returns whether `pod` references `claim`, regardless of the claim's owner.
 fn uses(pod: &PodInfo, claim: &Claim) -> bool {
     let mut names = pod.volumes.iter().filter_map(PodVolume::claim);
     pod.namespace == claim.namespace && names.any(|name| *name == claim.name)
 }
 
-/// As the API says it of an object that is not there.
+/// Returns the API server's message for a missing object.
 fn not_found(what: &str, name: &str) -> String {
     format!("{what} \"{name}\" not found")
 }

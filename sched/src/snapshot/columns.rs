@@ -1,6 +1,8 @@
+//! Custom per-node columns.
+
 use std::{any::Any, fmt, marker::PhantomData, sync::Arc};
 
-/// Names a column that was added with [`Snapshot::add_column`](crate::Snapshot::add_column).
+/// The key of a column added with [`Snapshot::add_column`](crate::Snapshot::add_column).
 pub struct ColumnKey<T>(usize, PhantomData<fn() -> T>);
 
 impl<T> ColumnKey<T> {
@@ -26,7 +28,7 @@ impl<T> fmt::Debug for ColumnKey<T> {
     }
 }
 
-/// A `Vec<T>` whose type is known to its [`ColumnKey`] alone.
+/// A type-erased `Vec<T>`. Its [`ColumnKey`] carries the element type.
 pub(super) trait Column: Any + fmt::Debug + Send + Sync {
     fn fork(&self) -> Arc<dyn Column>;
     fn grow(&mut self);
@@ -45,12 +47,12 @@ impl<T: Clone + Default + fmt::Debug + Send + Sync + 'static> Column for Vec<T> 
     }
 }
 
-/// The column itself, copied first if a fork has it too.
-pub(super) fn owned(column: &mut Arc<dyn Column>) -> &mut dyn Column {
+/// Returns the column mutably, copying it first if a fork shares it.
+pub(super) fn make_mut(column: &mut Arc<dyn Column>) -> &mut dyn Column {
     if Arc::get_mut(column).is_none() {
         *column = column.fork();
     }
-    Arc::get_mut(column).expect("nobody else has what was just made")
+    Arc::get_mut(column).expect("a newly copied column is not shared")
 }
 
 pub(super) fn read<T: 'static>(column: &dyn Column) -> &[T] {

@@ -1,3 +1,5 @@
+//! The DRA state of a snapshot: claims and their real and assumed allocations.
+
 use super::{Change, Snapshot, inventory::Inventory};
 use crate::{
     ClaimRef, PodInfo, PodUid,
@@ -9,14 +11,14 @@ use std::{
     sync::Arc,
 };
 
-/// The cluster's devices and the claims to them: read here, changed through the [`Snapshot`].
+/// The cluster's devices, device classes and ResourceClaims. Modify them through the [`Snapshot`].
 #[derive(Clone, Debug, Default)]
 pub struct Devices {
     pub(crate) inventory: Arc<Inventory>,
     classes: BTreeMap<Arc<str>, Selectors>,
-    /// By namespace and name.
+    /// The claims, keyed by namespace and name.
     claims: HashMap<(Arc<str>, Arc<str>), Entry>,
-    /// In how many allocations a device is, real or assumed.
+    /// For each device, the number of real or assumed allocations that contain it.
     in_use: HashMap<DeviceId, usize>,
     reserved: BTreeMap<PodUid, Vec<ClaimRef>>,
 }
@@ -24,9 +26,10 @@ pub struct Devices {
 #[derive(Clone, Debug)]
 struct Entry {
     claim: Arc<DeviceClaim>,
-    /// Invariant: its devices are in use for as long as somebody may still write it, whatever the claim says meanwhile.
+    /// The allocation chosen in Reserve. Its devices stay in use for as long as it may still be
+    /// written, even if the claim is updated meanwhile.
     assumed: Option<Arc<Allocation>>,
-    /// Placed with this claim, and not yet seen on their nodes.
+    /// The pods that reserved this claim and have not been observed as bound yet.
     pods: BTreeSet<PodUid>,
     pinned: bool,
 }
@@ -44,33 +47,34 @@ fn key(id: &ClaimRef) -> (Arc<str>, Arc<str>) {
 }
 
 impl Devices {
-    /// A claim, as it was last told.
+    /// Returns the latest version of a claim.
     pub fn claim(&self, namespace: &Arc<str>, name: &Arc<str>) -> Option<&Arc<DeviceClaim>> {
         Some(&self.claims.get(&(namespace.clone(), name.clone()))?.claim)
     }
 
-    /// The selectors of a class.
+    /// Returns the selectors of a device class.
     pub fn class(&self, name: &str) -> Option<&Selectors> {
         self.classes.get(name)
     }
 
-    /// What a claim has, or else what has been decided for it.
+    /// Returns a claim's allocation, or else its assumed allocation.
     pub fn allocation(&self, claim: &ClaimRef) -> Option<&Arc<Allocation>> {
         let entry = self.entry(claim)?;
         entry.claim.allocation.as_ref().or(entry.assumed.as_ref())
     }
 
-    /// Whether a claim has the device for itself, or is about to.
+    /// Returns whether a real or assumed allocation holds the device exclusively.
     pub fn is_in_use(&self, device: &DeviceId) -> bool {
         self.in_use.contains_key(device)
     }
 
-    /// The claims that were reserved for a pod when it was placed: all of its claims, each once. `None`: they could not be, or it has none.
+    /// Returns the pod's claims, without duplicates, as reserved when it was placed. Returns `None`
+    /// if it has no claims or they could not be reserved.
     pub fn reserved(&self, pod: &PodUid) -> Option<&[ClaimRef]> {
         self.reserved.get(pod).map(|claims| &claims[..])
     }
 
-    /// The pods that use a claim, or are about to.
+    /// Returns the pods for which a claim is reserved or assumed to be reserved.
     pub(crate) fn consumers(&self, claim: &ClaimRef) -> BTreeSet<&PodUid> {
         let entry = self.entry(claim).into_iter();
         entry
@@ -82,7 +86,7 @@ impl Devices {
         self.claims.get(&key(id)).filter(|e| e.claim.id == *id)
     }
 
-    /// Takes out whichever claim has this name.
+    /// Removes the claim with this name, regardless of its UID.
     fn take(&mut self, id: &ClaimRef) -> Option<Entry> {
         let entry = self.claims.remove(&key(id))?;
         for device in entry.devices() {
@@ -115,22 +119,22 @@ impl Devices {
 }
 
 impl Snapshot {
-    /// The cluster's devices and the claims to them.
+    /// Returns the cluster's devices and ResourceClaims.
     pub fn devices(&self) -> &Devices {
         &self.state.devices
     }
 
     fn devices_mut(&mut self) -> &mut Devices {
-        self.changed(Change::Others);
+        self.record_change(Change::Others);
         Arc::make_mut(&mut self.state.devices)
     }
 
-    /// Says what a slice is like, under a name of the caller's, or that it is gone.
+    /// Sets or removes a ResourceSlice, under a name that the caller chooses.
     pub fn set_device_slice(&mut self, name: impl Into<Arc<str>>, slice: Option<DeviceSlice>) {
         Arc::make_mut(&mut self.devices_mut().inventory).set(name.into(), slice);
     }
 
-    /// Says which devices are of a class, or that the class is gone.
+    /// Sets the selectors of a device class, or removes the class if `selectors` is `None`.
     pub fn set_device_class(&mut self, name: impl Into<Arc<str>>, selectors: Option<Selectors>) {
         let classes = &mut self.devices_mut().classes;
         match selectors {
@@ -139,7 +143,7 @@ impl Snapshot {
         };
     }
 
-    /// Says what a claim is like. It replaces an earlier claim of its name.
+    /// Adds or updates a ResourceClaim. It replaces an earlier claim with the same name.
     pub fn set_device_claim(&mut self, claim: DeviceClaim) {
         let (devices, claim) = (self.devices_mut(), Arc::new(claim));
         let entry = match devices.take(&claim.id) {
@@ -154,18 +158,18 @@ impl Snapshot {
         devices.put(entry);
     }
 
-    /// Says that there is no longer a claim of this name.
+    /// Removes the ResourceClaim with this name.
     pub fn remove_device_claim(&mut self, claim: &ClaimRef) {
         self.devices_mut().take(claim);
     }
 
-    /// While a claim is pinned, what was decided for it stays even if its pods are released. For the time between writing an allocation and
-    /// seeing it in the claim.
+    /// Pins or unpins a claim's assumed allocation. A pinned allocation is kept even if its pods
+    /// are released. Pin it from writing the allocation until it is observed in the claim.
     pub fn pin_allocation(&mut self, claim: &ClaimRef, pinned: bool) {
         self.devices_mut().edit(claim, |e| e.pinned = pinned);
     }
 
-    /// Reserves claims for a pod; each that has no allocation comes with one.
+    /// Reserves claims for a pod. Each unallocated claim comes with the allocation to assume.
     pub(crate) fn reserve_devices(
         &mut self,
         pod: &PodUid,
@@ -182,7 +186,7 @@ impl Snapshot {
         }
     }
 
-    /// Takes [`reserve_devices`](Self::reserve_devices) back.
+    /// Reverts [`reserve_devices`](Self::reserve_devices).
     pub(crate) fn unreserve_devices(&mut self, pod: &PodUid) {
         if self.devices().reserved.contains_key(pod) {
             let devices = self.devices_mut();
@@ -192,8 +196,9 @@ impl Snapshot {
         }
     }
 
-    /// Does what the cluster does when a pod has ended: claims that it was the last to use lose their devices.
-    pub(crate) fn vacate_devices(&mut self, pod: &PodInfo) {
+    /// Simulates the cleanup after a pod terminates: deallocates the claims of which it was the
+    /// last consumer.
+    pub(crate) fn deallocate_devices(&mut self, pod: &PodInfo) {
         self.unreserve_devices(&pod.uid);
         for name in pod.device_claims.iter().filter_map(PodClaim::name) {
             let Some(claim) = self.devices().claim(&pod.namespace, name).cloned() else {

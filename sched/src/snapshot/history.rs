@@ -1,3 +1,5 @@
+//! The change log, which lets caches and forks catch up incrementally.
+
 use super::Snapshot;
 use crate::{NodeId, PodInfo};
 use std::{
@@ -9,28 +11,30 @@ use std::{
     },
 };
 
-/// Something that happened to a cluster.
+/// An entry in the change log of a [`Snapshot`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {
-    /// A pod came onto a node.
+    /// A pod was added to a node.
+    #[doc(alias = "PodAdded")]
     Placed(Arc<PodInfo>, NodeId),
-    /// A pod left a node.
+    /// A pod was removed from a node.
+    #[doc(alias = "PodRemoved")]
     Left(Arc<PodInfo>, NodeId),
-    /// A node came, went or said something else about itself.
+    /// A node was added, updated or removed.
     Nodes,
-    /// Other pods may be ended than before.
+    /// A disruption budget changed.
     Budgets,
-    /// A namespace came, went or has other labels.
+    /// A namespace was added, removed or relabelled.
     Namespaces,
-    /// A pod was nominated to a node, or is no longer.
+    /// A pod's nomination was set or cleared.
     Nominations,
-    /// Anything else that a [`Snapshot`] holds.
+    /// Any other part of the [`Snapshot`] changed.
     Others,
 }
 
 impl Change {
-    fn undone(&self) -> Self {
+    fn inverse(&self) -> Self {
         match self {
             Self::Placed(pod, node) => Self::Left(pod.clone(), *node),
             Self::Left(pod, node) => Self::Placed(pod.clone(), *node),
@@ -39,23 +43,24 @@ impl Change {
     }
 }
 
-/// What all clusters share that began as one: a number for each state that one of them was in, and how it came from another.
+/// The change log shared by a snapshot and its forks. Every state has a number, a parent state and
+/// the change that produced it.
 #[derive(Debug, Default)]
 pub(super) struct History {
     log: Mutex<Log>,
-    /// Numbers for [`Snapshot::pods_versions`].
+    /// The counter for [`Snapshot::pods_versions`] and [`Snapshot::nodes_version`].
     versions: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Log {
-    /// The state before, and what led from there. The last is that of state `made`; the first state, 0, came from nowhere.
+    /// The parent and the change of each state, ending with state `latest`. State 0 has no entry.
     steps: VecDeque<(u64, Change)>,
-    made: u64,
+    latest: u64,
 }
 
-/// Beyond it, whoever wants to know what changed must look at everything.
-const MOST: usize = 8192;
+/// The maximum length of the log. A cache that is further behind must be rebuilt.
+const MAX_LOG_ENTRIES: usize = 8192;
 
 impl History {
     fn log(&self) -> MutexGuard<'_, Log> {
@@ -66,26 +71,28 @@ impl History {
         self.versions.fetch_add(1, Relaxed) + 1
     }
 
-    /// The number of the state that `change` leads to from state `from`.
+    /// Records `change` applied to state `from`, and returns the number of the new state.
     pub(super) fn add(&self, from: u64, change: Change) -> u64 {
         let mut log = self.log();
         log.steps.push_back((from, change));
-        if log.steps.len() > MOST {
+        if log.steps.len() > MAX_LOG_ENTRIES {
             log.steps.pop_front();
         }
-        log.made += 1;
-        log.made
+        log.latest += 1;
+        log.latest
     }
 
-    /// What leads from one state to another, in order. `false`: that is too long ago.
-    fn way(&self, mut from: u64, mut to: u64, way: &mut Vec<Change>) -> bool {
+    /// Appends the changes that lead from one state to another, in order. Returns `false` if they
+    /// are no longer in the log.
+    fn path(&self, mut from: u64, mut to: u64, path: &mut Vec<Change>) -> bool {
         if from == to {
             return true;
         }
         let log = self.log();
-        let first = log.made + 1 - log.steps.len() as u64;
-        let mut forth = vec![];
-        // A state has a higher number than the one that it came from, so the two ways back meet where they parted
+        let first = log.latest + 1 - log.steps.len() as u64;
+        let mut forward = vec![];
+        // A state's number is higher than its parent's, so walking back from the later state
+        // reaches the common ancestor.
         while from != to {
             let later = from.max(to);
             if later < first {
@@ -93,19 +100,20 @@ impl History {
             }
             let (before, change) = &log.steps[(later - first) as usize];
             if from > to {
-                way.push(change.undone());
+                path.push(change.inverse());
                 from = *before;
             } else {
-                forth.push(change.clone());
+                forward.push(change.clone());
                 to = *before;
             }
         }
-        way.extend(forth.into_iter().rev());
+        path.extend(forward.into_iter().rev());
         true
     }
 }
 
-/// Which state of which cluster. Equal stamps mean that nothing at all differs, so a plugin may key its caches by it.
+/// The identifier of one state of a snapshot. Equal versions imply identical contents, so plugins
+/// can use it as a cache key.
 #[derive(Clone)]
 pub struct SnapshotVersion {
     pub(super) history: Arc<History>,
@@ -121,7 +129,8 @@ impl PartialEq for SnapshotVersion {
 impl Eq for SnapshotVersion {}
 
 impl SnapshotVersion {
-    /// Whether both are of clusters that began as one: then their [versions](Snapshot::pods_versions) can be compared.
+    /// Returns whether both versions descend from the same snapshot, so that their [pod
+    /// versions](Snapshot::pods_versions) are comparable.
     pub fn has_same_origin(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.history, &other.history)
     }
@@ -134,7 +143,7 @@ impl fmt::Debug for SnapshotVersion {
 }
 
 impl Snapshot {
-    /// Which state this is.
+    /// Returns the identifier of the current state.
     pub fn version(&self) -> SnapshotVersion {
         SnapshotVersion {
             history: self.history.clone(),
@@ -142,31 +151,44 @@ impl Snapshot {
         }
     }
 
-    /// Writes to `changes` what makes this cluster of the one that `stamp` was taken of, forks included: what happened there since they parted is
-    /// taken back first. `false` when nobody knows any more, and everything must be looked at.
+    /// Writes to `changes` the changes that lead from the state `since` to this one. Plugins use it
+    /// to update their caches incrementally.
     ///
-    /// This is how a plugin keeps what it has worked out up to date for the price of what changed.
-    pub fn changes_since(&self, stamp: &SnapshotVersion, changes: &mut Vec<Change>) -> bool {
+    /// If `since` belongs to a fork, the fork's own changes come first, inverted. Returns `false`
+    /// if the changes are no longer known, in which case the cache must be rebuilt.
+    ///
+    /// ```
+    /// use luthier_sched::{Change, NodeInfo, PodInfo, Snapshot};
+    ///
+    /// let mut cluster = Snapshot::default();
+    /// let node = cluster.set_node(NodeInfo::new("a"));
+    /// let (before, mut changes) = (cluster.version(), vec![]);
+    /// cluster.place(&PodInfo::new("web").into(), node);
+    /// assert!(cluster.changes_since(&before, &mut changes));
+    /// assert!(matches!(changes[..], [Change::Placed(..)]));
+    /// ```
+    pub fn changes_since(&self, since: &SnapshotVersion, changes: &mut Vec<Change>) -> bool {
         changes.clear();
-        Arc::ptr_eq(&self.history, &stamp.history)
-            && self.history.way(stamp.state, self.number, changes)
+        Arc::ptr_eq(&self.history, &since.history)
+            && self.history.path(since.state, self.number, changes)
     }
 
-    /// Makes this cluster what `other` is, from which it was forked. Costs what differs.
+    /// Makes this fork equal to `other`. If only pods and nominations differ, the cost is
+    /// proportional to the difference.
     pub fn follow(&mut self, other: &Self) {
-        let mut way = vec![];
-        let known = other.changes_since(&self.version(), &mut way);
+        let mut path = vec![];
+        let known = other.changes_since(&self.version(), &mut path);
         let pods = |c: &Change| {
             matches!(
                 c,
                 Change::Placed(..) | Change::Left(..) | Change::Nominations
             )
         };
-        if !known || !way.iter().all(pods) {
+        if !known || !path.iter().all(pods) {
             *self = other.fork();
             return;
         }
-        for change in way {
+        for change in path {
             match change {
                 Change::Placed(pod, node) => self.put(&pod, node),
                 Change::Left(pod, node) => drop(self.take(&pod.uid, node)),
@@ -177,7 +199,7 @@ impl Snapshot {
         self.number = other.number;
     }
 
-    pub(super) fn changed(&mut self, change: Change) {
+    pub(super) fn record_change(&mut self, change: Change) {
         self.number = self.history.add(self.number, change);
     }
 }
@@ -187,19 +209,19 @@ mod tests {
     use super::*;
     use crate::NodeInfo;
 
-    fn said(cluster: &Snapshot, since: &SnapshotVersion) -> Vec<String> {
+    fn describe_changes(cluster: &Snapshot, since: &SnapshotVersion) -> Vec<String> {
         let mut changes = vec![];
         assert!(cluster.changes_since(since, &mut changes));
-        let say = |c: &Change| match c {
+        let describe = |c: &Change| match c {
             Change::Placed(pod, _) => format!("+{}", pod.name),
             Change::Left(pod, _) => format!("-{}", pod.name),
             other => format!("{other:?}"),
         };
-        changes.iter().map(say).collect()
+        changes.iter().map(describe).collect()
     }
 
     #[test]
-    fn what_happened_on_a_fork_is_taken_back_first() {
+    fn changes_since_fork_version_inverts_fork_changes_first() {
         let mut main = Snapshot::default();
         let node = main.set_node(NodeInfo::new("n"));
         let pod = |name: &str| Arc::new(PodInfo::new(name));
@@ -209,8 +231,8 @@ mod tests {
         fork.place(&pod("b"), node);
         main.place(&pod("c"), node);
         fork.remove_pod(&pod("a").uid, node);
-        assert_eq!(said(&main, &fork.version()), ["+a", "-b", "+c"]);
-        assert_eq!(said(&fork, &main.version()), ["-c", "+b", "-a"]);
+        assert_eq!(describe_changes(&main, &fork.version()), ["+a", "-b", "+c"]);
+        assert_eq!(describe_changes(&fork, &main.version()), ["-c", "+b", "-a"]);
         fork.follow(&main);
         assert_eq!(main.version(), fork.version());
         let mut names: Vec<_> = fork.pods(node).iter().map(|p| p.name.clone()).collect();
@@ -219,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_ago_is_not_known() {
+    fn changes_since_fails_for_truncated_or_unrelated_version() {
         let mut cluster = Snapshot::default();
         let begin = cluster.version();
-        for i in 0..MOST {
+        for i in 0..MAX_LOG_ENTRIES {
             cluster.set_node(NodeInfo::new(format!("n{i}")));
         }
         assert!(!cluster.changes_since(&begin, &mut vec![]));

@@ -1,4 +1,4 @@
-//! The devices that drivers have published, by pool and by node.
+//! The devices that drivers have published, indexed by pool and by node.
 
 use crate::{
     NodeInfo,
@@ -9,75 +9,77 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// A pool by driver and name.
+/// A pool's driver and name.
 type PoolKey = (Arc<str>, Arc<str>);
 
-/// A slice caches the answers of so many selectors, and then starts again.
-const MOST_SELECTORS: usize = 64;
+/// The maximum number of selectors whose results a slice caches. The cache is cleared when it is
+/// full.
+const MAX_CACHED_SELECTORS: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inventory {
-    /// By the slice's name.
+    /// The pool of each slice, keyed by slice name.
     pool_of: BTreeMap<Arc<str>, PoolKey>,
     pools: BTreeMap<PoolKey, Arc<DevicePool>>,
-    /// Pools with a slice for just this node; under `None` those with a slice for several nodes.
+    /// The pools that have a slice local to each node. `None` holds the pools with multi-node
+    /// slices.
     by_node: BTreeMap<Option<Arc<str>>, BTreeMap<PoolKey, Arc<DevicePool>>>,
 }
 
 #[derive(Debug)]
 struct DevicePool {
-    /// Of all generations, by name.
-    slices: BTreeMap<Arc<str>, Arc<Published>>,
-    /// Of the highest generation.
-    current: Vec<Arc<Published>>,
+    /// The slices of all generations, keyed by name.
+    slices: BTreeMap<Arc<str>, Arc<CachedSlice>>,
+    /// The slices of the highest generation.
+    current: Vec<Arc<CachedSlice>>,
     state: PoolState,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PoolState {
     Usable,
-    /// It has not as many slices as it says.
+    /// The number of known slices differs from the declared number.
     Incomplete,
-    /// Two of its devices have one name.
+    /// Two devices have the same name.
     Invalid,
 }
 
-/// A slice, and what selectors have said of its devices. Forks share it.
+/// A slice with its cached selector results. Forks share it.
 #[derive(Debug)]
-pub(crate) struct Published {
+pub(crate) struct CachedSlice {
     pub(crate) slice: DeviceSlice,
-    answers: Mutex<BTreeMap<Arc<str>, Vec<Option<bool>>>>,
+    results: Mutex<BTreeMap<Arc<str>, Vec<Option<bool>>>>,
 }
 
-impl Published {
-    /// Those of `devices`, by index, that `selector` chooses.
+impl CachedSlice {
+    /// Returns the indexes in `devices` of the devices that match `selector`.
     pub(crate) fn select(
         &self,
         selector: &dyn DeviceSelector,
         devices: &[usize],
     ) -> Result<Vec<usize>, String> {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        if answers.len() >= MOST_SELECTORS && !answers.contains_key(selector.key()) {
-            answers.clear();
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        if results.len() >= MAX_CACHED_SELECTORS && !results.contains_key(selector.key()) {
+            results.clear();
         }
-        let known = answers.entry(selector.key().clone());
-        let known = known.or_insert_with(|| vec![None; self.slice.devices.len()]);
-        let mut chosen = vec![];
+        let cached = results.entry(selector.key().clone());
+        let cached = cached.or_insert_with(|| vec![None; self.slice.devices.len()]);
+        let mut matching = vec![];
         for &i in devices {
-            if known[i].is_none() {
-                known[i] = Some(selector.matches(&self.slice.driver, &self.slice.devices[i])?);
+            if cached[i].is_none() {
+                cached[i] = Some(selector.matches(&self.slice.driver, &self.slice.devices[i])?);
             }
-            if known[i] == Some(true) {
-                chosen.push(i);
+            if cached[i] == Some(true) {
+                matching.push(i);
             }
         }
-        Ok(chosen)
+        Ok(matching)
     }
 }
 
 impl DevicePool {
-    /// `None` without a slice.
-    fn new(slices: BTreeMap<Arc<str>, Arc<Published>>) -> Option<Self> {
+    /// Returns `None` if there are no slices.
+    fn new(slices: BTreeMap<Arc<str>, Arc<CachedSlice>>) -> Option<Self> {
         let generation = slices.values().map(|s| s.slice.generation).max()?;
         let current = slices.values().filter(|s| s.slice.generation == generation);
         let current: Vec<_> = current.cloned().collect();
@@ -97,7 +99,7 @@ impl DevicePool {
         })
     }
 
-    /// Its keys in [`Inventory::by_node`].
+    /// Returns the pool's keys in [`Inventory::by_node`].
     fn nodes(&self) -> impl Iterator<Item = Option<Arc<str>>> {
         self.current.iter().map(|s| match &s.slice.reach {
             NodeSelection::Node(name) => Some(name.clone()),
@@ -107,21 +109,22 @@ impl DevicePool {
 }
 
 impl Inventory {
-    /// The current slices that a node reaches, its own first, each with the state of its pool.
-    pub(crate) fn reached_by(&self, node: &NodeInfo) -> Vec<(&Published, PoolState)> {
-        let mut reached = vec![];
-        for own in [true, false] {
-            let pools = self.by_node.get(&own.then(|| node.name.clone()));
+    /// Returns the current slices that `node` can access, local ones first, each with the state of
+    /// its pool.
+    pub(crate) fn accessible_slices(&self, node: &NodeInfo) -> Vec<(&CachedSlice, PoolState)> {
+        let mut accessible = vec![];
+        for local in [true, false] {
+            let pools = self.by_node.get(&local.then(|| node.name.clone()));
             for (_, pool) in pools.into_iter().flatten() {
-                let here = pool.current.iter().filter(|s| match &s.slice.reach {
-                    NodeSelection::Node(name) => own && *name == node.name,
-                    NodeSelection::Nodes(term) => !own && term.matches(node),
-                    NodeSelection::All => !own,
+                let slices = pool.current.iter().filter(|s| match &s.slice.reach {
+                    NodeSelection::Node(name) => local && *name == node.name,
+                    NodeSelection::Nodes(term) => !local && term.matches(node),
+                    NodeSelection::All => !local,
                 });
-                reached.extend(here.map(|s| (&**s, pool.state)));
+                accessible.extend(slices.map(|s| (&**s, pool.state)));
             }
         }
-        reached
+        accessible
     }
 
     pub(super) fn set(&mut self, name: Arc<str>, slice: Option<DeviceSlice>) {
@@ -134,13 +137,13 @@ impl Inventory {
             let key = (slice.driver.clone(), slice.pool.clone());
             self.pool_of.insert(name.clone(), key.clone());
             let mut slices = self.take_pool(&key);
-            let answers = Mutex::default();
-            slices.insert(name, Arc::new(Published { slice, answers }));
+            let results = Mutex::default();
+            slices.insert(name, Arc::new(CachedSlice { slice, results }));
             self.put_pool(key, slices);
         }
     }
 
-    fn take_pool(&mut self, key: &PoolKey) -> BTreeMap<Arc<str>, Arc<Published>> {
+    fn take_pool(&mut self, key: &PoolKey) -> BTreeMap<Arc<str>, Arc<CachedSlice>> {
         let Some(pool) = self.pools.remove(key) else {
             return BTreeMap::new();
         };
@@ -154,7 +157,7 @@ impl Inventory {
         pool.slices.clone()
     }
 
-    fn put_pool(&mut self, key: PoolKey, slices: BTreeMap<Arc<str>, Arc<Published>>) {
+    fn put_pool(&mut self, key: PoolKey, slices: BTreeMap<Arc<str>, Arc<CachedSlice>>) {
         if let Some(pool) = DevicePool::new(slices).map(Arc::new) {
             for node in pool.nodes() {
                 let pools = self.by_node.entry(node).or_default();

@@ -1,7 +1,9 @@
+//! The node label index, and selector evaluation over all nodes.
+
 use crate::{NodeId, NodeInfo, NodeSelector, NodeSet, NodeTerm, Operator, Requirement, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Which nodes have which label, so that a selector costs what it selects and not a look at every node.
+/// An index of nodes by label, so that evaluating a selector does not visit every node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeLabelIndex(BTreeMap<Arc<str>, BTreeMap<Arc<str>, Vec<NodeId>>>);
 
@@ -35,13 +37,13 @@ impl NodeLabelIndex {
         }
     }
 
-    /// The values of a label, and the nodes that have each, lowest first.
+    /// Returns each value of the label `key` with the nodes that have it, in ascending order.
     pub fn values(&self, key: &str) -> impl Iterator<Item = (&Arc<str>, &[NodeId])> {
         let values = self.0.get(key).into_iter().flatten();
         values.map(|(value, nodes)| (value, &nodes[..]))
     }
 
-    /// The nodes on which that label has that value, lowest first.
+    /// Returns the nodes with the label `key=value`, in ascending order.
     pub fn nodes(&self, key: &str, value: &str) -> &[NodeId] {
         self.0
             .get(key)
@@ -63,7 +65,7 @@ impl NodeLabelIndex {
                 values.flat_map(|(_, nodes)| nodes).copied().collect()
             }
             Operator::Gt | Operator::Lt => {
-                let some = values.filter(|(value, _)| r.admits(Some(value)));
+                let some = values.filter(|(value, _)| r.matches_value(Some(value)));
                 some.flat_map(|(_, nodes)| nodes).copied().collect()
             }
         };
@@ -79,12 +81,12 @@ impl NodeLabelIndex {
 }
 
 impl Snapshot {
-    /// The nodes that meet `selector`.
+    /// Returns the nodes that match `selector`.
     pub fn select(&self, selector: &NodeSelector) -> NodeSet {
         let mut set = self.nodes().clone();
         for (key, value) in &selector.labels {
-            let having = self.labels().nodes(key, value).iter().copied();
-            set.intersect(&having.collect());
+            let labelled = self.labels().nodes(key, value).iter().copied();
+            set.intersect(&labelled.collect());
         }
         if let Some(terms) = &selector.any {
             let mut any = NodeSet::default();
@@ -96,7 +98,7 @@ impl Snapshot {
         set
     }
 
-    /// The nodes that meet every requirement of `term`; none when it has none.
+    /// Returns the nodes that match `term`. An empty term matches none.
     pub fn select_term(&self, term: &NodeTerm) -> NodeSet {
         if term.labels.is_empty() && term.names.is_empty() {
             return NodeSet::default();

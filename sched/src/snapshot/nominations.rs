@@ -1,4 +1,4 @@
-//! Room that is kept for pods while their victims end.
+//! Nominated pods: preemptors for which capacity is held while their victims terminate.
 
 use super::{Change, Snapshot};
 use crate::{NodeId, NodeSet, PodInfo, PodUid};
@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Nominations {
     node_of: BTreeMap<PodUid, NodeId>,
-    /// Sorted by node, then by uid.
+    /// The nominated pods, sorted by node and then by UID.
     by_node: Vec<(NodeId, Arc<PodInfo>)>,
     nodes: NodeSet,
 }
@@ -26,13 +26,23 @@ impl Nominations {
 }
 
 impl Snapshot {
-    /// Keeps room on `node` for a pod that waits for others to end there, or no longer.
+    /// Nominates `pod` to `node`, which holds capacity for it while its victims terminate. `None`
+    /// clears the nomination.
+    ///
+    /// ```
+    /// use luthier_sched::{NodeInfo, PodInfo, Snapshot};
+    ///
+    /// let mut cluster = Snapshot::default();
+    /// let node = cluster.set_node(NodeInfo::new("a"));
+    /// cluster.nominate(&PodInfo::new("urgent").with_priority(10).into(), Some(node));
+    /// assert_eq!(cluster.competing_nominees(&PodInfo::new("batch"), node).count(), 1);
+    /// ```
     pub fn nominate(&mut self, pod: &Arc<PodInfo>, node: Option<NodeId>) {
         let before = self.nomination(&pod.uid);
         if before == node {
             return;
         }
-        self.changed(Change::Nominations);
+        self.record_change(Change::Nominations);
         let all = Arc::make_mut(&mut self.state.nominated);
         if let Some(old) = all.node_of.remove(&pod.uid) {
             all.by_node.remove(all.position(old, &pod.uid));
@@ -49,27 +59,27 @@ impl Snapshot {
         before.into_iter().for_each(|n| self.free_if_unused(n));
     }
 
-    /// The node on which room is kept for a pod.
+    /// Returns the node to which a pod is nominated.
     pub fn nomination(&self, pod: &PodUid) -> Option<NodeId> {
         self.state.nominated.node_of.get(pod).copied()
     }
 
-    /// The pods for which room is kept on a node, by uid.
+    /// Returns the pods that are nominated to `node`, in UID order.
     pub fn nominees(&self, node: NodeId) -> impl Iterator<Item = &Arc<PodInfo>> {
         self.state.nominated.on(node)
     }
 
-    /// The nominees of a node to which `pod` must yield: those that are no less important.
+    /// Returns the other pods nominated to `node` whose priority is at least that of `pod`.
     pub fn competing_nominees(
         &self,
         pod: &PodInfo,
         node: NodeId,
     ) -> impl Iterator<Item = &Arc<PodInfo>> {
         self.nominees(node)
-            .filter(|rival| rival.priority >= pod.priority && rival.uid != pod.uid)
+            .filter(|nominee| nominee.priority >= pod.priority && nominee.uid != pod.uid)
     }
 
-    /// Those of `nodes` on which `pod` has [`competing_nominees`](Self::competing_nominees).
+    /// Returns the `nodes` on which `pod` has [`competing_nominees`](Self::competing_nominees).
     pub fn contested(&self, pod: &PodInfo, nodes: &NodeSet) -> NodeSet {
         if self.state.nominated.by_node.is_empty() {
             return NodeSet::default();

@@ -1,4 +1,4 @@
-//! The pods of each node, and how those with some labels are found without a look at the others.
+//! The pods of each node, with Bloom filters that let a label query skip most of them.
 
 use super::Snapshot;
 use crate::{NodeId, PodInfo, PodSelector};
@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-/// The pods of one node, and beside each its [`LabelBloom`].
+/// The pods of one node, each with its [`LabelBloom`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodePods {
     pods: Vec<Arc<PodInfo>>,
@@ -34,7 +34,7 @@ impl std::ops::Deref for NodePods {
     }
 }
 
-/// A Bloom filter of labels with their values.
+/// A Bloom filter of label key-value pairs.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct LabelBloom(u64);
 
@@ -43,12 +43,12 @@ impl LabelBloom {
         Self::new(pod.labels.iter())
     }
 
-    /// Of the labels that every pod has which all of `selectors` match.
+    /// Returns the filter of the labels that a pod must have to match all `selectors`.
     pub(crate) fn required<'a>(selectors: impl IntoIterator<Item = &'a PodSelector>) -> Self {
         Self::new(selectors.into_iter().flat_map(PodSelector::required_labels))
     }
 
-    /// `false`: some label of `other` is certainly not in it.
+    /// Returns `false` if some label of `other` is definitely absent.
     pub(crate) fn may_contain(self, other: Self) -> bool {
         other.0 & !self.0 == 0
     }
@@ -58,7 +58,7 @@ impl LabelBloom {
             let mut hasher = DefaultHasher::new();
             (key, value).hash(&mut hasher);
             let hash = hasher.finish().to_le_bytes();
-            // Four bits a label give the fewest false positives at about ten labels a pod
+            // Four bits per label minimize false positives at about ten labels per pod.
             hash[..4]
                 .iter()
                 .fold(bits, |bits, byte| bits | 1 << (byte % 64))
@@ -67,11 +67,11 @@ impl LabelBloom {
 }
 
 impl Snapshot {
-    /// All pods that have `labels`, and a few that do not, each with its node.
+    /// Returns all pods that have `labels`, plus a few false positives, each with its node.
     pub(crate) fn pods_that_may_have(&self, labels: LabelBloom) -> Vec<(&PodInfo, NodeId)> {
         let mut found = vec![];
-        for (node, here) in (0..).map(NodeId).zip(self.state.pods.iter()) {
-            for (bloom, pod) in here.blooms.iter().zip(&here.pods) {
+        for (node, node_pods) in (0..).map(NodeId).zip(self.state.pods.iter()) {
+            for (bloom, pod) in node_pods.blooms.iter().zip(&node_pods.pods) {
                 if bloom.may_contain(labels) {
                     found.push((&**pod, node));
                 }
@@ -87,7 +87,7 @@ mod tests {
     use crate::{NodeInfo, Operator, PodUid, Requirement};
 
     #[test]
-    fn no_pod_that_matches_is_missed_and_most_others_are_skipped() {
+    fn bloom_filter_finds_all_matching_pods_and_skips_most_others() {
         let mut cluster = Snapshot::default();
         let node = cluster.set_node(NodeInfo::new("n"));
         for n in 0..1_000 {
@@ -95,7 +95,7 @@ mod tests {
             cluster.place(&pod.with_label("tier", "web").into(), node);
         }
         cluster.remove_pod(&PodUid("7".into()), node);
-        for (operator, values, matching, most) in [
+        for (operator, values, matching, max_found) in [
             (Operator::In, &["7"][..], 9, 50),
             (Operator::In, &["99"], 10, 50),
             (Operator::In, &["1", "2"], 20, 999),
@@ -103,7 +103,7 @@ mod tests {
         ] {
             let selector = PodSelector::new([Requirement::new("app", operator, values.to_vec())]);
             let mut found = cluster.pods_that_may_have(LabelBloom::required([&selector]));
-            assert!(found.len() <= most, "{selector:?}");
+            assert!(found.len() <= max_found, "{selector:?}");
             found.retain(|(pod, _)| selector.matches(&pod.labels));
             assert_eq!(found.len(), matching, "{selector:?}");
         }

@@ -1,3 +1,5 @@
+//! The storage state of a snapshot: claims, volumes and assumed bindings.
+
 use super::{Change, Snapshot};
 use crate::{
     Attachment, Claim, ClaimRef, NodeId, PodInfo, PodUid, PodVolume, StorageCapacity, StorageClass,
@@ -9,49 +11,52 @@ use std::{
     sync::Arc,
 };
 
-/// A claim by namespace and name.
+/// A claim's namespace and name.
 type Key = (Arc<str>, Arc<str>);
 
-/// The cluster's storage: it is read here and changed through the [`Snapshot`].
+/// The cluster's claims, volumes and storage classes. Modify them through the [`Snapshot`].
 #[derive(Clone, Debug, Default)]
 pub struct Storage {
     claims: HashMap<Key, Arc<Claim>>,
     volumes: HashMap<Arc<str>, Arc<Volume>>,
-    /// Volumes that name no claim, by class and then by size: the smallest that will do is taken.
+    /// The volumes without a `claimRef`, by class and then by size, so that the smallest match is
+    /// found first.
     free: BTreeMap<Arc<str>, BTreeSet<(i64, Arc<str>)>>,
-    /// Volumes that name their claim.
-    given: BTreeMap<Key, BTreeSet<Arc<str>>>,
+    /// The volumes with a `claimRef`, by claim.
+    prebound: BTreeMap<Key, BTreeSet<Arc<str>>>,
     classes: BTreeMap<Arc<str>, Arc<StorageClass>>,
-    pools: BTreeMap<Arc<str>, Arc<StorageCapacity>>,
-    /// Makers of volumes that say how much room there is.
-    measured: BTreeSet<Arc<str>>,
-    /// By node, then by the attachment's own name.
+    capacities: BTreeMap<Arc<str>, Arc<StorageCapacity>>,
+    /// The provisioners that publish their storage capacity.
+    tracks_capacity: BTreeSet<Arc<str>>,
+    /// The attachments, keyed by node and then by attachment name.
     attachments: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Attachment>>,
-    /// Where pods are that use a claim; a node is there once for each pod.
+    /// The node of each pod that uses a claim. A node appears once per pod.
     users: HashMap<Key, Vec<NodeId>>,
-    /// What was decided and is not true in the world yet, and for how many pods.
-    decided: BTreeMap<Key, (ClaimBinding, usize)>,
-    decided_for: BTreeMap<PodUid, Vec<ClaimBinding>>,
-    /// Volumes that were decided to go to a claim.
-    taken: BTreeSet<Arc<str>>,
+    /// The assumed bindings that have not been observed yet, each with the number of pods that need
+    /// it.
+    assumed: BTreeMap<Key, (ClaimBinding, usize)>,
+    assumed_by_pod: BTreeMap<PodUid, Vec<ClaimBinding>>,
+    /// The volumes that assumed bindings use.
+    assumed_volumes: BTreeSet<Arc<str>>,
 }
 
-/// How a claim is to be met for a pod that has been placed.
+/// The binding chosen for a claim of a reserved pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClaimBinding {
-    /// With a volume that is there.
+    /// Bind the claim to an existing volume.
     Bind {
-        /// Whose.
+        /// The claim to bind.
         claim: ClaimRef,
-        /// Which.
+        /// The volume's name.
         volume: Arc<str>,
     },
-    /// With a new volume that this node can reach.
+    /// Provision a new volume that the node can access.
+    #[doc(alias = "Provision")]
     Make {
-        /// Whose.
+        /// The claim to provision a volume for.
         claim: ClaimRef,
-        /// The node's name.
+        /// The name of the selected node.
         node: Arc<str>,
     },
 }
@@ -64,93 +69,109 @@ impl ClaimBinding {
 }
 
 impl Storage {
-    /// A claim, as far as it is known.
+    /// Returns a claim by namespace and name.
     pub fn claim(&self, namespace: &Arc<str>, name: &Arc<str>) -> Option<&Arc<Claim>> {
         self.claims.get(&(namespace.clone(), name.clone()))
     }
 
-    /// A volume.
+    /// Returns a volume by name.
     pub fn volume(&self, name: &str) -> Option<&Arc<Volume>> {
         self.volumes.get(name)
     }
 
-    /// A class.
+    /// Returns a storage class by name.
     pub fn class(&self, name: &str) -> Option<&Arc<StorageClass>> {
         self.classes.get(name)
     }
 
-    /// Where new volumes of a class have room. `None`: their maker does not say, so there is room everywhere.
+    /// Returns the storage capacities of a class, or `None` if its provisioner publishes none and
+    /// capacity is assumed to be unlimited.
     pub fn capacities(
         &self,
         class: &StorageClass,
     ) -> Option<impl Iterator<Item = &Arc<StorageCapacity>>> {
-        let maker = class.maker.as_ref();
-        let of_class = self.pools.values().filter(|p| p.class == class.name);
-        maker
-            .is_some_and(|m| self.measured.contains(m))
+        let provisioner = class.maker.as_ref();
+        let of_class = self.capacities.values().filter(|p| p.class == class.name);
+        provisioner
+            .is_some_and(|m| self.tracks_capacity.contains(m))
             .then_some(of_class)
     }
 
-    /// The nodes of the pods that use a claim, once for each pod.
+    /// Returns the node of each pod that uses a claim.
     pub fn users(&self, namespace: &Arc<str>, name: &Arc<str>) -> &[NodeId] {
         let key = (namespace.clone(), name.clone());
         self.users.get(&key).map_or(&[], |nodes| &nodes[..])
     }
 
-    /// How the claims of a pod that was placed are to be met.
+    /// Returns the bindings chosen for the claims of a reserved pod.
     pub fn provisions(&self, pod: &PodUid) -> impl Iterator<Item = &ClaimBinding> {
-        self.decided_for.get(pod).into_iter().flatten()
+        self.assumed_by_pod.get(pod).into_iter().flatten()
     }
 
-    /// The volumes that a claim has, or will have: their nodes are its nodes.
+    /// Returns the volumes that are bound, pre-bound or assumed to be bound to `claim`. They
+    /// determine the nodes on which it can be used.
     pub fn prebound_volumes<'a>(
         &'a self,
         claim: &'a Claim,
     ) -> impl Iterator<Item = &'a Arc<Volume>> {
         let key = (claim.namespace.clone(), claim.name.clone());
-        let decided = match self.decided.get(&key) {
-            Some((ClaimBinding::Bind { claim: of, volume }, _)) if of.refers_to(claim) => {
-                Some(volume)
-            }
+        let assumed = match self.assumed.get(&key) {
+            Some((
+                ClaimBinding::Bind {
+                    claim: claim_ref,
+                    volume,
+                },
+                _,
+            )) if claim_ref.refers_to(claim) => Some(volume),
             _ => None,
         };
-        let given = self.given.get(&key).into_iter().flatten();
-        let volumes = given.chain(decided).filter_map(|v| self.volumes.get(v));
-        volumes.filter(|v| v.claim.as_ref().is_none_or(|of| of.refers_to(claim)))
+        let prebound = self.prebound.get(&key).into_iter().flatten();
+        let volumes = prebound.chain(assumed).filter_map(|v| self.volumes.get(v));
+        volumes.filter(|v| {
+            v.claim
+                .as_ref()
+                .is_none_or(|claim_ref| claim_ref.refers_to(claim))
+        })
     }
 
-    /// The volumes of a class that nobody has, smallest first.
+    /// Returns the unclaimed volumes of a class, smallest first.
     pub fn free(&self, class: &str) -> impl Iterator<Item = &Arc<Volume>> {
         let names = self.free.get(class).into_iter().flatten();
-        let names = names.filter(|(_, name)| !self.taken.contains(name));
+        let names = names.filter(|(_, name)| !self.assumed_volumes.contains(name));
         names.filter_map(|(_, name)| self.volumes.get(name))
     }
 
-    /// The node for which a volume is being made for a claim.
+    /// Returns the node for which a volume is being provisioned for `claim`.
     pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a Arc<str>> {
         let key = (claim.namespace.clone(), claim.name.clone());
-        let decided = match self.decided.get(&key) {
-            Some((ClaimBinding::Make { claim: of, node }, _)) if of.refers_to(claim) => Some(node),
+        let assumed = match self.assumed.get(&key) {
+            Some((
+                ClaimBinding::Make {
+                    claim: claim_ref,
+                    node,
+                },
+                _,
+            )) if claim_ref.refers_to(claim) => Some(node),
             _ => None,
         };
-        claim.node.as_ref().or(decided)
+        claim.node.as_ref().or(assumed)
     }
 
-    /// What is attached to a node: the driver, and its name for the volume.
+    /// Returns the driver and the handle of each volume that is attached to a node.
     pub fn attached_to(&self, node: &str) -> impl Iterator<Item = (&Arc<str>, &Arc<str>)> {
-        let here = self.attachments.get(node).into_iter().flatten();
-        here.filter_map(|(_, a)| {
+        let on_node = self.attachments.get(node).into_iter().flatten();
+        on_node.filter_map(|(_, a)| {
             Some((&a.driver, &self.volumes.get(&a.volume)?.handle.as_ref()?.1))
         })
     }
 
-    /// Files a volume where it is looked for.
-    fn file(&mut self, volume: &Volume) {
+    /// Adds a volume to the `prebound` or the `free` index.
+    fn index_volume(&mut self, volume: &Volume) {
         match &volume.claim {
-            Some(of) => {
-                let key = (of.namespace.clone(), of.name.clone());
-                let given = self.given.entry(key).or_default();
-                given.insert(volume.name.clone());
+            Some(claim_ref) => {
+                let key = (claim_ref.namespace.clone(), claim_ref.name.clone());
+                let prebound = self.prebound.entry(key).or_default();
+                prebound.insert(volume.name.clone());
             }
             None => {
                 let free = self.free.entry(volume.class.clone()).or_default();
@@ -159,14 +180,14 @@ impl Storage {
         }
     }
 
-    fn unfile(&mut self, volume: &Volume) {
+    fn unindex_volume(&mut self, volume: &Volume) {
         match &volume.claim {
-            Some(of) => {
-                let key = (of.namespace.clone(), of.name.clone());
-                if let Some(given) = self.given.get_mut(&key) {
-                    given.remove(&volume.name);
-                    if given.is_empty() {
-                        self.given.remove(&key);
+            Some(claim_ref) => {
+                let key = (claim_ref.namespace.clone(), claim_ref.name.clone());
+                if let Some(prebound) = self.prebound.get_mut(&key) {
+                    prebound.remove(&volume.name);
+                    if prebound.is_empty() {
+                        self.prebound.remove(&key);
                     }
                 }
             }
@@ -181,20 +202,20 @@ impl Storage {
         }
     }
 
-    fn forget(&mut self, claim: &Key) {
-        if let Some((ClaimBinding::Bind { volume, .. }, _)) = self.decided.remove(claim) {
-            self.taken.remove(&volume);
+    fn forget_assumed(&mut self, claim: &Key) {
+        if let Some((ClaimBinding::Bind { volume, .. }, _)) = self.assumed.remove(claim) {
+            self.assumed_volumes.remove(&volume);
         }
     }
 
-    pub(super) fn use_claims(&mut self, pod: &PodInfo, node: NodeId) {
+    pub(super) fn add_claim_users(&mut self, pod: &PodInfo, node: NodeId) {
         for name in pod.volumes.iter().filter_map(PodVolume::claim) {
             let key = (pod.namespace.clone(), name.clone());
             self.users.entry(key).or_default().push(node);
         }
     }
 
-    pub(super) fn leave_claims(&mut self, pod: &PodInfo, node: NodeId) {
+    pub(super) fn remove_claim_users(&mut self, pod: &PodInfo, node: NodeId) {
         for name in pod.volumes.iter().filter_map(PodVolume::claim) {
             let key = (pod.namespace.clone(), name.clone());
             if let Some(users) = self.users.get_mut(&key) {
@@ -210,18 +231,18 @@ impl Storage {
 }
 
 impl Snapshot {
-    /// The cluster's storage.
+    /// Returns the cluster's storage state.
     pub fn storage(&self) -> &Storage {
         &self.state.storage
     }
 
     fn storage_mut(&mut self) -> &mut Storage {
-        self.changed(Change::Others);
+        self.record_change(Change::Others);
         Arc::make_mut(&mut self.state.storage)
     }
 
-    /// What was worked out for the pods that use this claim holds no longer.
-    fn recount(&mut self, claim: &Key) {
+    /// Invalidates cached results for the nodes whose pods use `claim`.
+    fn invalidate_users(&mut self, claim: &Key) {
         let users = self.state.storage.users.get(claim);
         for node in users.cloned().unwrap_or_default() {
             let number = self.history.version();
@@ -229,7 +250,7 @@ impl Snapshot {
         }
     }
 
-    /// Says what a claim is like, or that it is gone.
+    /// Adds or updates a PersistentVolumeClaim, or removes it if `claim` is `None`.
     pub fn set_claim(
         &mut self,
         namespace: impl Into<Arc<str>>,
@@ -238,100 +259,107 @@ impl Snapshot {
     ) {
         let key = (namespace.into(), name.into());
         let storage = self.storage_mut();
-        // Once it has its volume nothing is left to be decided
+        // A bound or deleted claim no longer needs its assumed binding.
         if claim.as_ref().is_none_or(|c| c.bound) {
-            storage.forget(&key);
+            storage.forget_assumed(&key);
         }
         match claim {
             Some(claim) => storage.claims.insert(key.clone(), Arc::new(claim)),
             None => storage.claims.remove(&key),
         };
-        self.recount(&key);
+        self.invalidate_users(&key);
     }
 
-    /// Says what a volume is like, or that it is gone.
+    /// Adds or updates a PersistentVolume, or removes it if `volume` is `None`.
     pub fn set_volume(&mut self, name: impl Into<Arc<str>>, volume: Option<Volume>) {
         let name = name.into();
         let storage = self.storage_mut();
         let old = storage.volumes.remove(&name);
         if let Some(old) = &old {
-            storage.unfile(old);
+            storage.unindex_volume(old);
         }
         if let Some(volume) = &volume {
-            storage.file(volume);
+            storage.index_volume(volume);
             storage.volumes.insert(name, Arc::new(volume.clone()));
         }
         let old = old.and_then(|v| v.claim.clone());
-        for of in old.into_iter().chain(volume.and_then(|v| v.claim)) {
-            self.recount(&(of.namespace, of.name));
+        for claim_ref in old.into_iter().chain(volume.and_then(|v| v.claim)) {
+            self.invalidate_users(&(claim_ref.namespace, claim_ref.name));
         }
     }
 
-    /// Says what a class is like, or that it is gone.
+    /// Adds or updates a storage class, or removes it if `class` is `None`.
     pub fn set_storage_class(&mut self, name: impl Into<Arc<str>>, class: Option<StorageClass>) {
         let all = &mut self.storage_mut().classes;
         match class {
             Some(class) => all.insert(name.into(), Arc::new(class)),
             None => all.remove(&name.into()),
         };
-        // Claims without a volume are counted by who makes the volumes of their class
+        // Unbound claims count against the attach limit of their class's provisioner.
         let users = self.state.storage.users.keys().cloned();
         for claim in users.collect::<Vec<_>>() {
-            self.recount(&claim);
+            self.invalidate_users(&claim);
         }
     }
 
-    /// Says where there is room for new volumes, under a name of the caller's, or that it is gone.
+    /// Sets or removes a CSIStorageCapacity, under a name that the caller chooses.
     pub fn set_storage_capacity(
         &mut self,
         name: impl Into<Arc<str>>,
-        pool: Option<StorageCapacity>,
+        capacity: Option<StorageCapacity>,
     ) {
-        let all = &mut self.storage_mut().pools;
-        match pool {
-            Some(pool) => all.insert(name.into(), Arc::new(pool)),
+        let all = &mut self.storage_mut().capacities;
+        match capacity {
+            Some(capacity) => all.insert(name.into(), Arc::new(capacity)),
             None => all.remove(&name.into()),
         };
     }
 
-    /// Says whether a maker of volumes tells, by [`StorageCapacity`]s, how much room it has.
-    pub fn set_capacity_tracking(&mut self, maker: impl Into<Arc<str>>, measured: bool) {
-        let all = &mut self.storage_mut().measured;
-        match measured {
-            true => all.insert(maker.into()),
-            false => all.remove(&maker.into()),
+    /// Sets whether a provisioner publishes [`StorageCapacity`] objects (a CSIDriver's
+    /// `storageCapacity`).
+    pub fn set_capacity_tracking(
+        &mut self,
+        provisioner: impl Into<Arc<str>>,
+        tracks_capacity: bool,
+    ) {
+        let all = &mut self.storage_mut().tracks_capacity;
+        match tracks_capacity {
+            true => all.insert(provisioner.into()),
+            false => all.remove(&provisioner.into()),
         };
     }
 
-    /// Says that a volume is attached to a node, under a name of the caller's.
+    /// Records a VolumeAttachment, under a name that the caller chooses.
     pub fn attach(&mut self, name: impl Into<Arc<str>>, attachment: Attachment) {
         let node = attachment.node.clone();
         let all = &mut self.storage_mut().attachments;
-        let here = all.entry(node.clone()).or_default();
-        here.insert(name.into(), attachment);
-        self.recount_node(&node);
+        let on_node = all.entry(node.clone()).or_default();
+        on_node.insert(name.into(), attachment);
+        self.invalidate_node(&node);
     }
 
-    /// Takes [`attach`](Self::attach) back.
+    /// Reverts [`attach`](Self::attach).
     pub fn detach(&mut self, name: &str, node: &str) {
         let all = &mut self.storage_mut().attachments;
-        if let Some(here) = all.get_mut(node) {
-            here.remove(name);
-            if here.is_empty() {
+        if let Some(on_node) = all.get_mut(node) {
+            on_node.remove(name);
+            if on_node.is_empty() {
                 all.remove(node);
             }
         }
-        self.recount_node(node);
+        self.invalidate_node(node);
     }
 
-    fn recount_node(&mut self, name: &str) {
+    fn invalidate_node(&mut self, name: &str) {
         if let Some(node) = self.state.by_name.get(name).copied() {
             let number = self.history.version();
             Arc::make_mut(&mut self.state.pods_versions)[node.index()] = number;
         }
     }
 
-    /// Remembers how the claims of a pod are to be met, until they are or [`unprovision`](Self::unprovision) takes it back.
+    /// Assumes the bindings of a pod's claims, until the claims are bound or
+    /// [`unprovision`](Self::unprovision) is called.
+    #[doc(alias = "AssumePodVolumes")]
     pub fn provision(&mut self, pod: &PodUid, provisions: Vec<ClaimBinding>) {
         if provisions.is_empty() {
             return;
@@ -339,30 +367,31 @@ impl Snapshot {
         let storage = self.storage_mut();
         for provision in &provisions {
             let key = provision.key();
-            match storage.decided.get_mut(&key) {
-                // Several pods may use one claim, which is met for as long as one of them needs it
-                Some((known, pods)) if known == provision => *pods += 1,
+            match storage.assumed.get_mut(&key) {
+                // Several pods may share a claim. The binding stays while any of them needs it.
+                Some((existing, pods)) if existing == provision => *pods += 1,
                 _ => {
-                    storage.forget(&key);
+                    storage.forget_assumed(&key);
                     if let ClaimBinding::Bind { volume, .. } = provision {
-                        storage.taken.insert(volume.clone());
+                        storage.assumed_volumes.insert(volume.clone());
                     }
-                    storage.decided.insert(key, (provision.clone(), 1));
+                    storage.assumed.insert(key, (provision.clone(), 1));
                 }
             }
         }
-        storage.decided_for.insert(pod.clone(), provisions);
+        storage.assumed_by_pod.insert(pod.clone(), provisions);
     }
 
-    /// Takes [`provision`](Self::provision) back.
+    /// Reverts [`provision`](Self::provision).
+    #[doc(alias = "RevertAssumedPodVolumes")]
     pub fn unprovision(&mut self, pod: &PodUid) {
-        if self.state.storage.decided_for.contains_key(pod) {
+        if self.state.storage.assumed_by_pod.contains_key(pod) {
             let storage = self.storage_mut();
-            for provision in storage.decided_for.remove(pod).into_iter().flatten() {
+            for provision in storage.assumed_by_pod.remove(pod).into_iter().flatten() {
                 let key = provision.key();
-                match storage.decided.get_mut(&key) {
-                    Some((known, pods)) if *known == provision && *pods > 1 => *pods -= 1,
-                    Some((known, _)) if *known == provision => storage.forget(&key),
+                match storage.assumed.get_mut(&key) {
+                    Some((existing, pods)) if *existing == provision && *pods > 1 => *pods -= 1,
+                    Some((existing, _)) if *existing == provision => storage.forget_assumed(&key),
                     _ => {}
                 }
             }

@@ -1,64 +1,69 @@
-//! What a scheduler keeps from one pod to the next must change no answer.
+//! A differential test: caches and incremental updates must not change any decision.
 //!
-//! Random clusters live through random events. After each, the [`Snapshot`] that lived through them all must be the same as one built from nothing, and a
-//! scheduler that remembers must decide as one that works everything out anew. `LUTHIER_SEQUENCES` says how many such lives are tried, and
-//! `LUTHIER_SEED` with which one it begins.
+//! Random events are applied to random clusters. After each event, the incrementally updated
+//! [`Snapshot`] must equal a rebuilt one, and a scheduler with caches must decide like one without.
+//! `LUTHIER_SEQUENCES` sets the number of event sequences, and `LUTHIER_SEED` the first seed.
 
-mod world;
+mod test_cluster;
 
 use luthier_env::Rng;
 use luthier_sched::{
     Decision, Framework, PodInfo, PreemptionCandidate, Scheduler, Snapshot, TieBreak, plugins,
 };
 use std::sync::Arc;
-use world::World;
+use test_cluster::TestCluster;
 
-fn number(name: &str, or: u64) -> u64 {
-    let said = std::env::var(name).ok();
-    said.map_or(or, |n| n.parse().expect("a number"))
+fn env_number(name: &str, default: u64) -> u64 {
+    let value = std::env::var(name).ok();
+    value.map_or(default, |n| {
+        n.parse()
+            .expect("the environment variable must be an integer")
+    })
 }
 
-/// Nodes have other numbers in another snapshot, so their names decide between equals.
+/// Returns a scheduler that breaks ties by name, because node IDs differ between snapshots.
 fn scheduler() -> Framework {
     plugins::kubernetes().with_ties(TieBreak::Name)
 }
 
-/// A decision in words that do not depend on how nodes are numbered.
+/// Returns the decision, and a description of it that does not depend on node IDs.
 fn decide(scheduler: &mut Framework, pod: &Arc<PodInfo>, cluster: &Snapshot) -> (Decision, String) {
     let decision = scheduler.schedule(std::slice::from_ref(pod), cluster);
     let name = |node| cluster.name(node).to_owned();
     let text = match &decision {
         Decision::Bind(node) => format!("on {}", name(*node)),
         Decision::Wait(why) | Decision::Preempt { why, .. } => {
-            let mut blamed: Vec<_> = why.plugins().collect();
-            blamed.sort_unstable();
-            let mut curable: Vec<_> = why.resolvable_nodes().iter().map(name).collect();
-            curable.sort();
-            let rooms = scheduler.preemption_candidates(pod, cluster, why);
+            let mut rejecting_plugins: Vec<_> = why.plugins().collect();
+            rejecting_plugins.sort_unstable();
+            let mut resolvable: Vec<_> = why.resolvable_nodes().iter().map(name).collect();
+            resolvable.sort();
+            let candidates = scheduler.preemption_candidates(pod, cluster, why);
             if let Decision::Preempt { node, victims, .. } = &decision {
-                let ours = |room: &&PreemptionCandidate| {
-                    let mut ended = room.victims.iter().map(|v| &v.uid);
-                    room.node == *node && ended.by_ref().eq(victims)
+                let actual = |candidate: &&PreemptionCandidate| {
+                    let mut victim_uids = candidate.victims.iter().map(|v| &v.uid);
+                    candidate.node == *node && victim_uids.by_ref().eq(victims)
                 };
-                let best = Framework::best_candidates(&rooms).any(|room| ours(&room));
-                assert!(best, "{decision:?} is not among the best of {rooms:?}");
+                let best =
+                    Framework::best_candidates(&candidates).any(|candidate| actual(&candidate));
+                assert!(best, "{decision:?} is not among the best of {candidates:?}");
             }
-            let mut rooms: Vec<_> = rooms
+            let mut candidates: Vec<_> = candidates
                 .into_iter()
-                .map(|room| {
-                    let victims: Vec<_> = room.victims.iter().map(|v| v.uid.0.clone()).collect();
-                    (name(room.node), victims, room.violations)
+                .map(|candidate| {
+                    let victims: Vec<_> =
+                        candidate.victims.iter().map(|v| v.uid.0.clone()).collect();
+                    (name(candidate.node), victims, candidate.violations)
                 })
                 .collect();
-            rooms.sort();
-            format!("{why} {blamed:?} {curable:?} {rooms:?}")
+            candidates.sort();
+            format!("{why} {rejecting_plugins:?} {resolvable:?} {candidates:?}")
         }
         other => format!("{other:?}"),
     };
     (decision, text)
 }
 
-/// The names of the nodes of a gang, or why it waits.
+/// Returns the names of the nodes chosen for a gang, or its rejection message.
 fn decide_gang(
     scheduler: &mut Framework,
     pods: &[Arc<PodInfo>],
@@ -67,68 +72,70 @@ fn decide_gang(
     match scheduler.schedule(pods, cluster) {
         Decision::Group(nodes) => nodes.iter().map(|n| cluster.name(*n).into()).collect(),
         Decision::Wait(why) => vec![why.to_string()],
-        other => panic!("{other:?} for a gang"),
+        other => panic!("expected Group or Wait for a gang, got {other:?}"),
     }
 }
 
-/// What speaks for and against each node.
+/// Returns the verdict of each node, sorted by node name.
 fn explain(scheduler: &mut Framework, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Vec<String> {
-    let said = scheduler.explain(pod, cluster).nodes.into_iter();
-    let mut said: Vec<_> = said
+    let verdicts = scheduler.explain(pod, cluster).nodes.into_iter();
+    let mut verdicts: Vec<_> = verdicts
         .map(|(node, verdict)| format!("{}: {verdict:?}", cluster.name(node)))
         .collect();
-    said.sort();
-    said
+    verdicts.sort();
+    verdicts
 }
 
-fn live(seed: u64) {
-    let mut chance = Rng::new(seed);
-    let mut world = World::new(&mut chance);
-    let mut remembers = scheduler();
-    let steps = 10 + chance.below(30);
+fn run_sequence(seed: u64) {
+    let mut rng = Rng::new(seed);
+    let mut test_cluster = TestCluster::new(&mut rng);
+    let mut cached = scheduler();
+    let steps = 10 + rng.below(30);
     for step in 0..steps {
-        let pod = world.pod(&mut chance);
-        // On a fork first: that must leave no trace
-        if chance.below(4) == 0 {
-            let mut trial = world.cluster.fork();
+        let pod = test_cluster.pod(&mut rng);
+        // Schedule on a fork first, which must not affect later decisions.
+        if rng.below(4) == 0 {
+            let mut fork = test_cluster.cluster.fork();
             for _ in 0..3 {
-                let other = world.pod(&mut chance);
-                if let Decision::Bind(node) = decide(&mut remembers, &other, &trial).0 {
-                    remembers.reserve(&other, node, &mut trial);
+                let other = test_cluster.pod(&mut rng);
+                if let Decision::Bind(node) = decide(&mut cached, &other, &fork).0 {
+                    cached.reserve(&other, node, &mut fork);
                 }
             }
         }
-        let anew = world.built_anew();
+        let rebuilt = test_cluster.rebuild();
         assert_eq!(
-            world::said(&world.cluster),
-            world::said(&anew),
-            "seed {seed}, step {step}: not the same cluster"
+            test_cluster::dump(&test_cluster.cluster),
+            test_cluster::dump(&rebuilt),
+            "seed {seed}, step {step}: the updated and rebuilt snapshots differ"
         );
-        let (decision, ours) = decide(&mut remembers, &pod, &world.cluster);
-        let mut plain = scheduler().without_caches();
-        let (_, theirs) = decide(&mut plain, &pod, &anew);
-        if ours != theirs {
-            let ours = (ours, explain(&mut remembers, &pod, &world.cluster));
-            let theirs = (theirs, explain(&mut plain, &pod, &anew));
-            panic!("seed {seed}, step {step}: {ours:#?}\nanew: {theirs:#?}\nfor {pod:?}");
+        let (decision, actual) = decide(&mut cached, &pod, &test_cluster.cluster);
+        let mut uncached = scheduler().without_caches();
+        let (_, expected) = decide(&mut uncached, &pod, &rebuilt);
+        if actual != expected {
+            let actual = (actual, explain(&mut cached, &pod, &test_cluster.cluster));
+            let expected = (expected, explain(&mut uncached, &pod, &rebuilt));
+            panic!(
+                "seed {seed}, step {step}: {actual:#?}\nwithout caches: {expected:#?}\nfor {pod:?}"
+            );
         }
-        if chance.below(8) == 0 {
-            let gang = [(); 3].map(|()| world.pod(&mut chance));
+        if rng.below(8) == 0 {
+            let gang = [(); 3].map(|()| test_cluster.pod(&mut rng));
             assert_eq!(
-                decide_gang(&mut remembers, &gang, &world.cluster),
-                decide_gang(&mut plain, &gang, &anew),
+                decide_gang(&mut cached, &gang, &test_cluster.cluster),
+                decide_gang(&mut uncached, &gang, &rebuilt),
                 "seed {seed}, step {step}: {gang:?}"
             );
         }
-        world.carry_out(&mut remembers, &pod, decision);
-        world.event(&mut remembers, &mut chance);
+        test_cluster.apply_decision(&mut cached, &pod, decision);
+        test_cluster.event(&mut cached, &mut rng);
     }
 }
 
 #[test]
-fn memory_changes_no_answer() {
-    let first = number("LUTHIER_SEED", 1);
-    for seed in first..first + number("LUTHIER_SEQUENCES", 2_000) {
-        live(seed);
+fn cached_and_uncached_schedulers_make_the_same_decisions() {
+    let first = env_number("LUTHIER_SEED", 1);
+    for seed in first..first + env_number("LUTHIER_SEQUENCES", 2_000) {
+        run_sequence(seed);
     }
 }

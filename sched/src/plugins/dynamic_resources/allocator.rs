@@ -1,47 +1,50 @@
-//! From claims and a node to devices: which are candidates, and what the search's result means.
+//! The device allocator: collects a node's candidate devices and converts search results to
+//! allocations.
 
-use super::search::{Alternative, Candidate, MOST_DEVICES, Need, OutOfSteps, Pick, search};
+use super::search::{
+    Alternative, Candidate, MAX_DEVICES_PER_CLAIM, OutOfSteps, Pick, Request, search,
+};
 use crate::{
     NodeId, NodeSelector, NodeTerm, Operator, Requirement, Snapshot,
     devices::{
         AllocatedDevice, Allocation, DeviceClaim, DeviceCount, Devices, NodeSelection, Subrequest,
     },
-    snapshot::inventory::{PoolState, Published},
+    snapshot::inventory::{CachedSlice, PoolState},
 };
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Steps of the search that every node may take.
-const OWN_STEPS: usize = 2_000;
-/// Further steps for all nodes together, of which one may take a tenth.
-const SPARE_STEPS: usize = 1_000_000;
+/// The number of search steps that every node may use.
+const STEPS_PER_NODE: usize = 2_000;
+/// The number of additional steps shared by all nodes. One node may use a tenth of them.
+const SHARED_STEPS: usize = 1_000_000;
 
 #[derive(Clone)]
 pub(super) enum Failure {
-    /// This node will not do.
+    /// The claims cannot be satisfied on this node.
     Node(Cow<'static, str>),
-    /// A selector has no answer. That ends the attempt on all nodes, so that the mistake is seen.
+    /// A selector failed to evaluate. This rejects all nodes, so that the user sees the error.
     Selector(String),
 }
 
 type Outcome<'a> = Result<Vec<Pick<'a>>, Failure>;
 
-/// Finds devices for the claims of one pod, node after node.
+/// An allocator for the claims of one pod, called for one node at a time.
 pub(super) struct Allocator<'a> {
     claims: &'a [&'a DeviceClaim],
     cluster: &'a Snapshot,
-    spare_steps: usize,
-    /// For nodes without devices of their own, by the slices that they reach.
-    known: BTreeMap<Vec<*const Published>, Outcome<'a>>,
+    shared_steps: usize,
+    /// Results for nodes without local devices, keyed by the slices that they can access.
+    cached: BTreeMap<Vec<*const CachedSlice>, Outcome<'a>>,
 }
 
-fn named(claim: &DeviceClaim) -> String {
+fn describe_claim(claim: &DeviceClaim) -> String {
     format!("claim {}/{}", claim.id.namespace, claim.id.name)
 }
 
-/// Refuses a claim that no node can meet, whatever devices it has.
+/// Rejects a claim that no node can satisfy, regardless of its devices.
 pub(super) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String> {
     if let Some(why) = &claim.unsupported {
-        return Err(format!("{}: {why}", named(claim)));
+        return Err(format!("{}: {why}", describe_claim(claim)));
     }
     for Subrequest { name, class, .. } in claim.requests.iter().flat_map(|r| &r.alternatives) {
         if devices.class(class).is_none() {
@@ -59,46 +62,46 @@ pub(super) fn check(claim: &DeviceClaim, devices: &Devices) -> Result<(), String
         .iter()
         .filter_map(|r| r.alternatives.iter().map(count).min());
     match least.fold(0, usize::saturating_add) {
-        ..=MOST_DEVICES => Ok(()),
+        ..=MAX_DEVICES_PER_CLAIM => Ok(()),
         n => Err(format!(
-            "{}: number of requested devices {n} exceeds the claim limit of {MOST_DEVICES}",
-            named(claim)
+            "{}: number of requested devices {n} exceeds the claim limit of {MAX_DEVICES_PER_CLAIM}",
+            describe_claim(claim)
         )),
     }
 }
 
 impl<'a> Allocator<'a> {
-    /// For claims that have passed [`check`].
+    /// Creates an allocator for claims that have passed [`check`].
     pub(super) fn new(claims: &'a [&'a DeviceClaim], cluster: &'a Snapshot) -> Self {
         Self {
             claims,
             cluster,
-            spare_steps: SPARE_STEPS,
-            known: BTreeMap::new(),
+            shared_steps: SHARED_STEPS,
+            cached: BTreeMap::new(),
         }
     }
 
     pub(super) fn allocate(&mut self, node: NodeId) -> Outcome<'a> {
         let inventory = &self.cluster.devices().inventory;
         let info = self.cluster.info(node);
-        let slices = info.map_or(vec![], |info| inventory.reached_by(info));
+        let slices = info.map_or(vec![], |info| inventory.accessible_slices(info));
         if slices
             .iter()
             .any(|(s, _)| matches!(s.slice.reach, NodeSelection::Node(_)))
         {
-            return self.among(&slices);
+            return self.allocate_from(&slices);
         }
         let key: Vec<_> = slices.iter().map(|(s, _)| std::ptr::from_ref(*s)).collect();
-        if let Some(known) = self.known.get(&key) {
-            return known.clone();
+        if let Some(cached) = self.cached.get(&key) {
+            return cached.clone();
         }
-        let outcome = self.among(&slices);
-        self.known.insert(key, outcome.clone());
+        let outcome = self.allocate_from(&slices);
+        self.cached.insert(key, outcome.clone());
         outcome
     }
 
-    fn among(&mut self, slices: &[(&'a Published, PoolState)]) -> Outcome<'a> {
-        let mut needs = vec![];
+    fn allocate_from(&mut self, slices: &[(&'a CachedSlice, PoolState)]) -> Outcome<'a> {
+        let mut requests = vec![];
         for (i, claim) in self.claims.iter().enumerate() {
             for request in &claim.requests {
                 let mut alternatives = vec![];
@@ -106,16 +109,16 @@ impl<'a> Allocator<'a> {
                     let candidates = self.candidates(claim, subrequest, slices)?;
                     alternatives.extend(Alternative::new(claim, request, subrequest, candidates));
                 }
-                needs.push(Need {
+                requests.push(Request {
                     claim: i,
                     alternatives,
                 });
             }
         }
-        let lent = self.spare_steps.min(SPARE_STEPS / 10);
-        let mut steps = OWN_STEPS + lent;
-        let found = search(&needs, &mut steps);
-        self.spare_steps -= lent.saturating_sub(steps);
+        let lent = self.shared_steps.min(SHARED_STEPS / 10);
+        let mut steps = STEPS_PER_NODE + lent;
+        let found = search(&requests, &mut steps);
+        self.shared_steps -= lent.saturating_sub(steps);
         let invalid = slices.iter().any(|(_, pool)| *pool == PoolState::Invalid);
         let why = match found {
             Ok(Some(picks)) => return Ok(picks),
@@ -126,17 +129,18 @@ impl<'a> Allocator<'a> {
         Err(Failure::Node(why.into()))
     }
 
-    /// The devices that `asked` may have. None if it asks for all and may not have one of them.
+    /// Returns the devices that `subrequest` may use. Returns none if it requests all matching
+    /// devices and one of them is unavailable.
     fn candidates(
         &self,
         claim: &DeviceClaim,
-        asked: &Subrequest,
-        slices: &[(&'a Published, PoolState)],
+        subrequest: &Subrequest,
+        slices: &[(&'a CachedSlice, PoolState)],
     ) -> Result<Vec<Candidate<'a>>, Failure> {
         let devices = self.cluster.devices();
-        let all = asked.count == DeviceCount::All;
+        let all = subrequest.count == DeviceCount::All;
         let free = |c: &Candidate<'_>| {
-            !c.device.withheld && (asked.admin_access || !devices.is_in_use(&c.id()))
+            !c.device.withheld && (subrequest.admin_access || !devices.is_in_use(&c.id()))
         };
         let mut candidates = vec![];
         for (published, state) in slices {
@@ -147,9 +151,12 @@ impl<'a> Allocator<'a> {
                     PoolState::Invalid => "invalid",
                     _ => "being updated",
                 };
-                let who = format!("{}, request {}", named(claim), asked.name);
+                let request_name =
+                    format!("{}, request {}", describe_claim(claim), subrequest.name);
                 let pool = format!("resource pool {}/{}", slice.driver, slice.pool);
-                let why = format!("{who}: asks for all devices, but {pool} is currently {state}");
+                let why = format!(
+                    "{request_name}: asks for all devices, but {pool} is currently {state}"
+                );
                 return Err(Failure::Node(why.into()));
             }
             let at = |i: usize| Candidate {
@@ -159,15 +166,15 @@ impl<'a> Allocator<'a> {
             let left = (0..slice.devices.len()).filter(|i| all || free(&at(*i)));
             let mut left: Vec<_> = left.collect();
             let failed =
-                |whose, i, why| Failure::Selector(format!("{whose}: selector #{i}: {why}"));
-            let of_class = devices.class(&asked.class).into_iter().flatten();
+                |owner, i, why| Failure::Selector(format!("{owner}: selector #{i}: {why}"));
+            let of_class = devices.class(&subrequest.class).into_iter().flatten();
             for (i, selector) in of_class.enumerate() {
                 let chosen = published.select(&**selector, &left);
-                left = chosen.map_err(|e| failed(format!("class {}", asked.class), i, e))?;
+                left = chosen.map_err(|e| failed(format!("class {}", subrequest.class), i, e))?;
             }
-            for (i, selector) in asked.selectors.iter().enumerate() {
+            for (i, selector) in subrequest.selectors.iter().enumerate() {
                 let chosen = published.select(&**selector, &left);
-                left = chosen.map_err(|e| failed(named(claim), i, e))?;
+                left = chosen.map_err(|e| failed(describe_claim(claim), i, e))?;
             }
             candidates.extend(left.into_iter().map(at));
         }
@@ -178,10 +185,10 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// What `picks` give to the claim with this index.
+/// Builds the allocation of the claim with index `claim` from `picks`.
 pub(super) fn allocation(picks: &[Pick<'_>], claim: usize) -> Allocation {
     let own = picks.iter().filter(|p| p.claim == claim);
-    let term = common_reach(own.clone().map(|p| &p.candidate.slice.reach));
+    let term = intersect_selections(own.clone().map(|p| &p.candidate.slice.reach));
     let devices = own.map(|p| {
         AllocatedDevice::new(
             p.subrequest.name.clone(),
@@ -192,10 +199,13 @@ pub(super) fn allocation(picks: &[Pick<'_>], claim: usize) -> Allocation {
     Allocation::new(devices.collect(), term.map(|t| NodeSelector::any([t])))
 }
 
-/// The nodes within every one of `reaches`, which have a node in common. `None`: all nodes.
-fn common_reach<'a>(reaches: impl Iterator<Item = &'a NodeSelection>) -> Option<NodeTerm> {
+/// Returns the intersection of `selections`, which must have a node in common. `None` means all
+/// nodes.
+fn intersect_selections<'a>(
+    selections: impl Iterator<Item = &'a NodeSelection>,
+) -> Option<NodeTerm> {
     let mut common = None::<NodeTerm>;
-    for reach in reaches {
+    for reach in selections {
         match reach {
             NodeSelection::Node(name) => {
                 let only = Requirement::new("metadata.name", Operator::In, [name.clone()]);
@@ -204,7 +214,7 @@ fn common_reach<'a>(reaches: impl Iterator<Item = &'a NodeSelection>) -> Option<
             NodeSelection::Nodes(term) => {
                 let NodeTerm { labels, names } = common.get_or_insert_default();
                 for (all, more) in [(labels, &term.labels), (names, &term.names)] {
-                    all.retain(|known| !more.contains(known));
+                    all.retain(|cached| !more.contains(cached));
                     all.extend_from_slice(more);
                 }
             }

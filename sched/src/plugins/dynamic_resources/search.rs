@@ -1,18 +1,19 @@
-//! Backtracking over requests, their alternatives and combinations of devices, each in its order. The first solution is taken.
+//! A backtracking search over requests, their alternatives and combinations of devices, each in
+//! order. It returns the first solution.
 
 use crate::devices::{
     Attribute, Device, DeviceClaim, DeviceCount, DeviceId, DeviceRequest, DeviceSlice, Subrequest,
 };
 use std::{collections::BTreeSet, ptr, sync::Arc};
 
-/// Of one claim, in resource.k8s.io/v1.
-pub(super) const MOST_DEVICES: usize = 32;
-/// Of one pod. It bounds the depth of the recursion.
-const MOST_PICKS: usize = 512;
+/// The maximum number of devices per claim in resource.k8s.io/v1.
+pub(super) const MAX_DEVICES_PER_CLAIM: usize = 32;
+/// The maximum number of devices per pod, which bounds the recursion depth.
+const MAX_DEVICES_PER_POD: usize = 512;
 
 /// A request, with those of its alternatives that have enough candidates.
-pub(super) struct Need<'a> {
-    /// Its index among the pod's claims.
+pub(super) struct Request<'a> {
+    /// The index of the request's claim among the pod's claims.
     pub(super) claim: usize,
     pub(super) alternatives: Vec<Alternative<'a>>,
 }
@@ -21,7 +22,7 @@ pub(super) struct Alternative<'a> {
     subrequest: &'a Subrequest,
     count: usize,
     candidates: Vec<Candidate<'a>>,
-    /// Those that apply to it: the index in the claim, and the attribute.
+    /// The constraints that apply: the index of each in the claim, and its attribute.
     constraints: Vec<(usize, &'a str)>,
 }
 
@@ -31,7 +32,7 @@ pub(super) struct Candidate<'a> {
     pub(super) device: &'a Device,
 }
 
-/// A device for a claim.
+/// A device chosen for a claim.
 #[derive(Copy, Clone)]
 pub(super) struct Pick<'a> {
     pub(super) claim: usize,
@@ -39,7 +40,7 @@ pub(super) struct Pick<'a> {
     pub(super) candidate: Candidate<'a>,
 }
 
-/// The search was given up; there may be a solution.
+/// The search exceeded its limits. A solution may still exist.
 pub(super) struct OutOfSteps;
 
 impl Candidate<'_> {
@@ -53,7 +54,7 @@ impl Candidate<'_> {
 }
 
 impl<'a> Alternative<'a> {
-    /// `None` with too few candidates.
+    /// Returns `None` if there are too few candidates.
     pub(super) fn new(
         claim: &'a DeviceClaim,
         request: &DeviceRequest,
@@ -64,9 +65,9 @@ impl<'a> Alternative<'a> {
             DeviceCount::Exactly(count) => count,
             DeviceCount::All => candidates.len(),
         };
-        let meant = |name: &Arc<str>| *name == request.name || *name == subrequest.name;
+        let is_named = |name: &Arc<str>| *name == request.name || *name == subrequest.name;
         let all = claim.constraints.iter().enumerate();
-        let own = all.filter(|(_, c)| c.requests.is_empty() || c.requests.iter().any(meant));
+        let own = all.filter(|(_, c)| c.requests.is_empty() || c.requests.iter().any(is_named));
         (1..=candidates.len()).contains(&count).then(|| Self {
             subrequest,
             count,
@@ -76,9 +77,10 @@ impl<'a> Alternative<'a> {
     }
 }
 
-/// Devices for all `needs`, if there are any. Each device that is tried takes one of `steps`.
+/// Returns devices that satisfy all `requests`, if any exist. Each device tried consumes one of
+/// `steps`.
 pub(super) fn search<'a>(
-    needs: &[Need<'a>],
+    requests: &[Request<'a>],
     steps: &mut usize,
 ) -> Result<Option<Vec<Pick<'a>>>, OutOfSteps> {
     let mut search = Search {
@@ -86,11 +88,12 @@ pub(super) fn search<'a>(
         picks: vec![],
         values: vec![],
     };
-    Ok((has_enough(needs) && search.meet(needs)?).then_some(search.picks))
+    Ok((has_enough(requests) && search.satisfy(requests)?).then_some(search.picks))
 }
 
-/// Whether counting alone leaves hope. Without it, nine requests for one of eight devices would try every order.
-fn has_enough(needs: &[Need<'_>]) -> bool {
+/// Returns whether there are enough distinct devices. Without this check, nine requests for one of
+/// eight devices would try every permutation.
+fn has_enough(requests: &[Request<'_>]) -> bool {
     let exclusive = |a: &Alternative<'_>| {
         if a.subrequest.admin_access {
             0
@@ -98,59 +101,66 @@ fn has_enough(needs: &[Need<'_>]) -> bool {
             a.count
         }
     };
-    let least = needs
+    let least = requests
         .iter()
         .map(|n| n.alternatives.iter().map(exclusive).min());
     let Some(least) = least.sum::<Option<usize>>() else {
         return false;
     };
-    let alternatives = needs.iter().flat_map(|n| &n.alternatives);
+    let alternatives = requests.iter().flat_map(|n| &n.alternatives);
     let devices = alternatives
         .flat_map(|a| &a.candidates)
         .map(|c| ptr::from_ref(c.device));
-    needs.len() == 1 || devices.collect::<BTreeSet<_>>().len() >= least
+    requests.len() == 1 || devices.collect::<BTreeSet<_>>().len() >= least
 }
 
 struct Search<'a, 's> {
     steps: &'s mut usize,
     picks: Vec<Pick<'a>>,
-    /// By claim and constraint, the value that its first device has fixed.
+    /// The attribute value fixed by the first device, keyed by claim and constraint index.
     values: Vec<((usize, usize), &'a Attribute)>,
 }
 
 impl<'a> Search<'a, '_> {
-    fn meet(&mut self, needs: &[Need<'a>]) -> Result<bool, OutOfSteps> {
-        let Some(need) = needs.first() else {
+    fn satisfy(&mut self, requests: &[Request<'a>]) -> Result<bool, OutOfSteps> {
+        let Some(request) = requests.first() else {
             return Ok(true);
         };
-        let has = self.picks.iter().filter(|p| p.claim == need.claim).count();
-        for way in &need.alternatives {
-            if has + way.count <= MOST_DEVICES && self.pick(needs, way, 0, way.count)? {
+        let has = self
+            .picks
+            .iter()
+            .filter(|p| p.claim == request.claim)
+            .count();
+        for alternative in &request.alternatives {
+            if has + alternative.count <= MAX_DEVICES_PER_CLAIM
+                && self.pick(requests, alternative, 0, alternative.count)?
+            {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Picks `missing` devices for the first need, among the candidates from index `from` on, and then meets the other needs.
+    /// Picks `missing` devices for the first request from the candidates at index `from` and later,
+    /// then satisfies the other requests.
     fn pick(
         &mut self,
-        needs: &[Need<'a>],
-        way: &Alternative<'a>,
+        requests: &[Request<'a>],
+        alternative: &Alternative<'a>,
         from: usize,
         missing: usize,
     ) -> Result<bool, OutOfSteps> {
         if missing == 0 {
-            return self.meet(&needs[1..]);
+            return self.satisfy(&requests[1..]);
         }
         let (picks, values) = (self.picks.len(), self.values.len());
-        for i in from..=way.candidates.len() - missing {
-            if *self.steps == 0 || picks == MOST_PICKS {
+        for i in from..=alternative.candidates.len() - missing {
+            if *self.steps == 0 || picks == MAX_DEVICES_PER_POD {
                 return Err(OutOfSteps);
             }
             *self.steps -= 1;
-            if self.take(needs[0].claim, way, way.candidates[i])
-                && self.pick(needs, way, i + 1, missing - 1)?
+            if self.take(requests[0].claim, alternative, alternative.candidates[i])
+                && self.pick(requests, alternative, i + 1, missing - 1)?
             {
                 return Ok(true);
             }
@@ -160,9 +170,14 @@ impl<'a> Search<'a, '_> {
         Ok(false)
     }
 
-    /// Adds a device unless it is taken or breaks a constraint.
-    fn take(&mut self, claim: usize, way: &Alternative<'a>, candidate: Candidate<'a>) -> bool {
-        let (subrequest, device) = (way.subrequest, candidate.device);
+    /// Picks a device, unless it is already picked or violates a constraint.
+    fn take(
+        &mut self,
+        claim: usize,
+        alternative: &Alternative<'a>,
+        candidate: Candidate<'a>,
+    ) -> bool {
+        let (subrequest, device) = (alternative.subrequest, candidate.device);
         let mut same = self
             .picks
             .iter()
@@ -170,7 +185,7 @@ impl<'a> Search<'a, '_> {
         if same.any(|p| p.claim == claim || !subrequest.admin_access) {
             return false;
         }
-        for &(constraint, attribute) in &way.constraints {
+        for &(constraint, attribute) in &alternative.constraints {
             let key = (claim, constraint);
             let fixed = self.values.iter().find(|(k, _)| *k == key);
             match (device.attributes.get(attribute), fixed) {

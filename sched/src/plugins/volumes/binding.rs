@@ -6,34 +6,35 @@ use crate::{
 };
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Keeps a pod on nodes that reach its volumes, or for which volumes can be found or made, and decides which.
+/// A plugin that requires a node to be able to access the pod's bound volumes, and to bind or
+/// provision volumes for its unbound claims. It chooses those volumes in Reserve.
 #[derive(Debug, Default)]
 pub struct VolumeBinding;
 
 const NAME: &str = "VolumeBinding";
-const ELSEWHERE: Reason = Reason::fixed(
+const NODE_AFFINITY_CONFLICT: Reason = Reason::fixed(
     "node(s) didn't match PersistentVolume's node affinity",
     Resolution::None,
 );
-const NONE_FREE: Reason = Reason::fixed(
+const NO_MATCHING_VOLUME: Reason = Reason::fixed(
     "node(s) didn't find available persistent volumes to bind",
     Resolution::None,
 );
-const NO_SPACE: Reason =
+const NOT_ENOUGH_STORAGE: Reason =
     Reason::fixed("node(s) did not have enough free storage", Resolution::None);
-const GONE: Reason = Reason::fixed(
+const VOLUME_NOT_FOUND: Reason = Reason::fixed(
     "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
     Resolution::None,
 );
 
-/// The claims of one pod, by what is still to be done for them.
+/// The claims of one pod, grouped by binding state.
 #[derive(Debug, Default)]
 struct Claims {
     bound: Vec<Arc<Claim>>,
-    /// They get a volume together with the pod's node.
-    waiting: Vec<Arc<Claim>>,
-    /// Somebody else should have given them one by now.
-    late: bool,
+    /// Unbound `WaitForFirstConsumer` claims, whose volumes are chosen together with the node.
+    delayed: Vec<Arc<Claim>>,
+    /// Whether there is an unbound claim that the PersistentVolume controller must bind first.
+    has_unbound_immediate: bool,
 }
 
 impl Claims {
@@ -43,9 +44,9 @@ impl Claims {
             let Some(name) = volume.claim() else {
                 continue;
             };
-            let own = matches!(volume, PodVolume::OwnClaim(_));
+            let ephemeral = matches!(volume, PodVolume::OwnClaim(_));
             let Some(claim) = storage.claim(&pod.namespace, name) else {
-                return Err(match own {
+                return Err(match ephemeral {
                     true => format!(
                         "waiting for ephemeral volume controller to create the persistentvolumeclaim \"{name}\""
                     ),
@@ -61,7 +62,7 @@ impl Claims {
             if claim.ending {
                 return Err(format!("persistentvolumeclaim \"{name}\" is being deleted"));
             }
-            if own && claim.owner.as_ref() != Some(&pod.uid) {
+            if ephemeral && claim.owner.as_ref() != Some(&pod.uid) {
                 let (namespace, pod) = (&pod.namespace, &pod.name);
                 return Err(format!(
                     "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
@@ -70,54 +71,54 @@ impl Claims {
             let class = storage.class(&claim.class);
             match &claim.volume {
                 Some(_) if claim.bound => all.bound.push(claim.clone()),
-                None if class.is_some_and(|c| c.waits) => all.waiting.push(claim.clone()),
-                _ => all.late = true,
+                None if class.is_some_and(|c| c.waits) => all.delayed.push(claim.clone()),
+                _ => all.has_unbound_immediate = true,
             }
         }
         Ok(all)
     }
 }
 
-fn reached(cluster: &Snapshot, volume: &Volume, nodes: &NodeSet) -> NodeSet {
-    let mut reached = nodes.clone();
+fn accessible_from(cluster: &Snapshot, volume: &Volume, nodes: &NodeSet) -> NodeSet {
+    let mut accessible_from = nodes.clone();
     if let Some(selector) = &volume.nodes {
-        reached.intersect(&cluster.select(selector));
+        accessible_from.intersect(&cluster.select(selector));
     }
-    reached
+    accessible_from
 }
 
-/// Whether `volume` could meet `claim`, if they were in the same place.
-fn suits(volume: &Volume, claim: &Claim) -> bool {
+/// Returns whether `volume` can satisfy `claim`, ignoring topology.
+fn is_compatible(volume: &Volume, claim: &Claim) -> bool {
     volume.size >= claim.size.unwrap_or(0)
         && volume.block == claim.block
         && volume.attributes == claim.attributes
         && !volume.ending
 }
 
-/// So does one that nobody has promised to it.
-fn may_be_given(volume: &Volume, claim: &Claim) -> bool {
+/// Returns whether a volume that is not pre-bound to `claim` can be bound to it.
+fn is_bindable(volume: &Volume, claim: &Claim) -> bool {
     let has = |mode: &AccessMode| volume.access.contains(mode);
     let wanted = claim.volumes.as_ref();
-    suits(volume, claim)
+    is_compatible(volume, claim)
         && volume.available
         && wanted.is_none_or(|w| w.matches(&volume.labels))
         && claim.access.iter().all(has)
 }
 
-/// For a claim and some nodes, which volume it gets on each.
+/// A claim and its matching volumes, each with the nodes on which it would be chosen.
 type Match = (Arc<Claim>, Vec<(Arc<Volume>, NodeSet)>);
 
-/// What is decided for the claims that wait for a node.
+/// The binding plan for a pod's `WaitForFirstConsumer` claims.
 #[derive(Debug, Default)]
 struct Plan {
     matches: Vec<Match>,
-    /// These need a new volume on these nodes.
-    made: Vec<(Arc<Claim>, NodeSet)>,
+    /// The claims that need a provisioned volume, each with the nodes on which they do.
+    to_provision: Vec<(Arc<Claim>, NodeSet)>,
 }
 
 impl Plan {
-    /// Finds volumes for `claims` on as many of `nodes` as it can, and takes out the others.
-    fn draw(
+    /// Plans volumes for `claims` on each of `nodes`, and removes the nodes on which that fails.
+    fn build(
         claims: &[Arc<Claim>],
         cluster: &Snapshot,
         nodes: &mut NodeSet,
@@ -125,40 +126,40 @@ impl Plan {
     ) -> Self {
         let storage = cluster.storage();
         let mut plan = Self::default();
-        let (begun, mut open): (Vec<_>, Vec<_>) = claims
+        let (provisioning, mut unbound): (Vec<_>, Vec<_>) = claims
             .iter()
             .cloned()
             .partition(|c| storage.selected_node(c).is_some());
-        for claim in begun {
-            let there = storage.selected_node(&claim).and_then(|n| cluster.node(n));
-            let mut others = nodes.clone();
-            there.into_iter().for_each(|n| others.remove(n));
-            why.refuse(NAME, &NONE_FREE, &others);
-            nodes.subtract(&others);
-            plan.made.push((claim, nodes.clone()));
+        for claim in provisioning {
+            let usable_on = storage.selected_node(&claim).and_then(|n| cluster.node(n));
+            let mut rejected = nodes.clone();
+            usable_on.into_iter().for_each(|n| rejected.remove(n));
+            why.refuse(NAME, &NO_MATCHING_VOLUME, &rejected);
+            nodes.subtract(&rejected);
+            plan.to_provision.push((claim, nodes.clone()));
         }
-        // The small ones first, so that they leave the large volumes to the others
-        open.sort_by_key(|c| c.size);
-        for claim in open {
+        // Match the smallest claims first, so that large volumes remain for large claims.
+        unbound.sort_by_key(|c| c.size);
+        for claim in unbound {
             let (found, unmet) = plan.find(&claim, cluster, nodes);
             plan.matches.push((claim.clone(), found));
             if !unmet.is_empty() {
-                plan.made.push((claim, unmet));
+                plan.to_provision.push((claim, unmet));
             }
         }
-        for (claim, unmet) in &plan.made {
+        for (claim, unmet) in &plan.to_provision {
             let mut left = unmet.clone();
             left.intersect(nodes);
-            let (no_way, no_space) = cannot_make(claim, cluster, &left);
-            why.refuse(NAME, &NONE_FREE, &no_way);
-            why.refuse(NAME, &NO_SPACE, &no_space);
-            nodes.subtract(&no_way);
-            nodes.subtract(&no_space);
+            let (unsupported, no_capacity) = cannot_provision(claim, cluster, &left);
+            why.refuse(NAME, &NO_MATCHING_VOLUME, &unsupported);
+            why.refuse(NAME, &NOT_ENOUGH_STORAGE, &no_capacity);
+            nodes.subtract(&unsupported);
+            nodes.subtract(&no_capacity);
         }
         plan
     }
 
-    /// The volumes that are there for `claim`, and the nodes that reach none of them.
+    /// Returns the existing volumes that match `claim`, and the nodes that can access none of them.
     fn find(
         &self,
         claim: &Claim,
@@ -167,27 +168,27 @@ impl Plan {
     ) -> (Vec<(Arc<Volume>, NodeSet)>, NodeSet) {
         let storage = cluster.storage();
         let mut unmet = nodes.clone();
-        let given = storage
+        let prebound = storage
             .prebound_volumes(claim)
-            .find(|v| v.class == claim.class && suits(v, claim));
-        if let Some(volume) = given {
-            // Promised to it: no other will do, wherever this one is
-            let there = reached(cluster, volume, nodes);
-            unmet.subtract(&there);
-            return (vec![(volume.clone(), there)], unmet);
+            .find(|v| v.class == claim.class && is_compatible(v, claim));
+        if let Some(volume) = prebound {
+            // The volume is pre-bound to the claim, so no other volume may be used on any node.
+            let usable_on = accessible_from(cluster, volume, nodes);
+            unmet.subtract(&usable_on);
+            return (vec![(volume.clone(), usable_on)], unmet);
         }
         let mut found = vec![];
         let free = storage.free(&claim.class);
-        for volume in free.filter(|v| may_be_given(v, claim)) {
-            let mut there = reached(cluster, volume, &unmet);
+        for volume in free.filter(|v| is_bindable(v, claim)) {
+            let mut usable_on = accessible_from(cluster, volume, &unmet);
             for (other, taken) in self.matches.iter().flat_map(|(_, found)| found) {
                 if other.name == volume.name {
-                    there.subtract(taken);
+                    usable_on.subtract(taken);
                 }
             }
-            if !there.is_empty() {
-                unmet.subtract(&there);
-                found.push((volume.clone(), there));
+            if !usable_on.is_empty() {
+                unmet.subtract(&usable_on);
+                found.push((volume.clone(), usable_on));
             }
             if unmet.is_empty() {
                 break;
@@ -197,29 +198,30 @@ impl Plan {
     }
 }
 
-/// The nodes for which no volume can be made for `claim`, and those for which there is no space.
-fn cannot_make(claim: &Claim, cluster: &Snapshot, nodes: &NodeSet) -> (NodeSet, NodeSet) {
+/// Returns the nodes on which provisioning for `claim` is not possible, and those that lack storage
+/// capacity.
+fn cannot_provision(claim: &Claim, cluster: &Snapshot, nodes: &NodeSet) -> (NodeSet, NodeSet) {
     let storage = cluster.storage();
     let class = storage.class(&claim.class);
     let Some(class) = class.filter(|c: &&Arc<StorageClass>| c.maker.is_some()) else {
         return (nodes.clone(), NodeSet::default());
     };
-    let mut no_way = NodeSet::default();
+    let mut unsupported = NodeSet::default();
     if let Some(selector) = &class.nodes {
-        no_way = nodes.clone();
-        no_way.subtract(&cluster.select(selector));
+        unsupported = nodes.clone();
+        unsupported.subtract(&cluster.select(selector));
     }
-    let mut no_space = NodeSet::default();
-    if let (Some(size), Some(pools)) = (claim.size, storage.capacities(class)) {
-        no_space = nodes.clone();
-        no_space.subtract(&no_way);
-        for pool in pools.filter(|p| p.largest.is_some_and(|most| most >= size)) {
-            if let Some(selector) = &pool.nodes {
-                no_space.subtract(&cluster.select(selector));
+    let mut no_capacity = NodeSet::default();
+    if let (Some(size), Some(capacities)) = (claim.size, storage.capacities(class)) {
+        no_capacity = nodes.clone();
+        no_capacity.subtract(&unsupported);
+        for capacity in capacities.filter(|p| p.largest.is_some_and(|most| most >= size)) {
+            if let Some(selector) = &capacity.nodes {
+                no_capacity.subtract(&cluster.select(selector));
             }
         }
     }
-    (no_way, no_space)
+    (unsupported, no_capacity)
 }
 
 impl FilterPlugin for VolumeBinding {
@@ -233,7 +235,7 @@ impl FilterPlugin for VolumeBinding {
         }
         match Claims::of(pod, cluster.storage()) {
             Err(why) => PreFilterResult::Refuse(why),
-            Ok(claims) if claims.late => {
+            Ok(claims) if claims.has_unbound_immediate => {
                 PreFilterResult::Refuse("pod has unbound immediate PersistentVolumeClaims".into())
             }
             Ok(_) => PreFilterResult::Filter,
@@ -250,26 +252,26 @@ impl FilterPlugin for VolumeBinding {
         let Ok(claims) = Claims::of(pod, cluster.storage()) else {
             return nodes.clear();
         };
-        // Both kinds of claims are looked at on every node, so that all reasons are told
+        // Check both bound and unbound claims on every node, so that all reasons are reported.
         let mut with_bound = nodes.clone();
         for claim in &claims.bound {
             let volume = claim.volume.as_deref();
             match volume.and_then(|name| cluster.storage().volume(name)) {
                 Some(volume) => {
-                    let there = reached(cluster, volume, &with_bound);
-                    let mut others = with_bound.clone();
-                    others.subtract(&there);
-                    why.refuse(NAME, &ELSEWHERE, &others);
-                    with_bound = there;
+                    let usable_on = accessible_from(cluster, volume, &with_bound);
+                    let mut rejected = with_bound.clone();
+                    rejected.subtract(&usable_on);
+                    why.refuse(NAME, &NODE_AFFINITY_CONFLICT, &rejected);
+                    with_bound = usable_on;
                 }
                 None => {
-                    why.refuse(NAME, &GONE, &with_bound);
+                    why.refuse(NAME, &VOLUME_NOT_FOUND, &with_bound);
                     with_bound.clear();
                 }
             }
         }
-        if !claims.waiting.is_empty() {
-            Plan::draw(&claims.waiting, cluster, nodes, why);
+        if !claims.delayed.is_empty() {
+            Plan::build(&claims.delayed, cluster, nodes, why);
         }
         nodes.intersect(&with_bound);
     }
@@ -283,22 +285,27 @@ impl FilterPlugin for VolumeBinding {
         };
         let mut one = NodeSet::from_iter([node]);
         let mut why = Rejection::default();
-        let plan = Plan::draw(&claims.waiting, cluster, &mut one, &mut why);
+        let plan = Plan::build(&claims.delayed, cluster, &mut one, &mut why);
         let name: Arc<str> = cluster.name(node).into();
         let found = plan.matches.iter().filter_map(|(claim, found)| {
-            let (volume, _) = found.iter().find(|(_, there)| there.contains(node))?;
+            let (volume, _) = found
+                .iter()
+                .find(|(_, usable_on)| usable_on.contains(node))?;
             Some(ClaimBinding::Bind {
                 claim: ClaimRef::to(claim),
                 volume: volume.name.clone(),
             })
         });
-        let made = plan.made.iter().filter(|(_, there)| there.contains(node));
-        let made = made.map(|(claim, _)| ClaimBinding::Make {
+        let to_provision = plan
+            .to_provision
+            .iter()
+            .filter(|(_, usable_on)| usable_on.contains(node));
+        let to_provision = to_provision.map(|(claim, _)| ClaimBinding::Make {
             claim: ClaimRef::to(claim),
             node: name.clone(),
         });
-        let provisions = found.chain(made).collect();
-        cluster.provision(&pod.uid, provisions);
+        let bindings = found.chain(to_provision).collect();
+        cluster.provision(&pod.uid, bindings);
     }
 
     fn release(&mut self, pod: &PodUid, _node: NodeId, cluster: &mut Snapshot) {
@@ -316,8 +323,8 @@ impl FilterPlugin for VolumeBinding {
     }
 }
 
-/// Names of claims that two pods share.
-pub(super) fn shared(a: &PodInfo, b: &PodInfo) -> bool {
+/// Returns whether the two pods use a common claim.
+pub(super) fn share_a_claim(a: &PodInfo, b: &PodInfo) -> bool {
     let names = |pod: &PodInfo| -> BTreeSet<Arc<str>> {
         let claims = pod.volumes.iter().filter_map(PodVolume::claim);
         claims.cloned().collect()

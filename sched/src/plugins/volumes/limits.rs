@@ -8,69 +8,70 @@ use std::{
     sync::Arc,
 };
 
-/// Keeps pods off nodes to which their drivers can attach no more volumes.
+/// A filter that rejects nodes on which the pod would exceed a CSI driver's volume attach limit.
 #[derive(Debug, Default)]
 pub struct NodeVolumeLimits {
-    /// By driver and node, how many volumes are attached; of which state of a node's pods.
+    /// The number of attached volumes by driver and node, and the version of each node's pods that
+    /// was counted.
     counts: BTreeMap<Arc<str>, Vec<i64>>,
     versions: Vec<u64>,
-    kin: Option<SnapshotVersion>,
+    origin: Option<SnapshotVersion>,
 }
 
 const NAME: &str = "NodeVolumeLimits";
 const REASON: Reason = Reason::fixed("node(s) exceed max volume count", Resolution::Preemption);
 
-/// A volume as its driver knows it: the driver, and the name that it has there.
-type Attached = (Arc<str>, Arc<str>);
+/// A CSI volume: the driver's name and the volume handle.
+type CsiVolume = (Arc<str>, Arc<str>);
 
-/// What a driver attaches for `pod`. A claim without a volume counts by who will make it one.
-fn attached(pod: &PodInfo, cluster: &Snapshot) -> BTreeSet<Attached> {
+/// Returns the CSI volumes of `pod`. An unbound claim counts against the provisioner of its class.
+fn csi_volumes(pod: &PodInfo, cluster: &Snapshot) -> BTreeSet<CsiVolume> {
     let storage = cluster.storage();
     let of = |name: &Arc<str>| {
         let claim = storage.claim(&pod.namespace, name)?;
         if let Some(volume) = claim.volume.as_deref().and_then(|v| storage.volume(v)) {
             return volume.handle.clone();
         }
-        let maker = storage.class(&claim.class)?.maker.clone()?;
-        // No driver gives such a name
-        Some((maker, format!("\0{}/{name}", pod.namespace).into()))
+        let provisioner = storage.class(&claim.class)?.maker.clone()?;
+        // A placeholder that cannot collide with a real volume handle.
+        Some((provisioner, format!("\0{}/{name}", pod.namespace).into()))
     };
     let claims = pod.volumes.iter().filter_map(PodVolume::claim);
     claims.filter_map(of).collect()
 }
 
-/// What the pods of a node have attached there, and what is there besides.
-fn on_node(cluster: &Snapshot, node: NodeId) -> (BTreeSet<Attached>, BTreeSet<Attached>) {
+/// Returns the volumes of the node's pods, and the other volumes that are attached to the node.
+fn on_node(cluster: &Snapshot, node: NodeId) -> (BTreeSet<CsiVolume>, BTreeSet<CsiVolume>) {
     let pods = cluster.pods(node).iter();
-    let by_pods: BTreeSet<_> = pods.flat_map(|pod| attached(pod, cluster)).collect();
+    let by_pods: BTreeSet<_> = pods.flat_map(|pod| csi_volumes(pod, cluster)).collect();
     let all = cluster.storage().attached_to(cluster.name(node));
     let all = all.map(|(driver, id)| (driver.clone(), id.clone()));
-    let besides = all.filter(|a| !by_pods.contains(a)).collect();
-    (by_pods, besides)
+    let other_attached = all.filter(|a| !by_pods.contains(a)).collect();
+    (by_pods, other_attached)
 }
 
 impl NodeVolumeLimits {
-    /// Counts again what is attached to nodes whose pods have changed.
+    /// Recounts the attached volumes of the nodes whose pods have changed.
     fn count(&mut self, cluster: &Snapshot) {
         let stamp = cluster.version();
         if !self
-            .kin
+            .origin
             .as_ref()
-            .is_some_and(|kin| kin.has_same_origin(&stamp))
+            .is_some_and(|origin| origin.has_same_origin(&stamp))
         {
             *self = Self {
-                kin: Some(stamp),
+                origin: Some(stamp),
                 ..Self::default()
             };
         }
         let now = cluster.pods_versions();
-        // No node's pods have this number, so that a new node is counted
+        // `u64::MAX` is never a real version, so a new node is always counted.
         self.versions.resize(now.len(), u64::MAX);
         for counts in self.counts.values_mut() {
             counts.resize(now.len(), 0);
         }
         for (block, versions) in now.chunks(256).enumerate() {
-            // Few have changed, and slices are compared much faster than numbers one by one
+            // Few nodes change, and comparing slices is much faster than comparing single versions.
             if self.versions[block * 256..].starts_with(versions) {
                 continue;
             }
@@ -85,8 +86,8 @@ impl NodeVolumeLimits {
     fn count_node(&mut self, cluster: &Snapshot, node: NodeId) {
         let i = node.index();
         self.counts.values_mut().for_each(|counts| counts[i] = 0);
-        let (by_pods, besides) = on_node(cluster, node);
-        for (driver, _) in by_pods.into_iter().chain(besides) {
+        let (by_pods, other_attached) = on_node(cluster, node);
+        for (driver, _) in by_pods.into_iter().chain(other_attached) {
             self.counts_of(driver)[i] += 1;
         }
     }
@@ -116,7 +117,7 @@ impl FilterPlugin for NodeVolumeLimits {
         nodes: &mut NodeSet,
         why: &mut Rejection,
     ) {
-        let new = attached(pod, cluster);
+        let new = csi_volumes(pod, cluster);
         if new.is_empty() {
             return;
         }
@@ -127,15 +128,16 @@ impl FilterPlugin for NodeVolumeLimits {
             let Some(limits) = cluster.attach_limits(driver) else {
                 continue;
             };
-            let more = new.iter().filter(|(d, _)| d == driver).count() as i64;
+            let additional = new.iter().filter(|(d, _)| d == driver).count() as i64;
             let counts = &*self.counts_of(driver.clone());
-            let tight = nodes.where_negative((limits, counts), |limit, count| limit - count - more);
-            // Only there it matters whether some are attached already
-            for node in tight.iter() {
+            let near_limit =
+                nodes.where_negative((limits, counts), |limit, count| limit - count - additional);
+            // Only on these nodes does it matter whether some of the volumes are already attached.
+            for node in near_limit.iter() {
                 let (by_pods, _) = on_node(cluster, node);
-                let known = new.iter().filter(|a| a.0 == *driver && by_pods.contains(a));
-                let more = more - known.count() as i64;
-                if more > 0 && counts[node.index()] + more > limits[node.index()] {
+                let already_attached = new.iter().filter(|a| a.0 == *driver && by_pods.contains(a));
+                let additional = additional - already_attached.count() as i64;
+                if additional > 0 && counts[node.index()] + additional > limits[node.index()] {
                     full.insert(node);
                 }
             }

@@ -1,16 +1,18 @@
-use super::{binding::shared, not_found, uses};
+use super::{binding::share_a_claim, not_found, uses};
 use crate::{
     AccessMode, Disk, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult,
     Reason, Rejection, Resolution, Snapshot,
 };
 
-/// Keeps pods apart that cannot use the same disk, and waits for claims that only one pod may use at a time.
+/// A filter that rejects nodes on which an inline disk conflicts with another pod's, and all nodes
+/// while a `ReadWriteOncePod` claim is in use.
 #[derive(Debug, Default)]
 pub struct VolumeRestrictions;
 
 const NAME: &str = "VolumeRestrictions";
-const DISK: Reason = Reason::fixed("node(s) had no available disk", Resolution::Preemption);
-const IN_USE: Reason = Reason::fixed(
+const DISK_CONFLICT: Reason =
+    Reason::fixed("node(s) had no available disk", Resolution::Preemption);
+const READ_WRITE_ONCE_POD_CONFLICT: Reason = Reason::fixed(
     "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod",
     Resolution::Preemption,
 );
@@ -26,7 +28,7 @@ fn disks_conflict(a: &PodInfo, b: &PodInfo) -> bool {
     disks(a).any(|disk| disks(b).any(|other| disk.conflicts(other)))
 }
 
-/// Whether `pod` wants a claim for itself that another pod has.
+/// Returns whether one of the pod's `ReadWriteOncePod` claims is in use.
 fn is_in_use(pod: &PodInfo, cluster: &Snapshot) -> bool {
     let storage = cluster.storage();
     pod.volumes.iter().any(|volume| match volume {
@@ -68,11 +70,11 @@ impl FilterPlugin for VolumeRestrictions {
         if disks(pod).next().is_some() {
             let taken = |n: &NodeId| cluster.pods(*n).iter().any(|p| disks_conflict(pod, p));
             let taken: NodeSet = nodes.iter().filter(taken).collect();
-            why.refuse(NAME, &DISK, &taken);
+            why.refuse(NAME, &DISK_CONFLICT, &taken);
             nodes.subtract(&taken);
         }
         if is_in_use(pod, cluster) {
-            why.refuse(NAME, &IN_USE, nodes);
+            why.refuse(NAME, &READ_WRITE_ONCE_POD_CONFLICT, nodes);
             nodes.clear();
         }
     }
@@ -81,7 +83,7 @@ impl FilterPlugin for VolumeRestrictions {
         match event {
             _ if event.is_taint_update() => true,
             Event::NodeAdded(_) => true,
-            Event::PodRemoved(other) => disks_conflict(pod, other) || shared(pod, other),
+            Event::PodRemoved(other) => disks_conflict(pod, other) || share_a_claim(pod, other),
             Event::ClaimChanged(claim) => uses(pod, claim),
             _ => false,
         }

@@ -5,39 +5,40 @@ use crate::{
 };
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Keeps a pod in the zones and regions that the labels of its volumes name.
+/// A filter that restricts a pod to the zones and regions in the labels of its volumes.
 #[derive(Debug, Default)]
 pub struct VolumeZone {
-    /// For each label of a volume: its key, and the values that a node may have.
-    places: Vec<(&'static str, BTreeSet<Arc<str>>)>,
+    /// For each topology label of the pod's volumes, the key and the values that a node may have.
+    topologies: Vec<(&'static str, BTreeSet<Arc<str>>)>,
 }
 
 const NAME: &str = "VolumeZone";
 const REASON: Reason = Reason::fixed("node(s) had no available volume zone", Resolution::None);
 
-/// Labels that tell where something is. The first two are old names of the others.
-const LABELS: [&str; 4] = [
+/// The zone and region labels. The first two are the deprecated names of the last two.
+const TOPOLOGY_LABELS: [&str; 4] = [
     "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
 ];
 
-fn new_name(label: &'static str) -> &'static str {
-    match LABELS.iter().position(|l| *l == label) {
-        Some(old @ (0 | 1)) => LABELS[old + 2],
+fn stable_label(label: &'static str) -> &'static str {
+    match TOPOLOGY_LABELS.iter().position(|l| *l == label) {
+        Some(old @ (0 | 1)) => TOPOLOGY_LABELS[old + 2],
         _ => label,
     }
 }
 
-/// Where a volume is. A label may name several places; one that cannot be read counts for nothing.
-fn places(volume: &Volume) -> Vec<(&'static str, BTreeSet<Arc<str>>)> {
-    let place = |label: &&'static str| {
+/// Returns a volume's topology labels. A label may list several values separated by `__`. Malformed
+/// labels are ignored.
+fn topologies(volume: &Volume) -> Vec<(&'static str, BTreeSet<Arc<str>>)> {
+    let topology = |label: &&'static str| {
         let names = volume.labels.get(label)?.split("__").map(str::trim);
         let names: BTreeSet<Arc<str>> = names.map(Into::into).collect();
         (!names.contains("")).then_some((*label, names))
     };
-    LABELS.iter().filter_map(place).collect()
+    TOPOLOGY_LABELS.iter().filter_map(topology).collect()
 }
 
 impl FilterPlugin for VolumeZone {
@@ -46,7 +47,7 @@ impl FilterPlugin for VolumeZone {
     }
 
     fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
-        self.places.clear();
+        self.topologies.clear();
         let storage = cluster.storage();
         for volume in &pod.volumes {
             let PodVolume::Claim(name) = volume else {
@@ -72,11 +73,11 @@ impl FilterPlugin for VolumeZone {
                 }
             };
             match storage.volume(volume) {
-                Some(volume) => self.places.extend(places(volume)),
+                Some(volume) => self.topologies.extend(topologies(volume)),
                 None => return PreFilterResult::Refuse(not_found("persistentvolume", volume)),
             }
         }
-        match self.places.is_empty() {
+        match self.topologies.is_empty() {
             true => PreFilterResult::Skip,
             false => PreFilterResult::Filter,
         }
@@ -89,21 +90,21 @@ impl FilterPlugin for VolumeZone {
         nodes: &mut NodeSet,
         why: &mut Rejection,
     ) {
-        let elsewhere = |n: &NodeId| {
+        let mismatched = |n: &NodeId| {
             let Some(info) = cluster.info(*n) else {
                 return true;
             };
-            // A node that says nothing is in a cluster of one place
-            LABELS.iter().any(|l| info.labels.contains_key(l))
-                && self.places.iter().any(|(label, values)| {
+            // A node without topology labels is assumed to be in a single-zone cluster, and passes.
+            TOPOLOGY_LABELS.iter().any(|l| info.labels.contains_key(l))
+                && self.topologies.iter().any(|(label, values)| {
                     let of = |label| info.labels.get(label);
-                    let value = of(*label).or_else(|| of(new_name(label)));
+                    let value = of(*label).or_else(|| of(stable_label(label)));
                     value.is_none_or(|v| !values.contains(v))
                 })
         };
-        let elsewhere: NodeSet = nodes.iter().filter(elsewhere).collect();
-        why.refuse(NAME, &REASON, &elsewhere);
-        nodes.subtract(&elsewhere);
+        let mismatched: NodeSet = nodes.iter().filter(mismatched).collect();
+        why.refuse(NAME, &REASON, &mismatched);
+        nodes.subtract(&mismatched);
     }
 
     fn may_help(&self, pod: &PodInfo, event: &Event) -> bool {

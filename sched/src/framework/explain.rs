@@ -1,3 +1,5 @@
+//! Implements [`Scheduler::explain`](crate::Scheduler::explain) for the framework.
+
 use super::{Framework, prepare, run};
 use crate::{
     Explanation, NodeId, NodeSet, PodInfo, Rejection, Remedy, Resolution, Snapshot, Verdict,
@@ -5,24 +7,24 @@ use crate::{
 use std::{collections::BTreeMap, sync::Arc};
 
 impl Framework {
-    /// What speaks for and against each node, with what would help.
-    pub(super) fn speak(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+    /// Returns the verdict of each node, with remedies for the rejected ones.
+    pub(super) fn explain_nodes(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
         let own = pod.nominated.as_ref().and_then(|name| cluster.node(name));
         let own = own.filter(|node| {
             let one = NodeSet::from_iter([*node]);
             !self
-                .among(pod, cluster, &one, &mut Rejection::default())
+                .filter_nodes(pod, cluster, &one, &mut Rejection::default())
                 .is_empty()
         });
         let mut contested = BTreeMap::new();
-        let promised = cluster.contested(pod, cluster.nodes());
-        for node in promised.iter() {
+        let contested_nodes = cluster.contested(pod, cluster.nodes());
+        for node in contested_nodes.iter() {
             let mut why = Rejection::of(1);
-            self.among(pod, cluster, &NodeSet::from_iter([node]), &mut why);
+            self.filter_nodes(pod, cluster, &NodeSet::from_iter([node]), &mut why);
             let mut others = cluster.nodes().clone();
             others.remove(node);
             why.forget(&others);
-            contested.insert(node, refusal(&why));
+            contested.insert(node, rejection_verdict(&why));
         }
         let mut why = Rejection::of(cluster.nodes().len());
         let Some((inside, active)) = prepare(&mut self.filters, pod, cluster, &mut why) else {
@@ -32,14 +34,14 @@ impl Framework {
                 nodes: vec![],
             };
         };
-        let outside = refusal(&why);
+        let outside = rejection_verdict(&why);
         let mut verdicts = vec![];
-        let mut fitting = vec![];
-        let asked = cluster
+        let mut feasible = vec![];
+        let to_explain = cluster
             .nodes()
             .iter()
             .filter(|n| own.is_none_or(|own| own == *n));
-        for node in asked {
+        for node in to_explain {
             if !inside.contains(node) {
                 verdicts.extend(outside.clone().map(|v| (node, v)));
                 continue;
@@ -47,31 +49,31 @@ impl Framework {
             let refused = contested.remove(&node).unwrap_or_else(|| {
                 let (mut one, mut why) = (NodeSet::from_iter([node]), Rejection::of(1));
                 run(&mut self.filters, &active, pod, cluster, &mut one, &mut why);
-                refusal(&why)
+                rejection_verdict(&why)
             });
             match refused {
                 Some(verdict) => verdicts.push((node, verdict)),
-                None => fitting.push((node, vec![])),
+                None => feasible.push((node, vec![])),
             }
         }
         self.ids.clear();
-        self.ids.extend(fitting.iter().map(|(n, _)| *n));
-        self.rate(pod, cluster, |name, points, weight| {
-            for ((_, shares), p) in fitting.iter_mut().zip(points) {
-                shares.push((name, p * weight));
+        self.ids.extend(feasible.iter().map(|(n, _)| *n));
+        self.score_nodes(pod, cluster, |name, node_scores, weight| {
+            for ((_, plugin_scores), p) in feasible.iter_mut().zip(node_scores) {
+                plugin_scores.push((name, p * weight));
             }
         });
         for (node, verdict) in &mut verdicts {
-            let contested = promised.contains(*node);
-            self.advise(pod, *node, cluster, &active, contested, verdict);
+            let contested = contested_nodes.contains(*node);
+            self.add_remedies(pod, *node, cluster, &active, contested, verdict);
         }
-        verdicts.extend(fitting.into_iter().map(|(n, s)| (n, Verdict::Fits(s))));
+        verdicts.extend(feasible.into_iter().map(|(n, s)| (n, Verdict::Fits(s))));
         verdicts.sort_by_key(|(n, _)| *n);
         Explanation::new(verdicts)
     }
 
-    /// Adds to a refusal what would help.
-    fn advise(
+    /// Adds remedies to a rejection verdict.
+    fn add_remedies(
         &mut self,
         pod: &PodInfo,
         node: NodeId,
@@ -92,15 +94,16 @@ impl Framework {
         let own = self.filters.iter().find(|f| f.name() == *plugin);
         remedies.extend(own.into_iter().flat_map(|f| f.remedies(pod, cluster, node)));
         if *cure == Resolution::Preemption
-            && let Some(room) = self.room_on(pod, node, cluster, active, contested)
+            && let Some(candidate) =
+                self.select_victims_on_node(pod, node, cluster, active, contested)
         {
-            remedies.push(Remedy::End(room.victims));
+            remedies.push(Remedy::End(candidate.victims));
         }
     }
 }
 
-/// A refusal that stands for a single node, or for nodes that are refused alike.
-fn refusal(why: &Rejection) -> Option<Verdict> {
+/// Converts the rejection of one node, or of nodes rejected for the same reasons, to a verdict.
+fn rejection_verdict(why: &Rejection) -> Option<Verdict> {
     let plugin = why.plugins().next()?;
     Some(Verdict::Refused {
         plugin,

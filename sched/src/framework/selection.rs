@@ -1,35 +1,39 @@
+//! Samples the nodes to score and selects the winner.
+
 use crate::{NodeId, NodeSet, PodInfo, Snapshot, node_set::bits};
 
-/// Which node is taken when several have the most points.
+/// The rule for choosing among nodes that share the highest score.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TieBreak {
-    /// The one that came into the cluster first, more or less: the lowest [`NodeId`].
+    /// The lowest [`NodeId`], which is usually the node that was added first.
     First,
-    /// The first by name.
+    /// The first node in name order.
     Name,
-    /// Any, drawn by the pod's uid: pods spread, and a question that is asked again gets the same answer.
+    /// A node chosen by a hash of the pod's UID. Pods spread, and decisions are repeatable.
     #[default]
     Random,
 }
 
-/// Fewer nodes than this are all rated.
-const LEAST: usize = 100;
+/// Clusters with fewer nodes are scored in full (`minFeasibleNodesToFind`).
+const MIN_NODES_TO_SCORE: usize = 100;
 
-/// How many nodes are rated of so many, if `percent` of them are enough. 0 leaves it to the size of the cluster, as kube-scheduler does.
-pub(super) fn enough(nodes: usize, percent: usize) -> usize {
-    if nodes < LEAST {
+/// Returns how many of `nodes` nodes to score. A `percent` of 0 selects kube-scheduler's adaptive
+/// default.
+pub(super) fn num_nodes_to_score(nodes: usize, percent: usize) -> usize {
+    if nodes < MIN_NODES_TO_SCORE {
         return nodes;
     }
     let percent = match percent {
         0 => 50_usize.saturating_sub(nodes / 125).max(5),
-        said => said,
+        configured => configured,
     };
-    (nodes * percent / 100).max(LEAST)
+    (nodes * percent / 100).max(MIN_NODES_TO_SCORE)
 }
 
-/// A number that depends on the pod alone, so that trying something on a fork changes no later answer.
-pub(super) fn draw(pod: &PodInfo) -> usize {
+/// Returns a pseudo-random number that depends only on the pod, so that a dry run on a fork changes
+/// no later decision.
+pub(super) fn uid_hash(pod: &PodInfo) -> usize {
     // FNV-1a
     let hash = pod.uid.0.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3)
@@ -37,7 +41,8 @@ pub(super) fn draw(pod: &PodInfo) -> usize {
     (hash >> 16) as usize
 }
 
-/// Puts `count` of `nodes` into `ids`, at even distances, so that they are of all zones however the nodes are numbered.
+/// Writes `count` evenly spaced `nodes` to `ids`, so that the sample covers all zones however the
+/// nodes are numbered.
 pub(super) fn sample(pod: &PodInfo, nodes: &NodeSet, count: usize, ids: &mut Vec<NodeId>) {
     ids.clear();
     let all = nodes.len();
@@ -52,21 +57,21 @@ pub(super) fn sample(pod: &PodInfo, nodes: &NodeSet, count: usize, ids: &mut Vec
         }
         return;
     }
-    let seed = draw(pod);
+    let seed = uid_hash(pod);
     let mut error = seed % all;
     for (block, word) in nodes.words().iter().enumerate().filter(|(_, w)| **w != 0) {
-        // Bresenham's line: of each 64 nodes as many as keep the sum on the way to `count`
+        // Bresenham's algorithm: take enough nodes from each word to stay on course for `count`.
         error += word.count_ones() as usize * count;
         let wanted = error / all;
         error %= all;
-        // They begin at another node each time, and are taken in their order
-        let turn = (seed + block * 7) as u32 % 64;
-        let (mut rest, mut taken) = (word.rotate_right(turn), 0_u64);
+        // Start at a different bit in each word, and take consecutive nodes from there.
+        let rotation = (seed + block * 7) as u32 % 64;
+        let (mut rest, mut taken) = (word.rotate_right(rotation), 0_u64);
         for _ in 0..wanted {
             taken |= rest & rest.wrapping_neg();
             rest &= rest.wrapping_sub(1);
         }
-        taken = taken.rotate_left(turn);
+        taken = taken.rotate_left(rotation);
         while taken != 0 {
             ids.push(NodeId(block as u32 * 64 + taken.trailing_zeros()));
             taken &= taken - 1;
@@ -74,7 +79,7 @@ pub(super) fn sample(pod: &PodInfo, nodes: &NodeSet, count: usize, ids: &mut Vec
     }
 }
 
-/// The best of `ids`, whose points are in `totals`.
+/// Returns the node of `ids` with the highest score in `totals`.
 pub(super) fn best(
     pod: &PodInfo,
     cluster: &Snapshot,
@@ -82,25 +87,25 @@ pub(super) fn best(
     totals: &[i64],
     ties: TieBreak,
 ) -> Option<NodeId> {
-    let (mut most, mut count) = (*totals.first()?, 0);
+    let (mut max_score, mut count) = (*totals.first()?, 0);
     for total in totals {
-        if *total > most {
+        if *total > max_score {
             std::hint::cold_path();
-            (most, count) = (*total, 0);
+            (max_score, count) = (*total, 0);
         }
-        count += usize::from(*total == most);
+        count += usize::from(*total == max_score);
     }
     let mut all = ids.iter().zip(totals);
     let best = match ties {
-        TieBreak::First => all.find(|(_, t)| **t == most),
+        TieBreak::First => all.find(|(_, t)| **t == max_score),
         TieBreak::Name => all
-            .filter(|(_, t)| **t == most)
+            .filter(|(_, t)| **t == max_score)
             .min_by_key(|(id, _)| cluster.name(**id)),
         TieBreak::Random => {
-            // Counts down without a branch on each tie, which could not be predicted
-            let mut left = draw(pod) % count + 1;
+            // Count down without branching on each tie, because that branch is unpredictable.
+            let mut left = uid_hash(pod) % count + 1;
             all.find(|(_, t)| {
-                left -= usize::from(**t == most);
+                left -= usize::from(**t == max_score);
                 left == 0
             })
         }
@@ -113,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_its_size_and_is_spread_over_all() {
+    fn sample_has_requested_size_and_is_evenly_spread() {
         let nodes = NodeSet::first(5000);
         for pod in ["a", "b", "c"] {
             let mut ids = vec![];

@@ -1,4 +1,4 @@
-//! A cluster that things happen to, and a plain list of what is in it.
+//! A randomly changing cluster, with a plain model from which its snapshot can be rebuilt.
 
 use luthier_env::{Rng, Wall};
 use luthier_sched::{
@@ -13,91 +13,91 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 #[derive(Debug)]
-pub(crate) struct World {
-    /// The one that lives through everything.
+pub(crate) struct TestCluster {
+    /// The snapshot that is updated incrementally.
     pub(crate) cluster: Snapshot,
     nodes: BTreeMap<String, NodeInfo>,
     pods: BTreeMap<PodUid, (Arc<PodInfo>, String)>,
     provisions: BTreeMap<PodUid, Vec<ClaimBinding>>,
-    waiting: BTreeMap<PodUid, (Arc<PodInfo>, String)>,
+    nominated: BTreeMap<PodUid, (Arc<PodInfo>, String)>,
     namespaces: BTreeMap<&'static str, LabelMap>,
     budgets: BTreeMap<&'static str, DisruptionBudget>,
-    /// Pods come in a few kinds, as those of workloads do.
-    kinds: Vec<PodInfo>,
-    made: u64,
-    /// How many names there are for nodes.
-    names: u64,
+    /// The templates from which pods are created, as in workloads.
+    templates: Vec<PodInfo>,
+    pods_created: u64,
+    /// The number of distinct node names.
+    max_nodes: u64,
 }
 
-fn one<'a, T>(of: &'a [T], chance: &mut Rng) -> &'a T {
-    &of[chance.below(of.len() as u64) as usize]
+fn choose<'a, T>(of: &'a [T], rng: &mut Rng) -> &'a T {
+    &of[rng.below(of.len() as u64) as usize]
 }
 
-/// Happens once in so many times.
-fn once_in(n: u64, chance: &mut Rng) -> bool {
-    chance.below(n) == 0
+/// Returns `true` with probability `1/n`.
+fn once_in(n: u64, rng: &mut Rng) -> bool {
+    rng.below(n) == 0
 }
 
-fn label(chance: &mut Rng) -> PodSelector {
-    match chance.below(5) {
+fn random_selector(rng: &mut Rng) -> PodSelector {
+    match rng.below(5) {
         0 => PodSelector::default(),
         1 => PodSelector::new([Requirement::new("app", Operator::Exists, [""; 0])]),
-        _ => PodSelector::label("app", *one(&["a", "b", "c"], chance)),
+        _ => PodSelector::label("app", *choose(&["a", "b", "c"], rng)),
     }
 }
 
-fn term(chance: &mut Rng) -> AffinityTerm {
-    let topology = *one(&[HOSTNAME, ZONE, "rack"], chance);
-    let mut term = AffinityTerm::new(topology, *one(&["x", "y"], chance), label(chance));
-    if once_in(4, chance) {
-        term.namespace_labels = Some(PodSelector::label("team", *one(&["red", "blue"], chance)));
+fn term(rng: &mut Rng) -> AffinityTerm {
+    let topology = *choose(&[HOSTNAME, ZONE, "rack"], rng);
+    let mut term = AffinityTerm::new(topology, *choose(&["x", "y"], rng), random_selector(rng));
+    if once_in(4, rng) {
+        term.namespace_labels = Some(PodSelector::label("team", *choose(&["red", "blue"], rng)));
     }
     term
 }
 
-fn node(name: &str, chance: &mut Rng) -> NodeInfo {
-    let size = *one(&[1_000, 2_000, 4_000], chance);
-    let room = Resources::new(size, 4 << 30).with_pods(2 + chance.below(8) as i64);
-    let mut node = NodeInfo::new(name).with_allocatable(match chance.below(3) {
-        0 => room.with("example.com/gpu", 2),
-        _ => room,
+fn node(name: &str, rng: &mut Rng) -> NodeInfo {
+    let size = *choose(&[1_000, 2_000, 4_000], rng);
+    let allocatable = Resources::new(size, 4 << 30).with_pods(2 + rng.below(8) as i64);
+    let mut node = NodeInfo::new(name).with_allocatable(match rng.below(3) {
+        0 => allocatable.with("example.com/gpu", 2),
+        _ => allocatable,
     });
     node = node.with_label(HOSTNAME, name);
-    if !once_in(6, chance) {
-        node = node.with_label(ZONE, *one(&["a", "b", "c"], chance));
+    if !once_in(6, rng) {
+        node = node.with_label(ZONE, *choose(&["a", "b", "c"], rng));
     }
-    if once_in(2, chance) {
-        node = node.with_label("rack", *one(&["1", "2"], chance));
+    if once_in(2, rng) {
+        node = node.with_label("rack", *choose(&["1", "2"], rng));
     }
-    if once_in(4, chance) {
-        let effect = *one(
+    if once_in(4, rng) {
+        let effect = *choose(
             &[TaintEffect::NoSchedule, TaintEffect::PreferNoSchedule],
-            chance,
+            rng,
         );
         node = node.with_taint(Taint::new("dedicated", "x", effect));
     }
-    if once_in(3, chance) {
+    if once_in(3, rng) {
         node = node.with_image("large:1", 700 << 20);
     }
-    if once_in(3, chance) {
-        node = node.with_attach_limit("disks", 1 + chance.below(2) as i64);
+    if once_in(3, rng) {
+        node = node.with_attach_limit("disks", 1 + rng.below(2) as i64);
     }
-    if once_in(3, chance) {
+    if once_in(3, rng) {
         node = node.with_feature("Magic");
     }
-    node.with_unschedulable(once_in(10, chance))
+    node.with_unschedulable(once_in(10, rng))
 }
 
-fn kind(chance: &mut Rng) -> PodInfo {
-    let cpu = *one(&[0, 100, 500, 1_000], chance);
+fn random_template(rng: &mut Rng) -> PodInfo {
+    let cpu = *choose(&[0, 100, 500, 1_000], rng);
     let mut pod = PodInfo::new("")
-        .with_namespace(*one(&["x", "y"], chance))
-        .with_requests(Resources::new(cpu, *one(&[0, 1 << 28, 1 << 30], chance)))
-        .with_priority(*one(&[0, 0, 0, 5, 10], chance));
-    if !once_in(5, chance) {
-        pod = pod.with_label("app", *one(&["a", "b", "c"], chance));
+        .with_namespace(*choose(&["x", "y"], rng))
+        .with_requests(Resources::new(cpu, *choose(&[0, 1 << 28, 1 << 30], rng)))
+        .with_priority(*choose(&[0, 0, 0, 5, 10], rng));
+    if !once_in(5, rng) {
+        pod = pod.with_label("app", *choose(&["a", "b", "c"], rng));
     }
-    match chance.below(12) {
+    match rng.below(12) {
         0 => pod = pod.with_selector(NodeSelector::label(ZONE, "a")),
         1 => {
             let rack = Requirement::new("rack", Operator::Exists, [""; 0]);
@@ -120,37 +120,37 @@ fn kind(chance: &mut Rng) -> PodInfo {
             let gpu = pod.requests.clone().with("example.com/gpu", 1);
             pod = pod.with_requests(gpu);
         }
-        9 => pod = pod.with_volume(PodVolume::Claim((*one(&["c0", "c1", "c2"], chance)).into())),
+        9 => pod = pod.with_volume(PodVolume::Claim((*choose(&["c0", "c1", "c2"], rng)).into())),
         _ => {}
     }
-    match chance.below(8) {
-        0 => pod = pod.with_affinity(term(chance)),
-        1 | 2 => pod = pod.with_anti_affinity(term(chance)),
+    match rng.below(8) {
+        0 => pod = pod.with_affinity(term(rng)),
+        1 | 2 => pod = pod.with_anti_affinity(term(rng)),
         3 => {
             pod = pod.with_preferred_affinity(WeightedAffinityTerm::new(
-                chance.below(9) as i64 - 4,
-                term(chance),
+                rng.below(9) as i64 - 4,
+                term(rng),
             ));
         }
         _ => {}
     }
-    if once_in(3, chance) {
+    if once_in(3, rng) {
         let spread = SpreadConstraint::new(
-            1 + chance.below(2) as i64,
-            *one(&[HOSTNAME, ZONE], chance),
-            label(chance),
+            1 + rng.below(2) as i64,
+            *choose(&[HOSTNAME, ZONE], rng),
+            random_selector(rng),
         );
-        let spread = spread.with_node_inclusion(once_in(2, chance), once_in(2, chance));
-        let spread = spread.with_min_domains(chance.below(4) as usize);
-        pod = pod.with_spread(spread.with_required(once_in(2, chance)));
-    } else if once_in(2, chance) {
-        pod = pod.with_peers(label(chance));
+        let spread = spread.with_node_inclusion(once_in(2, rng), once_in(2, rng));
+        let spread = spread.with_min_domains(rng.below(4) as usize);
+        pod = pod.with_spread(spread.with_required(once_in(2, rng)));
+    } else if once_in(2, rng) {
+        pod = pod.with_peers(random_selector(rng));
     }
     pod
 }
 
-/// Storage that is there from the start.
-fn store(cluster: &mut Snapshot) {
+/// Adds the initial storage classes, volumes and claims.
+fn add_storage(cluster: &mut Snapshot) {
     let waits = StorageClass::new("made", Some("disks".into()));
     cluster.set_storage_class("made", Some(waits));
     cluster.set_storage_class("local", Some(StorageClass::new("local", None)));
@@ -173,53 +173,56 @@ fn store(cluster: &mut Snapshot) {
     }
 }
 
-impl World {
-    pub(crate) fn new(chance: &mut Rng) -> Self {
-        let mut world = Self {
+impl TestCluster {
+    pub(crate) fn new(rng: &mut Rng) -> Self {
+        let mut test_cluster = Self {
             cluster: Snapshot::default(),
             nodes: BTreeMap::new(),
             pods: BTreeMap::new(),
             provisions: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            nominated: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             budgets: BTreeMap::new(),
-            kinds: (0..2 + chance.below(4)).map(|_| kind(chance)).collect(),
-            made: 0,
-            // Small clusters fill up; large ones take the paths for whole words of a set and for many domains
-            names: if once_in(25, chance) { 99 } else { 8 },
+            templates: (0..2 + rng.below(4))
+                .map(|_| random_template(rng))
+                .collect(),
+            pods_created: 0,
+            // Small clusters fill up. Large ones exercise the code for full bitset words and for
+            // many domains.
+            max_nodes: if once_in(25, rng) { 99 } else { 8 },
         };
-        store(&mut world.cluster);
-        // Empty slots, so that the nodes lie in more than one word
-        for n in 0..*one(&[0, 0, 40, 61], chance) {
-            world.cluster.slot(&format!("absent{n}"));
+        add_storage(&mut test_cluster.cluster);
+        // Allocate unused IDs, so that the nodes span more than one bitset word.
+        for n in 0..*choose(&[0, 0, 40, 61], rng) {
+            test_cluster.cluster.slot(&format!("absent{n}"));
         }
-        for _ in 0..chance.below(world.names) {
-            world.set_node(chance);
+        for _ in 0..rng.below(test_cluster.max_nodes) {
+            test_cluster.set_node(rng);
         }
-        world
+        test_cluster
     }
 
-    /// Another pod of one of the kinds.
-    pub(crate) fn pod(&mut self, chance: &mut Rng) -> Arc<PodInfo> {
-        self.made += 1;
-        let mut pod = one(&self.kinds, chance).clone();
-        pod.name = format!("p{}", self.made).into();
+    /// Returns a new pod from a random template.
+    pub(crate) fn pod(&mut self, rng: &mut Rng) -> Arc<PodInfo> {
+        self.pods_created += 1;
+        let mut pod = choose(&self.templates, rng).clone();
+        pod.name = format!("p{}", self.pods_created).into();
         pod.uid = PodUid(pod.name.clone());
-        pod.started = Some(Wall(self.made % 7));
+        pod.started = Some(Wall(self.pods_created % 7));
         Arc::new(pod)
     }
 
-    fn set_node(&mut self, chance: &mut Rng) {
-        let name = format!("n{}", chance.below(self.names));
-        let node = node(&name, chance);
+    fn set_node(&mut self, rng: &mut Rng) {
+        let name = format!("n{}", rng.below(self.max_nodes));
+        let node = node(&name, rng);
         self.cluster.set_node(node.clone());
         self.nodes.insert(name, node);
     }
 
-    /// The same cluster, from nothing but the lists.
-    pub(crate) fn built_anew(&self) -> Snapshot {
+    /// Builds an equal snapshot from the model.
+    pub(crate) fn rebuild(&self) -> Snapshot {
         let mut cluster = Snapshot::default();
-        store(&mut cluster);
+        add_storage(&mut cluster);
         for node in self.nodes.values() {
             cluster.set_node(node.clone());
         }
@@ -236,14 +239,14 @@ impl World {
         for (pod, provisions) in &self.provisions {
             cluster.provision(pod, provisions.clone());
         }
-        for (pod, node) in self.waiting.values() {
+        for (pod, node) in self.nominated.values() {
             let node = cluster.slot(node);
             cluster.nominate(pod, Some(node));
         }
         cluster
     }
 
-    pub(crate) fn carry_out(
+    pub(crate) fn apply_decision(
         &mut self,
         scheduler: &mut Framework,
         pod: &Arc<PodInfo>,
@@ -266,7 +269,7 @@ impl World {
                 }
                 self.cluster.nominate(pod, Some(node));
                 let name = self.cluster.name(node).to_owned();
-                self.waiting.insert(pod.uid.clone(), (pod.clone(), name));
+                self.nominated.insert(pod.uid.clone(), (pod.clone(), name));
             }
             _ => {}
         }
@@ -280,21 +283,21 @@ impl World {
         }
     }
 
-    /// Something happens.
-    pub(crate) fn event(&mut self, scheduler: &mut Framework, chance: &mut Rng) {
-        let any = |pods: &BTreeMap<PodUid, _>, chance: &mut Rng| {
-            let nth = chance.below(pods.len().max(1) as u64) as usize;
+    /// Applies a random cluster event.
+    pub(crate) fn event(&mut self, scheduler: &mut Framework, rng: &mut Rng) {
+        let any = |pods: &BTreeMap<PodUid, _>, rng: &mut Rng| {
+            let nth = rng.below(pods.len().max(1) as u64) as usize;
             pods.keys().nth(nth).cloned()
         };
-        match chance.below(20) {
+        match rng.below(20) {
             0..4 => {
-                if let Some(pod) = any(&self.pods, chance) {
+                if let Some(pod) = any(&self.pods, rng) {
                     self.remove(scheduler, &pod);
                 }
             }
             4 => {
-                // It is asked to end, which others see at once
-                if let Some(uid) = any(&self.pods, chance) {
+                // The pod starts terminating, which affects other pods immediately.
+                if let Some(uid) = any(&self.pods, rng) {
                     let (old, node) = self.pods[&uid].clone();
                     let ending = Arc::new((*old).clone().with_terminating(true));
                     let id = self.cluster.slot(&node);
@@ -304,29 +307,29 @@ impl World {
                     self.pods.insert(uid, (ending, node));
                 }
             }
-            5..8 => self.set_node(chance),
+            5..8 => self.set_node(rng),
             8 => {
-                let nth = chance.below(self.nodes.len().max(1) as u64) as usize;
+                let nth = rng.below(self.nodes.len().max(1) as u64) as usize;
                 if let Some(name) = self.nodes.keys().nth(nth).cloned() {
                     self.nodes.remove(&name);
                     self.cluster.remove_node(&name);
                 }
             }
             9 => {
-                let name = *one(&["x", "y"], chance);
-                let labels = LabelMap::from([("team", *one(&["red", "blue"], chance))]);
+                let name = *choose(&["x", "y"], rng);
+                let labels = LabelMap::from([("team", *choose(&["red", "blue"], rng))]);
                 self.cluster.set_namespace(name, Some(labels.clone()));
                 self.namespaces.insert(name, labels);
             }
             10 => {
-                let name = *one(&["one", "two"], chance);
-                let budget = DisruptionBudget::new("x", label(chance), chance.below(2) as i64);
+                let name = *choose(&["one", "two"], rng);
+                let budget = DisruptionBudget::new("x", random_selector(rng), rng.below(2) as i64);
                 self.cluster.set_budget(name, Some(budget.clone()));
                 self.budgets.insert(name, budget);
             }
             11 | 12 => {
-                if let Some(uid) = any(&self.waiting, chance)
-                    && let Some((pod, _)) = self.waiting.remove(&uid)
+                if let Some(uid) = any(&self.nominated, rng)
+                    && let Some((pod, _)) = self.nominated.remove(&uid)
                 {
                     self.cluster.nominate(&pod, None);
                 }
@@ -336,8 +339,8 @@ impl World {
     }
 }
 
-/// All that a snapshot says, by the names of nodes and not by their numbers.
-pub(crate) fn said(cluster: &Snapshot) -> BTreeMap<String, String> {
+/// Returns the contents of a snapshot, keyed by node name rather than ID.
+pub(crate) fn dump(cluster: &Snapshot) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let name = |node: NodeId| cluster.name(node).to_owned();
     let names = |nodes: &mut dyn Iterator<Item = NodeId>| {
@@ -384,9 +387,9 @@ pub(crate) fn said(cluster: &Snapshot) -> BTreeMap<String, String> {
     let port = HostPort::new(Protocol::Tcp, 80);
     let taken = names(&mut cluster.port_taken(&port));
     all.insert("port 80".into(), format!("{taken:?}"));
-    let having = cluster.image("large:1").map_or(&[][..], |(_, nodes)| nodes);
-    let having = names(&mut having.iter().copied());
-    all.insert("image".into(), format!("{having:?}"));
+    let with_image = cluster.image("large:1").map_or(&[][..], |(_, nodes)| nodes);
+    let with_image = names(&mut with_image.iter().copied());
+    all.insert("image".into(), format!("{with_image:?}"));
     for namespace in ["x".into(), "y".into()] {
         for claim in ["c0".into(), "c1".into(), "c2".into()] {
             let users = cluster.storage().users(&namespace, &claim);

@@ -1,11 +1,13 @@
-//! The least that rating all nodes for one pod takes, with nothing kept and nothing else around it.
+//! A fixed loop that measures the machine's speed: it filters and scores all nodes for one pod,
+//! without caches or framework.
 
 use crate::{NODES, now};
 use std::{hint::black_box, time::Duration};
 
 const RUNS: usize = 400;
 
-/// How long one pod takes: whether it fits, how empty each node is then, and how balanced.
+/// Returns the median time to compute resource fit, LeastAllocated and BalancedAllocation for one
+/// pod.
 pub(crate) fn run() -> Duration {
     let cpu: Vec<i64> = (0..NODES).map(|n| 4_000 + n as i64 % 7).collect();
     let memory: Vec<i64> = (0..NODES).map(|n| (32 << 30) + n as i64 % 5).collect();
@@ -14,19 +16,19 @@ pub(crate) fn run() -> Duration {
         .collect();
     let mut times: Vec<_> = (0..RUNS)
         .map(|run| {
-            let begun = now();
-            black_box(place(black_box(&cpu), &memory, &used, run as i64));
-            now() - begun
+            let start = now();
+            black_box(best_node(black_box(&cpu), &memory, &used, run as i64));
+            now() - start
         })
         .collect();
     times.sort_unstable();
     times[RUNS / 2]
 }
 
-fn place(cpu: &[i64], memory: &[i64], used: &[(i64, i64)], more: i64) -> (i64, usize) {
+fn best_node(cpu: &[i64], memory: &[i64], used: &[(i64, i64)], extra_cpu: i64) -> (i64, usize) {
     let mut best = (i64::MIN, 0);
     for (i, ((cpu, memory), used)) in cpu.iter().zip(memory).zip(used).enumerate() {
-        let with = (used.0 + 100 + more, used.1 + (500 << 20));
+        let with = (used.0 + 100 + extra_cpu, used.1 + (500 << 20));
         if with.0 > *cpu || with.1 > *memory {
             continue;
         }
@@ -35,9 +37,9 @@ fn place(cpu: &[i64], memory: &[i64], used: &[(i64, i64)], more: i64) -> (i64, u
             let (a, b) = (used.0 as f64 / *cpu as f64, used.1 as f64 / *memory as f64);
             ((1.0 - ((a - b) / 2.0).abs()) * 100.0) as i64
         };
-        let points = least + 50 + (50 + balance(with) - balance(*used)) / 2;
-        if points > best.0 {
-            best = (points, i);
+        let score = least + 50 + (50 + balance(with) - balance(*used)) / 2;
+        if score > best.0 {
+            best = (score, i);
         }
     }
     best
