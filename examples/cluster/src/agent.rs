@@ -4,7 +4,6 @@ use crate::{
     Outcome,
     args::{Agent, JoinToken},
     data_dir::{DataDir, explain},
-    keys,
     machine::asked_to_end,
     monitoring,
     network::KnownRanges,
@@ -67,8 +66,10 @@ async fn start(
     let folder = data.join("pki");
     let mut join = Join::new(&server, &identity.name, vec![identity.address], &folder);
     if let Some(token) = token(&args.token)? {
-        peers::check_authority(&folder, &token)?;
-        if !folder.join(keys::AUTHORITY).exists() {
+        // A join that failed leaves an authority behind, which binds the folder to no cluster.
+        if folder.join(format!("node-{}", identity.name)).exists() {
+            peers::check_authority(&folder, &token)?;
+        } else {
             wait_until_listening(env, &server).await;
         }
         join = join.with_token(token);
