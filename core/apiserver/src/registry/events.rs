@@ -92,6 +92,11 @@ impl Encodings {
         self.made.load(Ordering::Relaxed)
     }
 
+    /// Drops all encodings, because a store that went back gives their revisions out again.
+    pub(crate) fn clear(&self) {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = State::default();
+    }
+
     fn cell(&self, key: Key, kind: &Arc<Kind>, bytes: usize) -> Arc<OnceCell<Bytes>> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = state.entries.get(&key) {
