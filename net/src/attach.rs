@@ -47,7 +47,7 @@ pub trait NetworkPlugin: fmt::Debug + Send + Sync + 'static {
     async fn detach(
         &self,
         key: &AttachKey,
-        place: Option<&Place>,
+        place: Option<&AttachTarget>,
         attachment: Option<&Attachment>,
     ) -> Result<()>;
 
@@ -112,7 +112,8 @@ impl fmt::Display for AttachKey {
 /// Where to plug in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Place {
+#[serde(rename = "Place")]
+pub enum AttachTarget {
     /// A Linux network namespace, by a path that can be opened.
     Netns(PathBuf),
     /// A virtual machine: make a tap device of this name on the host.
@@ -128,7 +129,7 @@ pub struct AttachRequest {
     /// Names the attachment from now on.
     pub key: AttachKey,
     /// Where to plug in.
-    pub place: Place,
+    pub place: AttachTarget,
     /// Addresses that the workload wants, one of a family; other families are chosen for it.
     pub addresses: Vec<IpAddr>,
     /// Ports of the host that lead to the workload.
@@ -141,7 +142,7 @@ pub struct AttachRequest {
 
 impl AttachRequest {
     /// An interface with any address.
-    pub fn new(key: AttachKey, place: Place) -> Self {
+    pub fn new(key: AttachKey, place: AttachTarget) -> Self {
         Self {
             key,
             place,

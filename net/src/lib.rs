@@ -8,7 +8,7 @@
 //! | [`ServiceDataplane`] | where does a connection to a service go? | apply a change, resync, verify, clear |
 //! | [`PolicyDataplane`] | who may talk to whom? | apply a change, resync |
 //!
-//! Nothing here knows Kubernetes, Linux or a container runtime: a [`Place`] to plug into may be a network namespace, a tap device or a name in a
+//! Nothing here knows Kubernetes, Linux or a container runtime: a [`AttachTarget`] to plug into may be a network namespace, a tap device or a name in a
 //! simulation. The simulated parts are complete and need no rights:
 //!
 //! ```
@@ -20,7 +20,7 @@
 //! let network = Simulated::new(Arc::new(addresses));
 //!
 //! let key = AttachKey::new("pods", "sandbox-1", "eth0");
-//! let request = AttachRequest::new(key.clone(), Place::Simulated("sandbox-1".into()));
+//! let request = AttachRequest::new(key.clone(), AttachTarget::Simulated("sandbox-1".into()));
 //! let attachment = network.attach(&request).await?;
 //! assert_eq!(attachment.addresses[0].to_string(), "10.42.7.2/24");
 //! assert_eq!(network.attach(&request).await?, attachment); // safe to repeat after a crash
@@ -41,6 +41,7 @@
 //! - `testing`: contracts that any implementation can be held to.
 
 mod attach;
+mod compat;
 mod error;
 mod ipam;
 mod overlay;
@@ -53,13 +54,15 @@ pub mod testing;
 mod userspace;
 
 pub use attach::{
-    AttachKey, AttachRequest, Attachment, Bandwidth, Capabilities, DnsSettings, HostPort,
-    Interface, NetworkPlugin, NodeRanges, Place, Protocol, Route,
+    AttachKey, AttachRequest, AttachTarget, Attachment, Bandwidth, Capabilities, DnsSettings,
+    HostPort, Interface, NetworkPlugin, NodeRanges, Protocol, Route,
 };
+#[allow(deprecated)]
+pub use compat::{Allow, Place};
 pub use error::{Error, ErrorKind, Result};
 pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, MemoryIpam};
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};
-pub use policy::{Allow, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};
+pub use policy::{AllowRule, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};
 pub use service::{
     Endpoint, Frontend, FrontendKind, IpFamily, Service, ServiceDataplane, ServiceDelta,
     ServiceState,

@@ -38,14 +38,14 @@ pub struct PolicyState {
 #[non_exhaustive]
 pub struct PodPolicy {
     /// From whom it may be reached. `None`: from everyone.
-    pub ingress: Option<Vec<Allow>>,
+    pub ingress: Option<Vec<AllowRule>>,
     /// Whom it may reach. `None`: everyone.
-    pub egress: Option<Vec<Allow>>,
+    pub egress: Option<Vec<AllowRule>>,
 }
 
 impl PodPolicy {
     /// With a list, only what one of its entries allows; with `None`, everything.
-    pub fn new(ingress: Option<Vec<Allow>>, egress: Option<Vec<Allow>>) -> Self {
+    pub fn new(ingress: Option<Vec<AllowRule>>, egress: Option<Vec<AllowRule>>) -> Self {
         Self { ingress, egress }
     }
 }
@@ -53,14 +53,14 @@ impl PodPolicy {
 /// Something that is allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Allow {
+pub struct AllowRule {
     /// With whom: the name of a set of [`PolicyState::peers`]. `None`: with everyone.
     pub peers: Option<String>,
     /// On which ports of the one that is reached. Empty: on all.
     pub ports: Vec<PortRange>,
 }
 
-impl Allow {
+impl AllowRule {
     /// Everyone, on all ports.
     pub fn all() -> Self {
         Self::default()
@@ -127,7 +127,7 @@ impl PolicyState {
 
     /// Whether `from` may open a connection to that port of `to`. What any dataplane must do, said in data.
     pub fn allows(&self, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let any = |rules: Option<&Vec<Allow>>, peer| {
+        let any = |rules: Option<&Vec<AllowRule>>, peer| {
             rules.is_none_or(|r| r.iter().any(|a| self.matches(a, peer, protocol, port)))
         };
         let (sender, receiver) = (self.pods.get(&from), self.pods.get(&to));
@@ -135,7 +135,7 @@ impl PolicyState {
             && any(receiver.and_then(|p| p.ingress.as_ref()), from)
     }
 
-    fn matches(&self, allow: &Allow, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
+    fn matches(&self, allow: &AllowRule, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
         let known = |set: &String| {
             let nets = self.peers.get(set);
             nets.is_some_and(|nets| nets.iter().any(|n| n.contains(&peer)))

@@ -1,7 +1,7 @@
 use crate::{
-    AddressRequest, AttachKey, AttachRequest, Attachment, Capabilities, Error, ErrorKind, Frontend,
-    Ipam, NetworkPlugin, Place, PolicyDataplane, PolicyDelta, PolicyState, Protocol, Result,
-    ServiceDataplane, ServiceDelta, ServiceState,
+    AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error,
+    ErrorKind, Frontend, Ipam, NetworkPlugin, PolicyDataplane, PolicyDelta, PolicyState, Protocol,
+    Result, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
 use std::{
@@ -44,7 +44,7 @@ impl NetworkPlugin for Simulated {
     }
 
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
-        if !matches!(request.place, Place::Simulated(_)) {
+        if !matches!(request.place, AttachTarget::Simulated(_)) {
             let kind = ErrorKind::Unsupported("only simulated places".into());
             return Err(Error::new(kind, "attach", request.key.to_string()));
         }
@@ -68,7 +68,7 @@ impl NetworkPlugin for Simulated {
     async fn detach(
         &self,
         key: &AttachKey,
-        _place: Option<&Place>,
+        _place: Option<&AttachTarget>,
         _attachment: Option<&Attachment>,
     ) -> Result<()> {
         lock(&self.attached).remove(key);

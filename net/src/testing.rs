@@ -1,6 +1,6 @@
 //! What every implementation of this crate's traits must do, as functions that any of them can be run through.
 //!
-//! Each trait has a module with its `Fixture`, which makes what is tested, and its `clauses()`.
+//! Each trait has a module with its `Fixture`, which makes what is tested, and its `test_cases()`.
 //!
 //! ```
 //! use luthier_net::{Ipam, MemoryIpam, testing::{self, ipam}};
@@ -16,7 +16,7 @@
 //! }
 //!
 //! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-//! for outcome in testing::run(ipam::clauses(), &Memory).await {
+//! for outcome in testing::run(ipam::test_cases(), &Memory).await {
 //!     println!("{outcome}");
 //!     assert!(!outcome.is_broken(), "{outcome}");
 //! }
@@ -32,6 +32,9 @@ pub mod service;
 #[cfg(test)]
 mod liars;
 
+#[allow(deprecated)]
+pub use crate::compat::testing::{Check, Clause, Miss, Outcome};
+
 use std::{
     fmt,
     future::poll_fn,
@@ -41,7 +44,7 @@ use std::{
 };
 
 /// What a clause returns: whether it holds.
-pub type Check<'a> = Pin<Box<dyn Future<Output = Result<(), Miss>> + Send + 'a>>;
+pub type TestFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>>;
 
 /// How much of a trait an implementation has.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,22 +59,26 @@ pub enum Level {
 }
 
 /// One thing that must hold, of something that the fixture `F` makes.
-pub struct Clause<F: ?Sized> {
+pub struct TestCase<F: ?Sized> {
     /// What must hold, in words.
     pub name: &'static str,
     /// What kind of demand it is.
     pub level: Level,
     /// Tries it.
-    pub check: for<'a> fn(&'a F) -> Check<'a>,
+    pub check: for<'a> fn(&'a F) -> TestFuture<'a>,
 }
 
-impl<F: ?Sized> Clause<F> {
-    const fn new(name: &'static str, level: Level, check: for<'a> fn(&'a F) -> Check<'a>) -> Self {
+impl<F: ?Sized> TestCase<F> {
+    const fn new(
+        name: &'static str,
+        level: Level,
+        check: for<'a> fn(&'a F) -> TestFuture<'a>,
+    ) -> Self {
         Self { name, level, check }
     }
 }
 
-impl<F: ?Sized> fmt::Debug for Clause<F> {
+impl<F: ?Sized> fmt::Debug for TestCase<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.level, self.name)
     }
@@ -79,14 +86,14 @@ impl<F: ?Sized> fmt::Debug for Clause<F> {
 
 /// Why a clause was not seen to hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Miss {
+pub enum Failure {
     /// It does not hold.
     Broken(String),
     /// The fixture cannot try it.
     Skipped,
 }
 
-impl<E: std::error::Error> From<E> for Miss {
+impl<E: std::error::Error> From<E> for Failure {
     fn from(error: E) -> Self {
         Self::Broken(error.to_string())
     }
@@ -95,42 +102,42 @@ impl<E: std::error::Error> From<E> for Miss {
 /// How one clause went.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Outcome {
+pub struct TestResult {
     /// What must hold.
     pub name: &'static str,
     /// What kind of demand it is.
     pub level: Level,
     /// Whether it does.
-    pub result: Result<(), Miss>,
+    pub result: Result<(), Failure>,
 }
 
-impl Outcome {
+impl TestResult {
     /// Whether it was tried and does not hold.
     pub fn is_broken(&self) -> bool {
-        matches!(self.result, Err(Miss::Broken(_)))
+        matches!(self.result, Err(Failure::Broken(_)))
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for TestResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
             Ok(()) => write!(f, "holds: {}", self.name),
-            Err(Miss::Skipped) => write!(f, "not tried: {}", self.name),
-            Err(Miss::Broken(why)) => write!(f, "BROKEN: {}: {why}", self.name),
+            Err(Failure::Skipped) => write!(f, "not tried: {}", self.name),
+            Err(Failure::Broken(why)) => write!(f, "BROKEN: {}: {why}", self.name),
         }
     }
 }
 
-/// Runs `clauses` one after another on what `fixture` makes.
-pub async fn run<F: ?Sized>(clauses: &[Clause<F>], fixture: &F) -> Vec<Outcome> {
+/// Runs `test_cases` one after another on what `fixture` makes.
+pub async fn run<F: ?Sized>(test_cases: &[TestCase<F>], fixture: &F) -> Vec<TestResult> {
     let mut outcomes = vec![];
-    for clause in clauses {
+    for clause in test_cases {
         let mut check = (clause.check)(fixture);
         let result = poll_fn(|cx| {
             let polled = catch_unwind(AssertUnwindSafe(|| check.as_mut().poll(cx)));
-            polled.unwrap_or_else(|_| Poll::Ready(Err(Miss::Broken("it panicked".into()))))
+            polled.unwrap_or_else(|_| Poll::Ready(Err(Failure::Broken("it panicked".into()))))
         });
-        outcomes.push(Outcome {
+        outcomes.push(TestResult {
             name: clause.name,
             level: clause.level,
             result: result.await,
@@ -139,10 +146,10 @@ pub async fn run<F: ?Sized>(clauses: &[Clause<F>], fixture: &F) -> Vec<Outcome> 
     outcomes
 }
 
-fn must(holds: bool, what: impl FnOnce() -> String) -> Result<(), Miss> {
+fn must(holds: bool, what: impl FnOnce() -> String) -> Result<(), Failure> {
     if holds {
         Ok(())
     } else {
-        Err(Miss::Broken(what()))
+        Err(Failure::Broken(what()))
     }
 }

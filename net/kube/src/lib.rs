@@ -28,12 +28,15 @@
 //! # What a restart does
 //! Nothing is kept: once everything has been read, the dataplane is told all of it, and from then on what changes.
 
+mod compat;
 mod dns;
 mod endpoints;
 mod nodes;
 mod services;
 mod table;
 
+#[allow(deprecated)]
+pub use compat::Feed;
 pub use dns::DnsRecords;
 pub use nodes::{Ranges, Routes};
-pub use services::{Feed, Services};
+pub use services::{Services, SyncKey};

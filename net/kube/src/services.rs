@@ -18,7 +18,7 @@ const BLIND_RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
 /// The one key of [`Services`]: tell the dataplane what is new.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Feed;
+pub struct SyncKey;
 
 /// Tells a dataplane where Services lead: cluster, external and load balancer addresses, and node ports.
 ///
@@ -100,27 +100,27 @@ impl Services {
 
 #[async_trait]
 impl ControlLoop for Services {
-    type Key = Feed;
+    type Key = SyncKey;
     type Error = Error;
 
     fn name(&self) -> &'static str {
         "services"
     }
 
-    fn sources(&self, sources: &mut Sources<Feed>) {
+    fn sources(&self, sources: &mut Sources<SyncKey>) {
         let table = self.table.clone();
         sources.stream(self.services.subscribe().map(move |delta| {
             lock(&table).service(delta);
-            vec![Feed]
+            vec![SyncKey]
         }));
         let table = self.table.clone();
         sources.stream(self.slices.subscribe().map(move |delta| {
             lock(&table).slice(delta);
-            vec![Feed]
+            vec![SyncKey]
         }));
     }
 
-    async fn reconcile(&self, cx: &Ctx, _: &Feed) -> Result<Next, Error> {
+    async fn reconcile(&self, cx: &Ctx, _: &SyncKey) -> Result<Next, Error> {
         let delta = lock(&self.table).news();
         // Taken, because it is unknown what the dataplane has if this call is dropped.
         let mut in_step = lock(&self.in_step).take();
@@ -153,7 +153,7 @@ impl ControlLoop for Services {
     }
 
     /// A port that another program has must not hold up the other services.
-    fn on_error(&self, _: &Feed, _: &Error) -> Retry {
+    fn on_error(&self, _: &SyncKey, _: &Error) -> Retry {
         Retry::After(Duration::from_secs(5))
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! ```no_run
 //! use luthier_env::Env;
-//! use luthier_net::{AttachKey, AttachRequest, NetworkPlugin, NodeRanges, Place};
+//! use luthier_net::{AttachKey, AttachRequest, NetworkPlugin, NodeRanges, AttachTarget};
 //! use luthier_net_linux::{Nft, NodeId, Ptp, PtpOptions};
 //!
 //! # async fn start() -> luthier_net::Result<()> {
@@ -18,7 +18,7 @@
 //! network.configure(&NodeRanges::new(vec!["10.42.0.0/24".parse().unwrap()])).await?;
 //!
 //! let key = AttachKey::new("pods", "web", "eth0");
-//! let request = AttachRequest::new(key, Place::Netns("/run/netns/web".into()));
+//! let request = AttachRequest::new(key, AttachTarget::Netns("/run/netns/web".into()));
 //! println!("{:?}", network.attach(&request).await?.addresses);
 //! network.teardown().await
 //! # }

@@ -18,8 +18,8 @@ pub use options::PtpOptions;
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env};
 use luthier_net::{
-    AttachKey, AttachRequest, Attachment, Capabilities, Error, ErrorKind, NetworkPlugin,
-    NodeRanges, Place, Result,
+    AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
+    NetworkPlugin, NodeRanges, Result,
 };
 use node::{Node, pod_range};
 use saved::Saved;
@@ -232,7 +232,7 @@ impl NetworkPlugin for Ptp {
     async fn detach(
         &self,
         key: &AttachKey,
-        _: Option<&Place>,
+        _: Option<&AttachTarget>,
         _: Option<&Attachment>,
     ) -> Result<()> {
         if *self.0.closed.read().await {

@@ -1,7 +1,7 @@
 //! The contract of [`NetworkPlugin`].
 
-use super::{Check, Clause, Level, Miss, must};
-use crate::{AttachKey, AttachRequest, ErrorKind, NetworkPlugin, Place};
+use super::{Failure, Level, TestCase, TestFuture, must};
+use crate::{AttachKey, AttachRequest, AttachTarget, ErrorKind, NetworkPlugin};
 use async_trait::async_trait;
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
@@ -12,7 +12,7 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     async fn open(&self) -> Arc<dyn NetworkPlugin>;
 
     /// A place that nothing is plugged into, of a kind that the plugin knows; another one for each `sandbox`.
-    async fn place(&self, sandbox: &str) -> Place;
+    async fn place(&self, sandbox: &str) -> AttachTarget;
 
     /// The one that was opened last, as it comes back after the agent was killed. `None`: it does not come back.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
@@ -20,29 +20,32 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     }
 }
 
-type Contract = Clause<dyn Fixture>;
+#[allow(deprecated)]
+pub use crate::compat::testing::attach::clauses;
+
+type Contract = TestCase<dyn Fixture>;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Contract] {
+pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            Clause::new("attaching twice is attaching once", Level::Basic, |f| {
+            TestCase::new("attaching twice is attaching once", Level::Basic, |f| {
                 repeated(f)
             }),
-            Clause::new("sandboxes have addresses of their own", Level::Basic, |f| {
+            TestCase::new("sandboxes have addresses of their own", Level::Basic, |f| {
                 own(f)
             }),
-            Clause::new("a check sees what is gone", Level::Basic, |f| checked(f)),
-            Clause::new("what is gone can be detached", Level::Basic, |f| {
+            TestCase::new("a check sees what is gone", Level::Basic, |f| checked(f)),
+            TestCase::new("what is gone can be detached", Level::Basic, |f| {
                 detached(f)
             }),
-            Clause::new("collection takes all but the living", Level::Basic, |f| {
+            TestCase::new("collection takes all but the living", Level::Basic, |f| {
                 collected(f)
             }),
-            Clause::new("an attachment outlives the agent", Level::Durable, |f| {
+            TestCase::new("an attachment outlives the agent", Level::Durable, |f| {
                 durable(f)
             }),
-            Clause::new("teardown removes every attachment", Level::Basic, |f| {
+            TestCase::new("teardown removes every attachment", Level::Basic, |f| {
                 torn_down(f)
             }),
         ]
@@ -54,7 +57,7 @@ async fn request(f: &dyn Fixture, sandbox: &str) -> AttachRequest {
     AttachRequest::new(key, f.place(sandbox).await)
 }
 
-fn repeated(f: &dyn Fixture) -> Check<'_> {
+fn repeated(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         network.status().await?;
@@ -67,7 +70,7 @@ fn repeated(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn own(f: &dyn Fixture) -> Check<'_> {
+fn own(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let mut seen = BTreeSet::new();
@@ -82,7 +85,7 @@ fn own(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn checked(f: &dyn Fixture) -> Check<'_> {
+fn checked(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
@@ -97,7 +100,7 @@ fn checked(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn detached(f: &dyn Fixture) -> Check<'_> {
+fn detached(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
@@ -110,7 +113,7 @@ fn detached(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn collected(f: &dyn Fixture) -> Check<'_> {
+fn collected(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let (a, b) = (request(f, "a").await, request(f, "b").await);
@@ -124,7 +127,7 @@ fn collected(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn torn_down(f: &dyn Fixture) -> Check<'_> {
+fn torn_down(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let attachment = network.attach(&request(f, "a").await).await?;
@@ -136,13 +139,13 @@ fn torn_down(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn durable(f: &dyn Fixture) -> Check<'_> {
+fn durable(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
         let first = network.attach(&r).await?;
         drop(network);
-        let network = f.crash_and_reopen().await.ok_or(Miss::Skipped)?;
+        let network = f.crash_and_reopen().await.ok_or(Failure::Skipped)?;
         network.check(&first).await?;
         let again = network.attach(&r).await?;
         must(first == again, || format!("{first:?}, then {again:?}"))?;

@@ -1,6 +1,6 @@
 //! The contract of [`Ipam`].
 
-use super::{Check, Clause, Level, Miss, must};
+use super::{Failure, Level, TestCase, TestFuture, must};
 use crate::{AddressRequest, AttachKey, ErrorKind, Ipam};
 use async_trait::async_trait;
 use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Arc};
@@ -20,26 +20,29 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     }
 }
 
-type Contract = Clause<dyn Fixture>;
+#[allow(deprecated)]
+pub use crate::compat::testing::ipam::clauses;
+
+type Contract = TestCase<dyn Fixture>;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Contract] {
+pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            Clause::new("a key keeps its lease", Level::Basic, |f| same(f)),
-            Clause::new("no address has two owners", Level::Basic, |f| distinct(f)),
-            Clause::new("a released address can be had again", Level::Basic, |f| {
+            TestCase::new("a key keeps its lease", Level::Basic, |f| same(f)),
+            TestCase::new("no address has two owners", Level::Basic, |f| distinct(f)),
+            TestCase::new("a released address can be had again", Level::Basic, |f| {
                 reused(f)
             }),
-            Clause::new(
+            TestCase::new(
                 "a wanted address is given, but not twice",
                 Level::Basic,
                 |f| wanted(f),
             ),
-            Clause::new("leases that are not retained end", Level::Basic, |f| {
+            TestCase::new("leases that are not retained end", Level::Basic, |f| {
                 retained(f)
             }),
-            Clause::new("a lease outlives a crash", Level::Durable, |f| durable(f)),
+            TestCase::new("a lease outlives a crash", Level::Durable, |f| durable(f)),
         ]
     }
 }
@@ -52,7 +55,7 @@ fn any() -> AddressRequest {
     AddressRequest::default()
 }
 
-fn same(f: &dyn Fixture) -> Check<'_> {
+fn same(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let first = ipam.allocate(&key(1), &any()).await?;
@@ -62,7 +65,7 @@ fn same(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn distinct(f: &dyn Fixture) -> Check<'_> {
+fn distinct(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let mut seen = BTreeSet::new();
@@ -81,7 +84,7 @@ fn distinct(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn reused(f: &dyn Fixture) -> Check<'_> {
+fn reused(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         for n in 0..20 {
@@ -93,7 +96,7 @@ fn reused(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn wanted(f: &dyn Fixture) -> Check<'_> {
+fn wanted(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let four = IpAddr::from([10, 99, 0, 4]);
@@ -109,7 +112,7 @@ fn wanted(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn retained(f: &dyn Fixture) -> Check<'_> {
+fn retained(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         for n in 0..5 {
@@ -128,14 +131,14 @@ fn retained(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn durable(f: &dyn Fixture) -> Check<'_> {
+fn durable(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let first = ipam.allocate(&key(1), &any()).await?;
         let second = ipam.allocate(&key(2), &any()).await?;
         ipam.release(&key(2)).await?;
         drop(ipam);
-        let ipam = f.crash_and_reopen().await.ok_or(Miss::Skipped)?;
+        let ipam = f.crash_and_reopen().await.ok_or(Failure::Skipped)?;
         for n in 3..7 {
             let lease = ipam.allocate(&key(n), &any()).await?;
             must(lease != first, || {

@@ -4,9 +4,9 @@
 
 use super::*;
 use crate::{
-    AddressRequest, AttachKey, AttachRequest, Attachment, Capabilities, Error, ErrorKind,
-    FlatNetwork, Frontend, Ipam, Lease, MemoryIpam, MemoryPolicies, MemoryServices, NetworkPlugin,
-    NodeRoute, Overlay, Place, PolicyDataplane, PolicyDelta, PolicyState, Protocol, Result,
+    AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error,
+    ErrorKind, FlatNetwork, Frontend, Ipam, Lease, MemoryIpam, MemoryPolicies, MemoryServices,
+    NetworkPlugin, NodeRoute, Overlay, PolicyDataplane, PolicyDelta, PolicyState, Protocol, Result,
     ServiceDataplane, ServiceDelta, ServiceState, Simulated,
 };
 use async_trait::async_trait;
@@ -25,11 +25,11 @@ macro_rules! contract {
         #[tokio::test]
         async fn $name() {
             let make: fn(Lie) -> Box<dyn $module::Fixture> = |lie| Box::new($fixture(lie));
-            for outcome in run($module::clauses(), &*make(None)).await {
+            for outcome in run($module::test_cases(), &*make(None)).await {
                 assert!(outcome.result.is_ok(), "{outcome}");
                 eprintln!("CLAUSE {} | simulated | yes | {}", $trait, outcome.name);
             }
-            for (n, clause) in $module::clauses().iter().enumerate() {
+            for (n, clause) in $module::test_cases().iter().enumerate() {
                 let outcome = &run(std::slice::from_ref(clause), &*make(Some(n))).await[0];
                 assert!(outcome.is_broken(), "a liar passed: {outcome}");
                 eprintln!("CLAUSE {} | liar | caught | {}", $trait, outcome.name);
@@ -127,8 +127,8 @@ impl attach::Fixture for Network {
         *self.1.lock().unwrap() = Some(opened.clone());
         opened
     }
-    async fn place(&self, sandbox: &str) -> Place {
-        Place::Simulated(sandbox.into())
+    async fn place(&self, sandbox: &str) -> AttachTarget {
+        AttachTarget::Simulated(sandbox.into())
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
         match self.0 {
@@ -171,7 +171,7 @@ impl NetworkPlugin for LyingNetwork {
     async fn detach(
         &self,
         key: &AttachKey,
-        place: Option<&Place>,
+        place: Option<&AttachTarget>,
         attachment: Option<&Attachment>,
     ) -> Result<()> {
         if self.0 == Some(3) && attachment.is_none() {

@@ -1,6 +1,6 @@
 //! The contract of [`Overlay`].
 
-use super::{Check, Clause, Level, must};
+use super::{Level, TestCase, TestFuture, must};
 use crate::{NodeRoute, Overlay};
 use async_trait::async_trait;
 use std::{fmt, net::IpAddr, sync::Arc};
@@ -15,19 +15,22 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     async fn route(&self, pod: IpAddr) -> Option<String>;
 }
 
-type Contract = Clause<dyn Fixture>;
+#[allow(deprecated)]
+pub use crate::compat::testing::overlay::clauses;
+
+type Contract = TestCase<dyn Fixture>;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Contract] {
+pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            Clause::new("each pod is reached through its node", Level::Basic, |f| {
+            TestCase::new("each pod is reached through its node", Level::Basic, |f| {
                 routed(f)
             }),
-            Clause::new("a node that left gets no packets", Level::Basic, |f| {
+            TestCase::new("a node that left gets no packets", Level::Basic, |f| {
                 left(f)
             }),
-            Clause::new("its packets fit into the nodes' own", Level::Basic, |f| {
+            TestCase::new("its packets fit into the nodes' own", Level::Basic, |f| {
                 fits(f)
             }),
         ]
@@ -39,7 +42,7 @@ fn route(n: u8) -> NodeRoute {
     NodeRoute::new(format!("n{n}"), vec![pods], vec![[192, 0, 2, n].into()])
 }
 
-fn routed(f: &dyn Fixture) -> Check<'_> {
+fn routed(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let overlay = f.open().await;
         overlay.reconcile(&[route(1), route(2)]).await?;
@@ -54,7 +57,7 @@ fn routed(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn left(f: &dyn Fixture) -> Check<'_> {
+fn left(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let overlay = f.open().await;
         overlay.reconcile(&[route(1), route(2)]).await?;
@@ -64,7 +67,7 @@ fn left(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn fits(f: &dyn Fixture) -> Check<'_> {
+fn fits(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let mtu = f.open().await.mtu(1500);
         must((1280..=1500).contains(&mtu), || {

@@ -1,8 +1,8 @@
 //! The contract of [`PolicyDataplane`].
 
-use super::{Check, Clause, Level, Miss, must};
+use super::{Failure, Level, TestCase, TestFuture, must};
 use crate::{
-    Allow, ErrorKind, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange, Protocol,
+    AllowRule, ErrorKind, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange, Protocol,
 };
 use async_trait::async_trait;
 use std::{fmt, net::IpAddr, sync::Arc};
@@ -20,22 +20,25 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     async fn connects(&self, from: IpAddr, to: IpAddr, port: u16) -> bool;
 }
 
-type Contract = Clause<dyn Fixture>;
+#[allow(deprecated)]
+pub use crate::compat::testing::policy::clauses;
+
+type Contract = TestCase<dyn Fixture>;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Contract] {
+pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            Clause::new("without a policy everything passes", Level::Basic, |f| {
+            TestCase::new("without a policy everything passes", Level::Basic, |f| {
                 open(f)
             }),
-            Clause::new("only allowed peers reach a pod", Level::Basic, |f| {
+            TestCase::new("only allowed peers reach a pod", Level::Basic, |f| {
                 ingress(f)
             }),
-            Clause::new("a pod reaches only allowed peers", Level::Basic, |f| {
+            TestCase::new("a pod reaches only allowed peers", Level::Basic, |f| {
                 egress(f)
             }),
-            Clause::new(
+            TestCase::new(
                 "a change that does not follow changes nothing",
                 Level::Basic,
                 |f| gap(f),
@@ -47,7 +50,7 @@ pub fn clauses() -> &'static [Contract] {
 async fn table(
     f: &dyn Fixture,
     want: impl Fn(usize, usize, u16) -> bool + Send,
-) -> Result<(), Miss> {
+) -> Result<(), Failure> {
     let pods = f.pods();
     for (i, from) in pods.iter().enumerate() {
         for (j, to) in pods.iter().enumerate().filter(|(j, _)| *j != i) {
@@ -61,19 +64,19 @@ async fn table(
     Ok(())
 }
 
-fn open(f: &dyn Fixture) -> Check<'_> {
+fn open(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         f.open().await.resync(&PolicyState::new(1)).await?;
         table(f, |_, _, _| true).await
     })
 }
 
-fn only(peer: IpAddr, port: u16) -> (String, Vec<ipnet::IpNet>, Vec<Allow>) {
-    let allow = Allow::peers("friends").with_ports(PortRange::new(Protocol::Tcp, port, port));
+fn only(peer: IpAddr, port: u16) -> (String, Vec<ipnet::IpNet>, Vec<AllowRule>) {
+    let allow = AllowRule::peers("friends").with_ports(PortRange::new(Protocol::Tcp, port, port));
     ("friends".into(), vec![peer.into()], vec![allow])
 }
 
-fn ingress(f: &dyn Fixture) -> Check<'_> {
+fn ingress(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, pods) = (f.open().await, f.pods());
         let (set, peers, allow) = only(pods[1], 80);
@@ -89,7 +92,7 @@ fn ingress(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn egress(f: &dyn Fixture) -> Check<'_> {
+fn egress(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, pods) = (f.open().await, f.pods());
         let (set, peers, allow) = only(pods[1], 81);
@@ -101,7 +104,7 @@ fn egress(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn gap(f: &dyn Fixture) -> Check<'_> {
+fn gap(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, pods) = (f.open().await, f.pods());
         let closed = PodPolicy::new(Some(vec![]), None);

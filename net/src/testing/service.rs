@@ -1,6 +1,6 @@
 //! The contract of [`ServiceDataplane`].
 
-use super::{Check, Clause, Level, Miss, must};
+use super::{Failure, Level, TestCase, TestFuture, must};
 use crate::{ErrorKind, Frontend, Service, ServiceDataplane, ServiceDelta, ServiceState};
 use async_trait::async_trait;
 use std::{
@@ -27,35 +27,38 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     async fn connect(&self, client: IpAddr, to: &Frontend) -> Option<SocketAddr>;
 }
 
-type Contract = Clause<dyn Fixture>;
+#[allow(deprecated)]
+pub use crate::compat::testing::service::clauses;
+
+type Contract = TestCase<dyn Fixture>;
 
 /// Everything that must hold.
-pub fn clauses() -> &'static [Contract] {
+pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            Clause::new("connections spread over all endpoints", Level::Basic, |f| {
+            TestCase::new("connections spread over all endpoints", Level::Basic, |f| {
                 spread(f)
             }),
-            Clause::new("an endpoint that left gets no more", Level::Basic, |f| {
+            TestCase::new("an endpoint that left gets no more", Level::Basic, |f| {
                 left(f)
             }),
-            Clause::new(
+            TestCase::new(
                 "without endpoints connections are refused",
                 Level::Basic,
                 |f| empty(f),
             ),
-            Clause::new(
+            TestCase::new(
                 "a change that does not follow changes nothing",
                 Level::Basic,
                 |f| gap(f),
             ),
-            Clause::new("a full state replaces everything", Level::Basic, |f| {
+            TestCase::new("a full state replaces everything", Level::Basic, |f| {
                 full(f)
             }),
-            Clause::new("a client stays where it was", Level::Optional, |f| {
+            TestCase::new("a client stays where it was", Level::Optional, |f| {
                 affinity(f)
             }),
-            Clause::new("clear removes every service", Level::Basic, |f| clear(f)),
+            TestCase::new("clear removes every service", Level::Basic, |f| clear(f)),
         ]
     }
 }
@@ -74,7 +77,7 @@ fn some(endpoints: &[SocketAddr]) -> BTreeSet<Option<SocketAddr>> {
     endpoints.iter().copied().map(Some).collect()
 }
 
-fn spread(f: &dyn Fixture) -> Check<'_> {
+fn spread(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
@@ -86,7 +89,7 @@ fn spread(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn left(f: &dyn Fixture) -> Check<'_> {
+fn left(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
@@ -102,7 +105,7 @@ fn left(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn empty(f: &dyn Fixture) -> Check<'_> {
+fn empty(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, other]) = (f.open().await, f.frontends());
         let state = ServiceState::new(1, [(web, Service::new("web", []))]);
@@ -115,7 +118,7 @@ fn empty(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn gap(f: &dyn Fixture) -> Check<'_> {
+fn gap(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(4, [(web, Service::new("web", [all[0]]))]);
@@ -128,7 +131,7 @@ fn gap(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn full(f: &dyn Fixture) -> Check<'_> {
+fn full(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, api], all) = (f.open().await, f.frontends(), f.endpoints());
         let first = ServiceState::new(1, [(web, Service::new("web", [all[0]]))]);
@@ -140,7 +143,7 @@ fn full(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn clear(f: &dyn Fixture) -> Check<'_> {
+fn clear(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
@@ -151,7 +154,7 @@ fn clear(f: &dyn Fixture) -> Check<'_> {
     })
 }
 
-fn affinity(f: &dyn Fixture) -> Check<'_> {
+fn affinity(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let service = Service::new("web", all).with_affinity(Duration::from_secs(3600));
@@ -160,7 +163,7 @@ fn affinity(f: &dyn Fixture) -> Check<'_> {
             .await?;
         let seen = reached(f, &web).await;
         if seen.is_empty() {
-            return Err(Miss::Skipped);
+            return Err(Failure::Skipped);
         }
         must(seen.len() == 1, || format!("one client reached {seen:?}"))
     })

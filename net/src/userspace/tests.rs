@@ -93,7 +93,7 @@ impl service::Fixture for Sockets {
 
 #[tokio::test]
 async fn it_keeps_the_contract() {
-    for outcome in testing::run(service::clauses(), &Sockets::new().await).await {
+    for outcome in testing::run(service::test_cases(), &Sockets::new().await).await {
         assert!(outcome.result.is_ok(), "{outcome}");
         let name = outcome.name;
         eprintln!("CLAUSE ServiceDataplane | userspace | yes | {name}");

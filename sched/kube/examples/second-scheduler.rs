@@ -6,7 +6,8 @@ use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
 use luthier_sched::{
-    Cure, NodeFilter, NodeId, PodInfo, Reason, ReasonId, Scalar, Scope, Snapshot, plugins,
+    NodeFilter, NodeId, PerNodeFilter, PodInfo, Reason, ReasonId, Resolution, Scope, Snapshot,
+    plugins,
 };
 use luthier_sched_kube::{Profiles, Scheduling};
 
@@ -15,7 +16,10 @@ use luthier_sched_kube::{Profiles, Scheduling};
 struct NoSpot;
 
 impl NodeFilter for NoSpot {
-    const REASONS: &'static [Reason] = &[Reason::fixed("node(s) were spot instances", Cure::None)];
+    const REASONS: &'static [Reason] = &[Reason::fixed(
+        "node(s) were spot instances",
+        Resolution::None,
+    )];
     const SCOPE: Scope = Scope::Node;
     type View<'a> = &'a Snapshot;
 
@@ -40,7 +44,7 @@ async fn main() -> Result<(), kube::Error> {
     let (env, client) = (Env::real(), kube::Client::try_default().await?);
     let version = client.apiserver_version().await?.git_version;
     let profiles = Profiles::only("on-demand", || {
-        plugins::kubernetes().filter(Scalar::new(NoSpot))
+        plugins::kubernetes().filter(PerNodeFilter::new(NoSpot))
     });
     let informers = Informers::new(env.clone(), client.clone());
     let mut runner = Runner::new(env.clone());

@@ -10,7 +10,7 @@ pub(crate) use file::{ExtenderFile, TlsFile};
 use file::{File, ProfileFile};
 use luthier_kube::ObjectKey;
 use luthier_sched::{FilterPlugin, Framework, ScorePlugin};
-pub use mistakes::Mistakes;
+pub use mistakes::ValidationErrors;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
@@ -39,7 +39,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 ///   percentageOfNodesToScore: 101
 /// ").unwrap_err();
 /// assert_eq!(wrong.to_string(), "percentageOfNodesToScore: Invalid value: 101: not in valid range [0-100]");
-/// # Ok::<(), luthier_sched_kube::Mistakes>(())
+/// # Ok::<(), luthier_sched_kube::ValidationErrors>(())
 /// ```
 ///
 /// # What has no effect here
@@ -116,8 +116,8 @@ impl Configuration {
     ///
     /// # Errors
     /// When kube-scheduler would not start with it: everything that is wrong.
-    pub fn parse(text: &str) -> Result<Self, Mistakes> {
-        let mut wrong = Mistakes::default();
+    pub fn parse(text: &str) -> Result<Self, ValidationErrors> {
+        let mut wrong = ValidationErrors::default();
         match serde_saphyr::from_str::<Value>(text) {
             Ok(value) => return Self::read(&value),
             Err(e) => wrong.say(e.to_string()),
@@ -129,8 +129,8 @@ impl Configuration {
     ///
     /// # Errors
     /// As [`parse`](Self::parse).
-    pub fn read(value: &Value) -> Result<Self, Mistakes> {
-        let mut wrong = Mistakes::default();
+    pub fn read(value: &Value) -> Result<Self, ValidationErrors> {
+        let mut wrong = ValidationErrors::default();
         let (version, kind) = (value["apiVersion"].as_str(), value["kind"].as_str());
         let kind = kind.unwrap_or_default();
         if version != Some(validation::VERSION) || kind != "KubeSchedulerConfiguration" {
@@ -175,8 +175,8 @@ impl Configuration {
     ///
     /// # Errors
     /// When a profile names a plugin that is not there, or one that does not do what is asked of it.
-    pub fn schedulers(&self) -> Result<Vec<(String, Framework)>, Mistakes> {
-        let mut wrong = Mistakes::default();
+    pub fn schedulers(&self) -> Result<Vec<(String, Framework)>, ValidationErrors> {
+        let mut wrong = ValidationErrors::default();
         let mut all = vec![];
         for profile in &self.file.profiles {
             let name = profile.name();
@@ -195,7 +195,7 @@ impl Configuration {
     ///
     /// # Errors
     /// As [`schedulers`](Self::schedulers), and when an extender's address, timeout or certificates cannot be read.
-    pub fn profiles(&self) -> Result<Profiles, Mistakes> {
+    pub fn profiles(&self) -> Result<Profiles, ValidationErrors> {
         let mut wrong = self.schedulers().err().unwrap_or_default();
         let extenders = Extenders::new(&self.file.extenders).map_err(|why| wrong.say(why));
         let (Ok(extenders), true) = (extenders, wrong.is_empty()) else {
@@ -212,7 +212,7 @@ impl Configuration {
                 let (framework, extenders) = (all.framework(&own), extenders.clone());
                 let framework =
                     framework.expect("its plugins were made from these arguments before");
-                framework.asking_for(move |pod| extenders.concern(pod))
+                framework.with_extender(move |pod| extenders.concern(pod))
             });
             let timeout = file.args("VolumeBinding")["bindTimeoutSeconds"].as_i64();
             profile.volume_timeout = seconds(timeout, profile.volume_timeout);
@@ -268,7 +268,7 @@ impl Configuration {
             .percentage_of_nodes_to_score
             .or(self.file.percentage_of_nodes_to_score);
         let framework = plugins::framework(profile, &self.makers, &ignored)?;
-        Ok(framework.with_sample(share.unwrap_or(0).unsigned_abs()))
+        Ok(framework.with_percentage_of_nodes_to_score(share.unwrap_or(0).unsigned_abs()))
     }
 }
 
@@ -276,7 +276,7 @@ impl Configuration {
 fn read<T: DeserializeOwned + Serialize>(
     value: &Value,
     path: &str,
-    wrong: &mut Mistakes,
+    wrong: &mut ValidationErrors,
 ) -> Result<T, String> {
     if value.is_null() {
         return serde_json::from_str("{}").map_err(|e| e.to_string());
@@ -288,7 +288,7 @@ fn read<T: DeserializeOwned + Serialize>(
     Ok(known)
 }
 
-fn unknown(value: &Value, known: &Value, path: &str, wrong: &mut Mistakes) {
+fn unknown(value: &Value, known: &Value, path: &str, wrong: &mut ValidationErrors) {
     match (value, known) {
         (Value::Object(value), Value::Object(known)) => {
             for (key, inner) in value {

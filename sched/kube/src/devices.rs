@@ -10,8 +10,8 @@ use luthier_kube::controller_of;
 use luthier_sched::{
     ClaimRef, NodeTerm, PodUid, Snapshot,
     devices::{
-        AllocatedDevice, Allocation, Attribute, Count, Device, DeviceClaim, DeviceId,
-        DeviceRequest, DeviceSlice, MatchAttribute, PodClaim, Reach, Selectors, Subrequest,
+        AllocatedDevice, Allocation, Attribute, Device, DeviceClaim, DeviceCount, DeviceId,
+        DeviceRequest, DeviceSlice, MatchAttribute, NodeSelection, PodClaim, Selectors, Subrequest,
     },
 };
 use std::sync::Arc;
@@ -67,11 +67,11 @@ pub(crate) fn slice(spec: &api::ResourceSliceSpec) -> DeviceSlice {
         .as_ref()
         .map(|s| &s.node_selector_terms[..]);
     let reach = match (spec.node_name.as_deref(), terms) {
-        (Some(node), _) if !node.is_empty() => Reach::Node(node.into()),
-        (_, Some([only])) => Reach::Nodes(term(only)),
-        _ if spec.all_nodes == Some(true) => Reach::All,
+        (Some(node), _) if !node.is_empty() => NodeSelection::Node(node.into()),
+        (_, Some([only])) => NodeSelection::Nodes(term(only)),
+        _ if spec.all_nodes == Some(true) => NodeSelection::All,
         // perDeviceNodeSelection: it completes its pool, and no node reaches it
-        _ => Reach::Nodes(NodeTerm::default()),
+        _ => NodeSelection::Nodes(NodeTerm::default()),
     };
     let devices = spec
         .devices
@@ -200,8 +200,8 @@ fn subrequest(name: &str, of: &api::ExactDeviceRequest) -> Result<Subrequest, St
     }
     let mode = of.allocation_mode.as_deref().unwrap_or("ExactCount");
     let count = match (mode, usize::try_from(of.count.unwrap_or(1))) {
-        ("All", _) => Count::All,
-        ("ExactCount", Ok(count @ 1..)) => Count::Exactly(count),
+        ("All", _) => DeviceCount::All,
+        ("ExactCount", Ok(count @ 1..)) => DeviceCount::Exactly(count),
         ("ExactCount", _) => return Err(format!("request {name}: count must be above zero")),
         _ => return Err(format!("request {name}: unsupported count mode {mode}")),
     };

@@ -2,8 +2,8 @@
 
 use crate::Profiles;
 use luthier_sched::{
-    Activity, Answer, Decision, Event, Explanation, NodeId, PodInfo, PodUid, Rejection, Scheduler,
-    Snapshot, Ticket,
+    Decision, Event, Explanation, ExtenderResponse, NodeId, PluginActivity, PodInfo, PodUid,
+    Rejection, Scheduler, Snapshot, Ticket,
 };
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ struct Doing {
     steps: u64,
     pod: Option<PodUid>,
     /// By profile.
-    activities: Vec<Activity>,
+    activities: Vec<PluginActivity>,
 }
 
 impl Progress {
@@ -56,7 +56,11 @@ impl Progress {
 
     /// Who has been called and has not returned, as the subject of a sentence.
     pub(crate) fn culprit(&self) -> String {
-        let plugin = self.lock().activities.iter().find_map(Activity::plugin);
+        let plugin = self
+            .lock()
+            .activities
+            .iter()
+            .find_map(PluginActivity::plugin);
         plugin.map_or("the scheduler".into(), |name| format!("plugin \"{name}\""))
     }
 
@@ -156,10 +160,10 @@ impl Dispatcher {
         match self.call(&pod.uid, call) {
             Ok(Decision::Ask { ticket, candidates }) if self.offline => {
                 let all = candidates.into_iter().map(|node| (node, 0)).collect();
-                self.resume(ticket, Answer::Nodes(all), cluster)
+                self.resume(ticket, ExtenderResponse::Nodes(all), cluster)
             }
             Ok(Decision::AskToPreempt { ticket, rooms }) if self.offline => {
-                self.resume(ticket, Answer::Rooms(rooms), cluster)
+                self.resume(ticket, ExtenderResponse::Rooms(rooms), cluster)
             }
             Ok(decision) => decision,
             Err(fault) => {
@@ -179,7 +183,7 @@ impl Scheduler for Dispatcher {
         self.decide(&pods[0], cluster, |s| s.schedule(pods, cluster))
     }
 
-    fn resume(&mut self, ticket: Ticket, answer: Answer, cluster: &Snapshot) -> Decision {
+    fn resume(&mut self, ticket: Ticket, answer: ExtenderResponse, cluster: &Snapshot) -> Decision {
         match self.last.take() {
             Some(pod) => self.decide(&pod, cluster, |s| s.resume(ticket, answer, cluster)),
             None => Decision::Wait(Rejection::default()),

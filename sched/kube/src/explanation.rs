@@ -1,10 +1,10 @@
 //! Why a pod runs where it does, or waits, as an object of the API.
 
-use crate::{Picture, Profiles};
+use crate::{ClusterSnapshot, Profiles};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Client, core::Request};
 use luthier_kube::ApiError;
-use luthier_sched::{Cure, PodInfo, Remedy, Scheduler, Verdict};
+use luthier_sched::{PodInfo, Remedy, Resolution, Scheduler, Verdict};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 
@@ -100,7 +100,12 @@ impl PodExplanation {
     }
 
     /// What `profiles` make of a pod in a picture. `None`: there is no such pod.
-    pub fn of(picture: &Picture, profiles: &Profiles, namespace: &str, name: &str) -> Option<Self> {
+    pub fn of(
+        picture: &ClusterSnapshot,
+        profiles: &Profiles,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Self> {
         let (pod, node) = picture.pod(namespace, name)?;
         let (mut scheduler, mut cluster) = (picture.dispatcher(profiles), picture.cluster().fork());
         if let Some(node) = node {
@@ -194,9 +199,9 @@ impl NodeVerdict {
 }
 
 /// A refusal's status code in kube-scheduler.
-pub(crate) fn code(cure: Cure) -> &'static str {
+pub(crate) fn code(cure: Resolution) -> &'static str {
     match cure {
-        Cure::Preemption => "Unschedulable",
+        Resolution::Preemption => "Unschedulable",
         _ => "UnschedulableAndUnresolvable",
     }
 }

@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_kube::ObjectKey;
 use luthier_sched::{
-    Answer, Cure, Framework, NodeId, NodeSet, PodInfo, Reason, Rejection, Room, Snapshot,
+    ExtenderResponse, Framework, NodeId, NodeSet, PodInfo, PreemptionCandidate, Reason, Rejection,
+    Resolution, Snapshot,
 };
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, sync::Arc};
@@ -71,7 +72,7 @@ impl Extenders {
         env: &Env,
         caches: &Caches,
         question: Question,
-    ) -> Result<Answer, String> {
+    ) -> Result<ExtenderResponse, String> {
         let pod = caches.pod(&question.pod).ok_or("the pod was deleted")?;
         let case = Case {
             env,
@@ -89,7 +90,7 @@ impl Extenders {
                         rooms = extender.unless_ignorable(left)?.unwrap_or(rooms);
                     }
                 }
-                Ok(Answer::Rooms(rooms))
+                Ok(ExtenderResponse::Rooms(rooms))
             }
         }
     }
@@ -109,7 +110,7 @@ async fn choose(
     extenders: &[&Extender],
     case: &Case<'_>,
     mut nodes: NodeSet,
-) -> Result<Answer, String> {
+) -> Result<ExtenderResponse, String> {
     let mut why = Rejection::default();
     for extender in extenders {
         if !extender.file.filter_verb.is_empty() {
@@ -117,7 +118,7 @@ async fn choose(
             nodes = extender.unless_ignorable(left)?.unwrap_or(nodes);
         }
         if nodes.is_empty() {
-            return Ok(Answer::Rejected(why));
+            return Ok(ExtenderResponse::Rejected(why));
         }
     }
     let mut points: BTreeMap<_, _> = nodes.iter().map(|node| (node, 0)).collect();
@@ -129,7 +130,7 @@ async fn choose(
             tracing::warn!("going on without the scores of {}", extender.blame(e));
         }
     }
-    Ok(Answer::Nodes(points.into_iter().collect()))
+    Ok(ExtenderResponse::Nodes(points.into_iter().collect()))
 }
 
 impl Extender {
@@ -168,13 +169,13 @@ impl Extender {
         for node in nodes.iter().filter(|node| !left.contains(*node)) {
             let said = |list| field(&result, list)[case.cluster.name(node)].as_str();
             let reason = match (said("FailedAndUnresolvableNodes"), said("FailedNodes")) {
-                (Some(text), _) => Reason::new(text.to_owned(), Cure::None),
-                (None, Some(text)) => Reason::new(text.to_owned(), Cure::Preemption),
+                (Some(text), _) => Reason::new(text.to_owned(), Resolution::None),
+                (None, Some(text)) => Reason::new(text.to_owned(), Resolution::Preemption),
                 (None, None) => {
-                    Reason::fixed("node(s) were filtered out by an extender", Cure::None)
+                    Reason::fixed("node(s) were filtered out by an extender", Resolution::None)
                 }
             };
-            why.refuse(Framework::OUTSIDE, &reason, &NodeSet::from_iter([node]));
+            why.refuse(Framework::EXTENDER, &reason, &NodeSet::from_iter([node]));
         }
         Ok(left)
     }
@@ -204,7 +205,11 @@ impl Extender {
     }
 
     /// The rooms that it agrees to, with the victims that it names.
-    async fn preempt(&self, case: &Case<'_>, rooms: &[Room]) -> Result<Vec<Room>, String> {
+    async fn preempt(
+        &self,
+        case: &Case<'_>,
+        rooms: &[PreemptionCandidate],
+    ) -> Result<Vec<PreemptionCandidate>, String> {
         let victim = |pod: &Arc<PodInfo>| match self.file.node_cache_capable {
             true => Some(json!({ "UID": *pod.uid.0 })),
             false => case.caches.pod(pod).map(|pod| json!(*pod)),

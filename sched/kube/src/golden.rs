@@ -91,7 +91,7 @@ fn framework(case: &Value) -> Result<Framework, String> {
     let schedulers = configuration.schedulers().map_err(|e| e.to_string())?;
     let first = schedulers.into_iter().next().ok_or("no profile")?;
     // All nodes were rated
-    Ok(first.1.with_sample(100))
+    Ok(first.1.with_percentage_of_nodes_to_score(100))
 }
 
 fn read<T: serde::de::DeserializeOwned>(value: &Value) -> Result<T, String> {

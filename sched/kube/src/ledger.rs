@@ -118,9 +118,9 @@ impl Ledger {
             return true;
         }
         self.settle_devices(now);
-        self.queue.rested(now);
+        self.queue.flush_backoff(now);
         if now - self.swept >= SWEEP {
-            self.queue.forgotten(now);
+            self.queue.flush_unschedulable(now);
             self.swept = now;
         }
         let Some(first) = self.queue.pop() else {
@@ -138,7 +138,7 @@ impl Ledger {
     /// How long [`step`](Self::step) has nothing to do if nothing happens.
     pub(crate) fn idle(&self, now: Mono) -> Duration {
         // A rest that is over and was not seen to is held up by a call: that is no reason to spin
-        let rested = self.queue.next_rested().map(|at| at.max(now) - now);
+        let rested = self.queue.next_backoff_expiry().map(|at| at.max(now) - now);
         rested.map_or(SWEEP, |left| left.clamp(Duration::from_millis(100), SWEEP))
     }
 

@@ -25,12 +25,12 @@
 //!
 //! # Invariants
 //! - A pod counts on its node from the decision until the binding fails or the pod goes, never twice and never not at all.
-//! - Decisions wait while [`Scheduling::IN_FLIGHT`] calls are on their way. Calls about one pod are made one after the other.
+//! - Decisions wait while [`Scheduling::MAX_CALLS_IN_FLIGHT`] calls are on their way. Calls about one pod are made one after the other.
 //! - Plugins run on a thread for blocking work, many decisions at a time. One that panics or hangs is named to its pod, and others go on.
 //! - A pod of another `schedulerName` is counted where it runs, and otherwise left alone.
 //!
 //! # What is here
-//! [`Profiles`] are the schedulers of one loop, with their extenders, gangs (PodGroup) and [`Metrics`]. [`Picture`] and [`PodExplanation`] say
+//! [`Profiles`] are the schedulers of one loop, with their extenders, gangs (PodGroup) and [`Metrics`]. [`ClusterSnapshot`] and [`PodExplanation`] say
 //! why and what if. `examples/second-scheduler.rs` runs alone in front of any API server.
 //!
 //! Every decision of kube-scheduler's default profile, and those of other profiles by [`Configuration`]. Volumes are found or asked for, as
@@ -48,6 +48,7 @@ k8s_openapi::k8s_if_ge_1_37! {
 }
 
 mod allocating;
+mod compat;
 mod config;
 mod devices;
 mod dispatcher;
@@ -70,11 +71,13 @@ mod storage;
 mod terms;
 mod workloads;
 
-pub use config::{Configuration, Mistakes, Plugin};
+#[allow(deprecated)]
+pub use compat::{Cycle, Mistakes, Picture};
+pub use config::{Configuration, Plugin, ValidationErrors};
 pub use explanation::{NodeVerdict, PodExplanation, Shortage};
 pub use metrics::Metrics;
 pub use node::node_info;
-pub use picture::Picture;
+pub use picture::ClusterSnapshot;
 pub use pod::pod_info;
 pub use profiles::{DEFAULT_SCHEDULER, Profiles};
-pub use scheduling::{Cycle, Scheduling};
+pub use scheduling::{Scheduling, SchedulingKey};

@@ -1,4 +1,4 @@
-use luthier_sched::Pending;
+use luthier_sched::PendingCounts;
 use prometheus_client::{
     encoding::text::encode_registry,
     metrics::{
@@ -166,7 +166,7 @@ impl Metrics {
         self.0.victims.observe(victims as f64);
     }
 
-    pub(crate) fn sizes(&self, pending: Pending, nodes: usize, pods: usize) {
+    pub(crate) fn sizes(&self, pending: PendingCounts, nodes: usize, pods: usize) {
         let (queues, caches) = ((&self.0.pending, "queue"), (&self.0.cache_size, "type"));
         for ((family, label), value, count) in [
             (queues, "active", pending.active),

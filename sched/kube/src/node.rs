@@ -1,7 +1,7 @@
 use crate::requests::resources;
 use k8s_openapi::api::core::v1::{Node, Taint as ApiTaint};
 use luthier_kube::Amount;
-use luthier_sched::{Effect, NodeInfo, Taint};
+use luthier_sched::{NodeInfo, Taint, TaintEffect};
 
 /// What a node says about itself.
 pub fn node_info(node: &Node) -> NodeInfo {
@@ -36,11 +36,11 @@ fn taint(taint: &ApiTaint) -> Option<Taint> {
     Some(Taint::new(&*taint.key, value, effect(&taint.effect)?))
 }
 
-pub(crate) fn effect(name: &str) -> Option<Effect> {
+pub(crate) fn effect(name: &str) -> Option<TaintEffect> {
     match name {
-        "NoSchedule" => Some(Effect::NoSchedule),
-        "PreferNoSchedule" => Some(Effect::PreferNoSchedule),
-        "NoExecute" => Some(Effect::NoExecute),
+        "NoSchedule" => Some(TaintEffect::NoSchedule),
+        "PreferNoSchedule" => Some(TaintEffect::PreferNoSchedule),
+        "NoExecute" => Some(TaintEffect::NoExecute),
         _ => None,
     }
 }

@@ -3,7 +3,9 @@
 use crate::ledger::devices::{Deallocation, Reservations};
 use luthier_env::{Cancel, Mono};
 use luthier_kube::{ObjectKey, key_of};
-use luthier_sched::{Attempt, NodeId, PodInfo, Provision, Rejection, Room, Snapshot};
+use luthier_sched::{
+    Attempt, ClaimBinding, NodeId, PodInfo, PreemptionCandidate, Rejection, Snapshot,
+};
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -31,7 +33,7 @@ pub(crate) struct Assignment {
     pub(crate) begun: Mono,
     pub(crate) node: String,
     /// What must be done for its claims first.
-    pub(crate) provisions: Vec<Provision>,
+    pub(crate) provisions: Vec<ClaimBinding>,
     pub(crate) reservations: Reservations,
     /// The node or the pod has gone since.
     pub(crate) withdrawn: Cancel,
@@ -69,7 +71,7 @@ pub(crate) struct Question {
 #[derive(Debug)]
 pub(crate) enum Choices {
     Nodes(Vec<NodeId>),
-    Rooms(Vec<Room>),
+    Rooms(Vec<PreemptionCandidate>),
 }
 
 impl Notice {

@@ -22,18 +22,18 @@ use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 /// A cluster as a scheduler would see it now, taken from any API server: to ask what would be, with nothing touched.
 ///
 /// ```no_run
-/// use luthier_sched::{Hypothesis, plugins, simulate};
-/// use luthier_sched_kube::Picture;
+/// use luthier_sched::{SimulatedChange, plugins, simulate};
+/// use luthier_sched_kube::ClusterSnapshot;
 ///
 /// # async fn ask(client: kube::Client) -> Result<(), kube::Error> {
-/// let picture = Picture::take(&client).await?;
-/// let drained = [Hypothesis::Drained("node-1".into())];
+/// let picture = ClusterSnapshot::take(&client).await?;
+/// let drained = [SimulatedChange::Drained("node-1".into())];
 /// let got = simulate(&mut plugins::kubernetes(), picture.cluster(), drained);
 /// println!("{} pods would move, {} would wait", got.placed.len(), got.pending.len());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct Picture {
+pub struct ClusterSnapshot {
     cluster: Snapshot,
     /// With the node that it is on.
     pods: BTreeMap<ObjectKey, (Arc<PodInfo>, Option<NodeId>)>,
@@ -85,7 +85,7 @@ where
     Arc::new(cache)
 }
 
-impl Picture {
+impl ClusterSnapshot {
     /// Like [`take`](Self::take), for a question about one pod. `None`: there is no such pod, and nothing else was read.
     ///
     /// # Errors
@@ -190,7 +190,7 @@ impl Picture {
 
 impl Lists {
     /// `info` says what a pod is to the scheduler.
-    pub(crate) fn picture(&self, info: impl Fn(&Pod) -> PodInfo) -> Picture {
+    pub(crate) fn picture(&self, info: impl Fn(&Pod) -> PodInfo) -> ClusterSnapshot {
         let mut cluster = Snapshot::default();
         let drivers = self.node_drivers.iter().map(|d| (&d.metadata.name, d));
         let drivers: BTreeMap<_, _> = drivers.collect();
@@ -229,7 +229,7 @@ impl Lists {
             }
             pods.insert(key_of(pod), (info, node));
         }
-        Picture {
+        ClusterSnapshot {
             cluster,
             pods,
             scheduler_names,
@@ -248,10 +248,10 @@ impl Lists {
         }
         for driver in &self.drivers {
             let measured = driver.spec.storage_capacity == Some(true);
-            cluster.set_measured(driver.name_any(), measured);
+            cluster.set_capacity_tracking(driver.name_any(), measured);
         }
         for pool in &self.pools {
-            cluster.set_pool(key_of(pool).to_string(), Some(storage::pool(pool)));
+            cluster.set_storage_capacity(key_of(pool).to_string(), Some(storage::pool(pool)));
         }
         for attachment in &self.attachments {
             if let Some(of) = storage::attachment(attachment) {

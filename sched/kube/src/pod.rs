@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{
 };
 use luthier_env::Wall;
 use luthier_sched::{
-    HostPort, NodeSelector, NodeTerm, Operator, PodInfo, PreferredNode, Protocol, Requirement,
+    HostPort, NodeSelector, NodeTerm, Operator, PodInfo, PreferredNodeTerm, Protocol, Requirement,
     Toleration,
 };
 use std::{net::IpAddr, sync::Arc};
@@ -41,10 +41,10 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
             .as_ref()
     });
     for p in preferred.into_iter().flatten() {
-        info = info.with_preferred(PreferredNode::new(p.weight.into(), term(&p.preference)));
+        info = info.with_preferred(PreferredNodeTerm::new(p.weight.into(), term(&p.preference)));
     }
     info = with_others(info, pod, spec);
-    info = info.with_patience(spec.preemption_policy.as_deref() == Some("Never"));
+    info = info.with_never_preempt(spec.preemption_policy.as_deref() == Some("Never"));
     if let Some(status) = &pod.status {
         if let Some(node) = status
             .nominated_node_name
@@ -62,7 +62,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
                 && c.status == "True"
                 && c.reason.as_deref() == Some(PREEMPTED)
         });
-        info = info.with_giving_way(gives_way && meta.deletion_timestamp.is_some());
+        info = info.with_preempted(gives_way && meta.deletion_timestamp.is_some());
     }
     for t in spec.tolerations.iter().flatten().filter_map(toleration) {
         info = info.with_toleration(t);

@@ -13,7 +13,7 @@ use kube::{
 use luthier_core::Delta;
 use luthier_env::Env;
 use luthier_kube::{ObjectKey, Objects};
-use luthier_sched::{ClaimRef, Provision};
+use luthier_sched::{ClaimBinding, ClaimRef};
 use serde_json::json;
 use std::time::Duration;
 
@@ -27,21 +27,21 @@ pub(crate) async fn provision(
     Caches {
         claims, volumes, ..
     }: &Caches,
-    provisions: &[Provision],
+    provisions: &[ClaimBinding],
     patience: Duration,
 ) -> Result<(), String> {
     for provision in provisions {
         let done = match provision {
-            Provision::Bind { claim, volume } => give(client, volumes, claim, volume).await,
-            Provision::Make { claim, node } => ask(client, claim, node).await,
+            ClaimBinding::Bind { claim, volume } => give(client, volumes, claim, volume).await,
+            ClaimBinding::Make { claim, node } => ask(client, claim, node).await,
             _ => continue,
         };
         done.map_err(|e| format!("binding volumes: {e}"))?;
     }
     for provision in provisions {
         let (of, node) = match provision {
-            Provision::Bind { claim, .. } => (claim, None),
-            Provision::Make { claim, node } => (claim, Some(&**node)),
+            ClaimBinding::Bind { claim, .. } => (claim, None),
+            ClaimBinding::Make { claim, node } => (claim, Some(&**node)),
             _ => continue,
         };
         let met = env.timeout(patience, met(claims, of, node)).await;
@@ -113,12 +113,12 @@ async fn met(
     while let Some(change) = changes.next().await {
         let now = match change {
             Delta::Upsert { new, .. } => claim(&new),
-            Delta::Delete(old) if of.means(&claim(&old)) => {
+            Delta::Delete(old) if of.refers_to(&claim(&old)) => {
                 return Err(format!("persistentvolumeclaim \"{}\" is gone", of.name));
             }
             _ => continue,
         };
-        if !of.means(&now) {
+        if !of.refers_to(&now) {
             continue;
         }
         if now.bound && now.volume.is_some() {

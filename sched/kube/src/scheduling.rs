@@ -28,7 +28,7 @@ mod session;
 
 /// The one key of [`Scheduling`]: place whoever can be placed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cycle;
+pub struct SchedulingKey;
 
 /// Places pods. Make a new one for each term of leadership.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ const SUSPENSION: u32 = 6;
 
 impl Scheduling {
     /// Nothing is decided while so many calls are on their way. The bindings of one gang start together, however many.
-    pub const IN_FLIGHT: usize = 128;
+    pub const MAX_CALLS_IN_FLIGHT: usize = 128;
 
     /// The `default-scheduler`, with the plugins of Kubernetes. Writes with `client`, reads from `informers`.
     pub fn new(env: &Env, client: Client, informers: &Informers) -> Self {
@@ -164,24 +164,24 @@ impl Scheduling {
 
 #[async_trait]
 impl ControlLoop for Scheduling {
-    type Key = Cycle;
+    type Key = SchedulingKey;
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
         "scheduling"
     }
 
-    fn sources(&self, sources: &mut Sources<Cycle>) {
+    fn sources(&self, sources: &mut Sources<SchedulingKey>) {
         self.calls.caches.workloads.await_in(sources);
         sources
-            .once(Cycle)
+            .once(SchedulingKey)
             .stream(stream::unfold(self.bell.clone(), async |bell| {
                 bell.rung().await;
-                Some((vec![Cycle], bell))
+                Some((vec![SchedulingKey], bell))
             }));
     }
 
-    async fn reconcile(&self, cx: &Ctx, _: &Cycle) -> Result<Next, Infallible> {
+    async fn reconcile(&self, cx: &Ctx, _: &SchedulingKey) -> Result<Next, Infallible> {
         let again = Ok(Next::After(Duration::from_millis(100)));
         let Some(session) = self.session(cx.env.now()) else {
             return again;

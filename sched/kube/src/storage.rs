@@ -14,8 +14,8 @@ use k8s_openapi::{
 use kube::Resource;
 use luthier_kube::{Amount, controller_of};
 use luthier_sched::{
-    Access, Attachment, Claim, ClaimRef, Disk, NodeInfo, NodeSelector, NodeTerm, Operator, PodInfo,
-    PodUid, PodVolume, Pool, Requirement, StorageClass, Volume,
+    AccessMode, Attachment, Claim, ClaimRef, Disk, NodeInfo, NodeSelector, NodeTerm, Operator,
+    PodInfo, PodUid, PodVolume, Requirement, StorageCapacity, StorageClass, Volume,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,12 +37,12 @@ fn bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     Some(Amount::of(amounts?.get("storage")?)?.to_whole())
 }
 
-fn access(modes: Option<&Vec<String>>) -> Vec<Access> {
+fn access(modes: Option<&Vec<String>>) -> Vec<AccessMode> {
     let mode = |mode: &String| match &**mode {
-        "ReadWriteOnce" => Some(Access::OneNode),
-        "ReadWriteOncePod" => Some(Access::OnePod),
-        "ReadOnlyMany" => Some(Access::ManyRead),
-        "ReadWriteMany" => Some(Access::ManyWrite),
+        "ReadWriteOnce" => Some(AccessMode::OneNode),
+        "ReadWriteOncePod" => Some(AccessMode::OnePod),
+        "ReadOnlyMany" => Some(AccessMode::ManyRead),
+        "ReadWriteMany" => Some(AccessMode::ManyWrite),
         _ => None,
     };
     modes.into_iter().flatten().filter_map(mode).collect()
@@ -132,8 +132,8 @@ pub(crate) fn class(of: &ApiClass) -> StorageClass {
     class
 }
 
-pub(crate) fn pool(of: &CSIStorageCapacity) -> Pool {
-    let mut pool = Pool::default();
+pub(crate) fn pool(of: &CSIStorageCapacity) -> StorageCapacity {
+    let mut pool = StorageCapacity::default();
     pool.class = (&*of.storage_class_name).into();
     let largest = of.maximum_volume_size.as_ref().or(of.capacity.as_ref());
     pool.largest = largest.and_then(Amount::of).map(Amount::to_whole);

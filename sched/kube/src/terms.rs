@@ -8,7 +8,8 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
 use luthier_sched::{
-    Budget, Operator, PodInfo, PodSelector, PodTerm, PreferredPods, Requirement, Spread,
+    AffinityTerm, DisruptionBudget, Operator, PodInfo, PodSelector, Requirement, SpreadConstraint,
+    WeightedAffinityTerm,
 };
 
 /// A selector that is not there means nothing; an empty one means all.
@@ -31,9 +32,9 @@ pub(crate) fn selector(selector: Option<&LabelSelector>) -> PodSelector {
     PodSelector::new(equal.chain(others))
 }
 
-fn term(term: &PodAffinityTerm, namespace: &str) -> PodTerm {
+fn term(term: &PodAffinityTerm, namespace: &str) -> AffinityTerm {
     let pods = selector(term.label_selector.as_ref());
-    let mut of = PodTerm::new(&*term.topology_key, namespace, pods);
+    let mut of = AffinityTerm::new(&*term.topology_key, namespace, pods);
     let named = term.namespaces.iter().flatten().map(|n| (&**n).into());
     let named: Vec<_> = named.collect();
     if !named.is_empty() || term.namespace_selector.is_some() {
@@ -44,7 +45,7 @@ fn term(term: &PodAffinityTerm, namespace: &str) -> PodTerm {
     of
 }
 
-fn spread(constraint: &TopologySpreadConstraint, pod: &Pod) -> Spread {
+fn spread(constraint: &TopologySpreadConstraint, pod: &Pod) -> SpreadConstraint {
     let mut pods = selector(constraint.label_selector.as_ref());
     if constraint.label_selector.is_some() {
         let labels = pod.metadata.labels.as_ref();
@@ -59,26 +60,26 @@ fn spread(constraint: &TopologySpreadConstraint, pod: &Pod) -> Spread {
 }
 
 /// A constraint that holds for pods which name none; whom it counts depends on the pod.
-pub(crate) fn default_spread(constraint: &TopologySpreadConstraint) -> Spread {
+pub(crate) fn default_spread(constraint: &TopologySpreadConstraint) -> SpreadConstraint {
     spread_by(constraint, PodSelector::default())
 }
 
-fn spread_by(constraint: &TopologySpreadConstraint, pods: PodSelector) -> Spread {
+fn spread_by(constraint: &TopologySpreadConstraint, pods: PodSelector) -> SpreadConstraint {
     let heeds = |policy: &Option<String>, default| match policy.as_deref() {
         Some(policy) => policy == "Honor",
         None => default,
     };
-    Spread::new(constraint.max_skew.into(), &*constraint.topology_key, pods)
+    SpreadConstraint::new(constraint.max_skew.into(), &*constraint.topology_key, pods)
         .with_required(constraint.when_unsatisfiable == "DoNotSchedule")
-        .with_min_places(constraint.min_domains.unwrap_or(1).max(0) as usize)
-        .with_heed(
+        .with_min_domains(constraint.min_domains.unwrap_or(1).max(0) as usize)
+        .with_node_inclusion(
             heeds(&constraint.node_affinity_policy, true),
             heeds(&constraint.node_taints_policy, false),
         )
 }
 
 /// How many pods may be ended to make room for others.
-pub(crate) fn budget(of: &PodDisruptionBudget) -> Budget {
+pub(crate) fn budget(of: &PodDisruptionBudget) -> DisruptionBudget {
     let spec = of.spec.as_ref().and_then(|s| s.selector.as_ref());
     let status = of.status.as_ref();
     let ending = status.and_then(|s| s.disrupted_pods.as_ref());
@@ -88,7 +89,7 @@ pub(crate) fn budget(of: &PodDisruptionBudget) -> Budget {
         .map(|(name, _)| (&**name).into());
     let allowed = status.and_then(|s| s.disruptions_allowed).unwrap_or(0);
     let namespace = of.metadata.namespace.as_deref().unwrap_or_default();
-    Budget::new(namespace, selector(spec), allowed.into()).with_ending(ending)
+    DisruptionBudget::new(namespace, selector(spec), allowed.into()).with_disrupted_pods(ending)
 }
 
 /// Adds what `spec` says of other pods.
@@ -100,14 +101,14 @@ pub(crate) fn with_others(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodIn
             .required_during_scheduling_ignored_during_execution
             .iter();
         for t in required.flatten() {
-            info = info.with_near(term(t, &namespace));
+            info = info.with_affinity(term(t, &namespace));
         }
         let preferred = near
             .preferred_during_scheduling_ignored_during_execution
             .iter();
         for t in preferred.flatten() {
             let wished = term(&t.pod_affinity_term, &namespace);
-            info = info.with_company(PreferredPods::new(t.weight.into(), wished));
+            info = info.with_preferred_affinity(WeightedAffinityTerm::new(t.weight.into(), wished));
         }
     }
     if let Some(apart) = affinity.and_then(|a| a.pod_anti_affinity.as_ref()) {
@@ -115,18 +116,19 @@ pub(crate) fn with_others(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodIn
             .required_during_scheduling_ignored_during_execution
             .iter();
         for t in required.flatten() {
-            info = info.with_apart(term(t, &namespace));
+            info = info.with_anti_affinity(term(t, &namespace));
         }
         let preferred = apart
             .preferred_during_scheduling_ignored_during_execution
             .iter();
         for t in preferred.flatten() {
             let wished = term(&t.pod_affinity_term, &namespace);
-            info = info.with_company(PreferredPods::new(-i64::from(t.weight), wished));
+            info = info
+                .with_preferred_affinity(WeightedAffinityTerm::new(-i64::from(t.weight), wished));
         }
     }
     for constraint in spec.topology_spread_constraints.iter().flatten() {
         info = info.with_spread(spread(constraint, pod));
     }
-    info.with_ending(pod.metadata.deletion_timestamp.is_some())
+    info.with_terminating(pod.metadata.deletion_timestamp.is_some())
 }

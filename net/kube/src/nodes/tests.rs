@@ -2,7 +2,7 @@ use super::*;
 use luthier_core::{Options, Runner, Shared};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, key_of};
-use luthier_net::{AttachKey, AttachRequest, Attachment, Capabilities, Place, Result};
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -28,7 +28,12 @@ impl NetworkPlugin for Recorder {
     async fn check(&self, _: &Attachment) -> Result<()> {
         Ok(())
     }
-    async fn detach(&self, _: &AttachKey, _: Option<&Place>, _: Option<&Attachment>) -> Result<()> {
+    async fn detach(
+        &self,
+        _: &AttachKey,
+        _: Option<&AttachTarget>,
+        _: Option<&Attachment>,
+    ) -> Result<()> {
         Ok(())
     }
     async fn gc(&self, _: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {

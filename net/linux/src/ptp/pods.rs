@@ -11,8 +11,8 @@ use super::{
 };
 use crate::netlink::with_netlink;
 use luthier_net::{
-    AddressRequest, AttachKey, AttachRequest, Attachment, Error, ErrorKind, HostPort, Ipam, Place,
-    Result,
+    AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Error, ErrorKind, HostPort,
+    Ipam, Result,
 };
 use std::{
     path::{Path, PathBuf},
@@ -144,7 +144,7 @@ impl Node {
         request: &'a AttachRequest,
     ) -> std::result::Result<(&'a Path, Vec<HostPort>), ErrorKind> {
         let refuse = |why: String| Err(ErrorKind::Unsupported(why));
-        let Place::Netns(path) = &request.place else {
+        let AttachTarget::Netns(path) = &request.place else {
             return refuse("ptp attaches network namespaces only".into());
         };
         if request

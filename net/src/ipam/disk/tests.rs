@@ -37,7 +37,7 @@ impl ipam::Fixture for OnDisk {
 
 #[tokio::test]
 async fn it_keeps_the_contract() {
-    for outcome in testing::run(ipam::clauses(), &OnDisk::default()).await {
+    for outcome in testing::run(ipam::test_cases(), &OnDisk::default()).await {
         assert!(outcome.result.is_ok(), "{outcome}");
         eprintln!("CLAUSE Ipam | disk | yes | {}", outcome.name);
     }

@@ -3,9 +3,9 @@ use std::{error::Error, fmt};
 
 /// Everything that is wrong with a configuration, each with its place, in the words of kube-scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mistakes(Vec<String>);
+pub struct ValidationErrors(Vec<String>);
 
-impl Mistakes {
+impl ValidationErrors {
     /// One by one.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|m| &**m)
@@ -45,7 +45,7 @@ impl Mistakes {
     }
 }
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ValidationErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0[..] {
             [one] => f.write_str(one),
@@ -54,4 +54,4 @@ impl fmt::Display for Mistakes {
     }
 }
 
-impl Error for Mistakes {}
+impl Error for ValidationErrors {}

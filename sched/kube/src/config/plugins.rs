@@ -12,8 +12,8 @@ use crate::{
     terms::default_spread,
 };
 use luthier_sched::{
-    Event, FilterPlugin, Framework, NodeId, NodeSet, PodInfo, PodUid, PreferredNode, Prepared,
-    Rejection, Snapshot, plugins as p,
+    Event, FilterPlugin, Framework, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult,
+    PreferredNodeTerm, Rejection, Snapshot, plugins as p,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -261,7 +261,7 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
                 .unwrap_or_default();
             let preferred = preferred
                 .iter()
-                .map(|t| PreferredNode::new(t.weight.into(), term(&t.preference)));
+                .map(|t| PreferredNodeTerm::new(t.weight.into(), term(&t.preference)));
             let plugin = || p::NodeAffinity::default();
             Plugin::filter(plugin().with_added(required, []))
                 .and_score(plugin().with_added(None, preferred))
@@ -309,14 +309,14 @@ fn rating(strategy: ScoringStrategy) -> p::NodeResourcesFit {
     let resources = weights(&strategy.resources).into_iter();
     let resources = resources.map(|r| (Arc::from(r.name), r.weight));
     let by = match &*strategy.kind {
-        "MostAllocated" => p::Strategy::MostAllocated,
+        "MostAllocated" => p::ScoringStrategy::MostAllocated,
         "RequestedToCapacityRatio" => {
             let shape = strategy.requested_to_capacity_ratio.unwrap_or_default();
             // Written from 0 to 10, and counted from 0 to 100
             let point = |p: &Point| (p.utilization, p.score * 10);
-            p::Strategy::RequestedToCapacityRatio(shape.shape.iter().map(point).collect())
+            p::ScoringStrategy::RequestedToCapacityRatio(shape.shape.iter().map(point).collect())
         }
-        _ => p::Strategy::LeastAllocated,
+        _ => p::ScoringStrategy::LeastAllocated,
     };
     p::NodeResourcesFit::new(by, resources)
 }
@@ -329,7 +329,7 @@ impl FilterPlugin for PrepareOnly {
     fn name(&self) -> &'static str {
         self.0.name()
     }
-    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> Prepared {
+    fn prepare(&mut self, pod: &PodInfo, cluster: &Snapshot) -> PreFilterResult {
         self.0.prepare(pod, cluster)
     }
     fn filter(&mut self, _: &PodInfo, _: &Snapshot, _: &mut NodeSet, _: &mut Rejection) {}

@@ -1,7 +1,7 @@
 use super::*;
 use serde_json::json;
 
-fn parse(rest: &str) -> Result<Configuration, Mistakes> {
+fn parse(rest: &str) -> Result<Configuration, ValidationErrors> {
     let head = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
     Configuration::parse(&format!("{head}{rest}"))
 }

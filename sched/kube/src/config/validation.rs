@@ -5,7 +5,7 @@ use super::{
         BalancedArgs, DeviceArgs, ExtenderFile, File, FitArgs, NodeAffinityArgs, PodAffinityArgs,
         Point, PreemptionArgs, ProfileFile, ResourceWeight, SpreadArgs, VolumeArgs, weights,
     },
-    mistakes::Mistakes,
+    mistakes::ValidationErrors,
 };
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
 use serde::de::DeserializeOwned;
@@ -22,7 +22,7 @@ const GONE: [&str; 4] = [
     "GCEPDLimits",
 ];
 
-pub(super) fn validate(file: &File, wrong: &mut Mistakes) {
+pub(super) fn validate(file: &File, wrong: &mut ValidationErrors) {
     let election = |part: &str| file.leader_election.as_ref().and_then(|l| l.get(part));
     if let Some(lock) = election("resourceLock").and_then(Value::as_str)
         && !matches!(lock, "" | "leases")
@@ -71,7 +71,7 @@ pub(super) fn validate(file: &File, wrong: &mut Mistakes) {
     extenders(&file.extenders, wrong);
 }
 
-fn percentage(value: Option<i32>, of: &str, wrong: &mut Mistakes) {
+fn percentage(value: Option<i32>, of: &str, wrong: &mut ValidationErrors) {
     if let Some(n) = value.filter(|n| !(0..=100).contains(n)) {
         let dot = if of.is_empty() { "" } else { "." };
         let path = format!("{of}{dot}percentageOfNodesToScore");
@@ -79,7 +79,7 @@ fn percentage(value: Option<i32>, of: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn plugins(profile: &ProfileFile, path: &str, wrong: &mut Mistakes) {
+fn plugins(profile: &ProfileFile, path: &str, wrong: &mut ValidationErrors) {
     let gone = |name: &str| {
         let why = format!(
             "was invalid in version \"{VERSION}\" (KubeSchedulerConfiguration is version \"{VERSION}\")"
@@ -107,7 +107,7 @@ fn plugins(profile: &ProfileFile, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn args(plugin: &str, args: &Value, path: &str, wrong: &mut Mistakes) {
+fn args(plugin: &str, args: &Value, path: &str, wrong: &mut ValidationErrors) {
     match plugin {
         "DefaultPreemption" => check(args, path, wrong, preemption),
         "InterPodAffinity" => check(args, path, wrong, pod_affinity),
@@ -125,8 +125,8 @@ fn args(plugin: &str, args: &Value, path: &str, wrong: &mut Mistakes) {
 fn check<T: DeserializeOwned + serde::Serialize>(
     args: &Value,
     path: &str,
-    wrong: &mut Mistakes,
-    rules: fn(&T, &str, &mut Mistakes),
+    wrong: &mut ValidationErrors,
+    rules: fn(&T, &str, &mut ValidationErrors),
 ) {
     match super::read::<T>(args, path, wrong) {
         Ok(args) => rules(&args, path, wrong),
@@ -134,7 +134,7 @@ fn check<T: DeserializeOwned + serde::Serialize>(
     }
 }
 
-fn preemption(args: &PreemptionArgs, path: &str, wrong: &mut Mistakes) {
+fn preemption(args: &PreemptionArgs, path: &str, wrong: &mut ValidationErrors) {
     let share = args.min_candidate_nodes_percentage.unwrap_or(10);
     let least = args.min_candidate_nodes_absolute.unwrap_or(100);
     let share_path = format!("{path}.minCandidateNodesPercentage");
@@ -154,7 +154,7 @@ fn preemption(args: &PreemptionArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn pod_affinity(args: &PodAffinityArgs, path: &str, wrong: &mut Mistakes) {
+fn pod_affinity(args: &PodAffinityArgs, path: &str, wrong: &mut ValidationErrors) {
     let weight = args.hard_pod_affinity_weight.unwrap_or(1);
     if !(0..=100).contains(&weight) {
         let path = format!("{path}.hardPodAffinityWeight");
@@ -162,7 +162,7 @@ fn pod_affinity(args: &PodAffinityArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn node_affinity(args: &NodeAffinityArgs, path: &str, wrong: &mut Mistakes) {
+fn node_affinity(args: &NodeAffinityArgs, path: &str, wrong: &mut ValidationErrors) {
     let Some(added) = &args.added_affinity else {
         return;
     };
@@ -184,7 +184,7 @@ fn node_affinity(args: &NodeAffinityArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn term(term: &NodeSelectorTerm, path: &str, wrong: &mut Mistakes) {
+fn term(term: &NodeSelectorTerm, path: &str, wrong: &mut ValidationErrors) {
     let labels = term.match_expressions.iter().flatten().enumerate();
     for (i, r) in labels {
         requirement(r, &format!("{path}.matchExpressions[{i}]"), wrong);
@@ -203,7 +203,7 @@ fn term(term: &NodeSelectorTerm, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn requirement(r: &NodeSelectorRequirement, path: &str, wrong: &mut Mistakes) {
+fn requirement(r: &NodeSelectorRequirement, path: &str, wrong: &mut ValidationErrors) {
     let values = r.values.clone().unwrap_or_default();
     let at = format!("{path}.values");
     match &*r.operator {
@@ -232,7 +232,7 @@ fn requirement(r: &NodeSelectorRequirement, path: &str, wrong: &mut Mistakes) {
     label_name(&r.key, &format!("{path}.key"), wrong);
 }
 
-fn balanced(args: &BalancedArgs, path: &str, wrong: &mut Mistakes) {
+fn balanced(args: &BalancedArgs, path: &str, wrong: &mut ValidationErrors) {
     let mut seen = BTreeSet::new();
     for (i, r) in weights(&args.resources).iter().enumerate() {
         let path = format!("{path}.resources[{i}]");
@@ -245,7 +245,7 @@ fn balanced(args: &BalancedArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn fit(args: &FitArgs, path: &str, wrong: &mut Mistakes) {
+fn fit(args: &FitArgs, path: &str, wrong: &mut ValidationErrors) {
     for (i, name) in args.ignored_resources.iter().enumerate() {
         label_name(name, &format!("{path}.ignoredResources[{i}]"), wrong);
     }
@@ -292,7 +292,7 @@ fn fit(args: &FitArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn line(points: &[Point], path: &str, wrong: &mut Mistakes) {
+fn line(points: &[Point], path: &str, wrong: &mut ValidationErrors) {
     if points.is_empty() {
         return wrong.required(path, "at least one point must be specified");
     }
@@ -316,7 +316,7 @@ fn line(points: &[Point], path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn spread(args: &SpreadArgs, path: &str, wrong: &mut Mistakes) {
+fn spread(args: &SpreadArgs, path: &str, wrong: &mut ValidationErrors) {
     let kind = format!("{path}.defaultingType");
     match &*args.defaulting_type {
         "" | "System" if !args.default_constraints.is_empty() => {
@@ -353,7 +353,7 @@ fn spread(args: &SpreadArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn volumes(args: &VolumeArgs, path: &str, wrong: &mut Mistakes) {
+fn volumes(args: &VolumeArgs, path: &str, wrong: &mut ValidationErrors) {
     if let Some(seconds) = args.bind_timeout_seconds.filter(|s| *s < 0) {
         let why = "invalid BindTimeoutSeconds, should not be a negative value";
         wrong.invalid(&format!("{path}.bindTimeoutSeconds"), seconds, why);
@@ -365,9 +365,9 @@ fn volumes(args: &VolumeArgs, path: &str, wrong: &mut Mistakes) {
     }
 }
 
-fn devices(_: &DeviceArgs, _: &str, _: &mut Mistakes) {}
+fn devices(_: &DeviceArgs, _: &str, _: &mut ValidationErrors) {}
 
-fn extenders(extenders: &[ExtenderFile], wrong: &mut Mistakes) {
+fn extenders(extenders: &[ExtenderFile], wrong: &mut ValidationErrors) {
     let mut managed = BTreeSet::new();
     for (i, extender) in extenders.iter().enumerate() {
         let path = format!("extenders[{i}]");
@@ -399,7 +399,7 @@ fn extenders(extenders: &[ExtenderFile], wrong: &mut Mistakes) {
 }
 
 /// A name as labels have it: `name` or `example.com/name`.
-fn label_name(name: &str, path: &str, wrong: &mut Mistakes) {
+fn label_name(name: &str, path: &str, wrong: &mut ValidationErrors) {
     let (prefix, rest) = match name.split_once('/') {
         Some((prefix, rest)) => (Some(prefix), rest),
         None => (None, name),

@@ -2,7 +2,7 @@
 
 use super::*;
 use luthier_sched::{
-    Decision, Hypothesis, NodeInfo, PodInfo, Resources, Scheduler, Verdict, plugins, simulate,
+    Decision, NodeInfo, PodInfo, Resources, Scheduler, SimulatedChange, Verdict, plugins, simulate,
 };
 use proptest::{collection::vec, prelude::*};
 use serde_json::{Value, from_value, json};
@@ -252,7 +252,7 @@ fn a_simulated_drain_allocates_anew_and_touches_nothing() {
     let mut w = World::new([pool("a", &[0]), pool("c", &[0])]);
     let pod = w.pod(all());
     let first = w.place(&pod);
-    let drained = [Hypothesis::Drained(first[..1].into())];
+    let drained = [SimulatedChange::Drained(first[..1].into())];
     let got = simulate(&mut plugins::kubernetes(), &w.cluster, drained);
     assert_eq!(format!("{} d0", got.placed[0].1), w.ask(all()));
     assert_eq!(w.ask(all()), NO_DEVICES);

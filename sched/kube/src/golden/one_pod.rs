@@ -1,6 +1,8 @@
 use super::{cluster, incoming, read, same, workloads};
 use crate::explanation::code;
-use luthier_sched::{Cure, Framework, PodInfo, Room, Scheduler, Snapshot, Verdict};
+use luthier_sched::{
+    Framework, PodInfo, PreemptionCandidate, Resolution, Scheduler, Snapshot, Verdict,
+};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,7 +14,7 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
     let said = framework.explain(&pod, &cluster);
     let expect = &case["expect"];
     if let Some((plugin, text)) = said.pod {
-        let ours = json!({ "code": code(Cure::None), "plugin": plugin, "reasons": [text] });
+        let ours = json!({ "code": code(Resolution::None), "plugin": plugin, "reasons": [text] });
         return same("prefilter", &ours, &expect["prefilter"]);
     }
     same("prefilter", &Value::Null, &expect["prefilter"])?;
@@ -95,7 +97,7 @@ fn preemption(
         json!(names)
     };
     if expect["eligible"] == true {
-        let curable = why.curable();
+        let curable = why.resolvable_nodes();
         let possible = sorted(curable.iter().map(|n| cluster.name(n)).collect());
         same(
             "preemption.potentialNodes",
@@ -103,7 +105,7 @@ fn preemption(
             &expect["potentialNodes"],
         )?;
     }
-    let mut rooms = framework.rooms(pod, cluster, &why);
+    let mut rooms = framework.preemption_candidates(pod, cluster, &why);
     let mut reasons = expect["status"]["reasons"].as_array().into_iter().flatten();
     let theirs = reasons.find_map(|reason| reason.as_str()?.strip_prefix("preemption: "));
     if theirs.is_some() && rooms.is_empty() && !port_is_held_twice(pod, cluster) {
@@ -116,7 +118,7 @@ fn preemption(
     let candidates = candidates.collect::<Vec<_>>().into();
     let theirs = or_empty(&expect["candidates"], json!([]));
     same("preemption.candidates", &candidates, &theirs)?;
-    let best = Framework::best_rooms(&rooms).map(|room| cluster.name(room.node));
+    let best = Framework::best_candidates(&rooms).map(|room| cluster.name(room.node));
     let theirs = or_empty(&expect["nominated"], json!([]));
     same("preemption.nominated", &sorted(best.collect()), &theirs)
 }
@@ -129,7 +131,7 @@ fn port_is_held_twice(pod: &PodInfo, cluster: &Snapshot) -> bool {
         .any(|port| !cluster.port_taken(port).is_sorted_by(|a, b| a < b))
 }
 
-pub(super) fn room_of(room: &Room, cluster: &Snapshot) -> Value {
+pub(super) fn room_of(room: &PreemptionCandidate, cluster: &Snapshot) -> Value {
     let name = |v: &Arc<PodInfo>| format!("{}/{}", v.namespace, v.name);
     let victims: Vec<_> = room.victims.iter().map(name).collect();
     json!({

@@ -6,8 +6,8 @@ use k8s_openapi::{
 };
 use luthier_env::Mono;
 use luthier_sched::{
-    Decision, Event, Framework, NodeId, PodInfo, PodUid, Queue, Rejection, Scheduler, Snapshot,
-    Standing, Verdict,
+    Decision, Event, Framework, NodeId, PodInfo, PodUid, Queue, QueueState, Rejection, Scheduler,
+    Snapshot, Verdict,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -96,8 +96,8 @@ impl World {
             "advance" => {
                 self.now = self.now + Duration::from_millis(step["ms"].as_u64().unwrap_or(0));
             }
-            "flushBackoff" => self.queue.rested(self.now),
-            "flushUnschedulable" => self.queue.forgotten(self.now),
+            "flushBackoff" => self.queue.flush_backoff(self.now),
+            "flushUnschedulable" => self.queue.flush_unschedulable(self.now),
             "pop" => {
                 let mut got = self.pop();
                 if got["pod"] != "" {
@@ -221,16 +221,16 @@ impl World {
         for (pod, standing) in pods {
             let name = format!("{}/{}", pod.namespace, pod.name);
             match standing {
-                Standing::Active => active.push(json!(name)),
-                Standing::Resting(until) | Standing::Failed(until) => {
+                QueueState::Active => active.push(json!(name)),
+                QueueState::Resting(until) | QueueState::Failed(until) => {
                     let until = until.0.as_millis() as u64;
                     backoff.push(json!({ "pod": name, "backoffUntilMs": until }));
                 }
-                Standing::Gated => waiting.push(json!({
+                QueueState::Gated => waiting.push(json!({
                     "pod": name, "gatedBy": "SchedulingGates", "plugins": ["SchedulingGates"],
                 })),
-                Standing::Waiting => {
-                    let why = self.queue.standing(&pod.uid).map(|(_, why)| why);
+                QueueState::Waiting => {
+                    let why = self.queue.state(&pod.uid).map(|(_, why)| why);
                     let mut plugins: Vec<_> = why.into_iter().flat_map(|w| w.plugins()).collect();
                     plugins.sort();
                     waiting.push(json!({ "pod": name, "plugins": plugins }));

@@ -70,8 +70,8 @@ fn make_room(
     got: &mut Value,
 ) -> Option<NodeId> {
     let why = framework.feasible(pod, cluster).err()?;
-    let rooms = framework.rooms(pod, cluster, &why);
-    let mut best: Vec<_> = Framework::best_rooms(&rooms).collect();
+    let rooms = framework.preemption_candidates(pod, cluster, &why);
+    let mut best: Vec<_> = Framework::best_candidates(&rooms).collect();
     best.sort_by_key(|room| cluster.name(room.node));
     let room = *best.first()?;
     let names: Vec<_> = best.iter().map(|room| cluster.name(room.node)).collect();

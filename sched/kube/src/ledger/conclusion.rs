@@ -104,7 +104,7 @@ impl Ledger {
     /// Pods and nodes may have gone or changed while extenders were asked.
     fn void_what_has_gone(&self, round: &mut Round) {
         for (attempt, verdict) in round.pods.iter().zip(&mut round.verdicts) {
-            if self.queue.standing(&attempt.pod.uid).is_none() {
+            if self.queue.state(&attempt.pod.uid).is_none() {
                 *verdict = Verdict::Failed("the pod is no longer pending".into());
             } else if let Verdict::Fits(node) | Verdict::Preempts { node, .. } = verdict
                 && let Some(why) = self.spoilt(node, round.base.as_ref())

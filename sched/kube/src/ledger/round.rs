@@ -5,8 +5,8 @@ use crate::order::{Choices, Notice, Order, Question};
 use luthier_env::Mono;
 use luthier_kube::ObjectKey;
 use luthier_sched::{
-    Answer, Attempt, Decision, NodeId, PodInfo, PodSelector, PodUid, Rejection, Scheduler,
-    Snapshot, Standing, Ticket,
+    Attempt, Decision, ExtenderResponse, NodeId, PodInfo, PodSelector, PodUid, QueueState,
+    Rejection, Scheduler, Snapshot, Ticket,
 };
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
@@ -103,7 +103,7 @@ impl Ledger {
             let needed = least - placed.take(least).count();
             if needed > 0 {
                 let preempts = |uid: &PodUid| {
-                    let leaving = matches!(self.queue.standing(uid), Some((Standing::Leaving, _)));
+                    let leaving = matches!(self.queue.state(uid), Some((QueueState::Leaving, _)));
                     leaving && *uid != pod.uid && !self.placed.contains_key(uid)
                 };
                 if gang.members.iter().any(preempts) {
@@ -172,7 +172,7 @@ impl Ledger {
     }
 
     /// The extenders have answered, or have failed.
-    pub(crate) fn answered(&mut self, mut answer: Result<Answer, String>) {
+    pub(crate) fn answered(&mut self, mut answer: Result<ExtenderResponse, String>) {
         let Some(mut round) = self.round.take() else {
             return;
         };
@@ -188,7 +188,7 @@ impl Ledger {
                 }
                 Err(why) => {
                     self.scheduler
-                        .resume(ticket, Answer::Refused(why.clone()), cluster);
+                        .resume(ticket, ExtenderResponse::Refused(why.clone()), cluster);
                     round.verdicts.push(Verdict::Failed(why));
                 }
             }

@@ -64,10 +64,13 @@ impl Ledger {
         match delta {
             Delta::Upsert { new, .. } => {
                 let pool = storage::pool(&new);
-                self.cluster.set_pool(key_of(&*new).to_string(), Some(pool));
+                self.cluster
+                    .set_storage_capacity(key_of(&*new).to_string(), Some(pool));
                 self.storage_changed(now);
             }
-            Delta::Delete(old) => self.cluster.set_pool(key_of(&*old).to_string(), None),
+            Delta::Delete(old) => self
+                .cluster
+                .set_storage_capacity(key_of(&*old).to_string(), None),
             _ => self.told("pools"),
         }
     }
@@ -81,7 +84,8 @@ impl Ledger {
             Delta::Delete(old) => (old, false),
             _ => return self.told("drivers"),
         };
-        self.cluster.set_measured(driver.name_any(), measured);
+        self.cluster
+            .set_capacity_tracking(driver.name_any(), measured);
         self.storage_changed(now);
     }
 

@@ -41,7 +41,7 @@ impl Wake for Bell {
     }
 }
 
-/// A call's part in [`Scheduling::IN_FLIGHT`], from when it is counted until this is dropped.
+/// A call's part in [`Scheduling::MAX_CALLS_IN_FLIGHT`], from when it is counted until this is dropped.
 pub(super) struct InFlight {
     all: Weak<()>,
     counted: Option<Arc<()>>,
@@ -106,7 +106,8 @@ impl Session {
                 .unwrap_or_default()
         };
         let until = env.now() + SLICE;
-        let room = Scheduling::IN_FLIGHT.saturating_sub(Arc::strong_count(&self.in_flight) - 1);
+        let room =
+            Scheduling::MAX_CALLS_IN_FLIGHT.saturating_sub(Arc::strong_count(&self.in_flight) - 1);
         while (self.ledger.orders.len() < room || self.ledger.is_deciding())
             && !self.over.is_cancelled()
             && self.ledger.step(env.now(), peers)

@@ -9,7 +9,7 @@ use luthier_sched::{
     Decision, Explanation, FilterPlugin, FirstFit, NodeId, NodeSet, PodInfo, PodUid, Rejection,
     Scheduler, Snapshot, plugins,
 };
-use luthier_sched_kube::{DEFAULT_SCHEDULER, Picture, Profiles, Scheduling};
+use luthier_sched_kube::{ClusterSnapshot, DEFAULT_SCHEDULER, Profiles, Scheduling};
 use serde_json::json;
 use std::{
     future::pending,
@@ -317,7 +317,7 @@ async fn a_binding_is_in_flight_once_it_has_its_volume() {
     w.post("/apis/storage.k8s.io/v1/storageclasses", class)
         .await
         .unwrap();
-    let names = || (0..Scheduling::IN_FLIGHT).map(|n| format!("p{n}"));
+    let names = || (0..Scheduling::MAX_CALLS_IN_FLIGHT).map(|n| format!("p{n}"));
     for name in names() {
         let spec = json!({ "storageClassName": "late", "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1" } } });
         let claim = json!({ "metadata": { "name": name }, "spec": spec });
@@ -365,7 +365,7 @@ async fn nothing_is_listed_for_a_pod_that_is_missing() {
     });
     let client = Client::new(only_the_pod, "default");
     assert!(
-        Picture::take_for(&client, "default", "missing")
+        ClusterSnapshot::take_for(&client, "default", "missing")
             .await
             .unwrap()
             .is_none()

@@ -3,7 +3,7 @@
 use crate::{Nft, NodeId, Ptp, PtpOptions};
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_net::{AttachKey, AttachRequest, HostPort, NetworkPlugin, NodeRanges, Place};
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, NodeRanges};
 use nix::sched::{CloneFlags, setns, unshare};
 use std::{
     fs::File,
@@ -128,7 +128,7 @@ impl Host {
     }
 
     pub(super) fn request(&self, name: &str) -> AttachRequest {
-        AttachRequest::new(key(name), Place::Netns(self.path().into()))
+        AttachRequest::new(key(name), AttachTarget::Netns(self.path().into()))
     }
 
     pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {

@@ -5,8 +5,8 @@ use crate::{HostGateway, NodeId, Ptp};
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
-    AttachRequest, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute, Overlay, Place,
-    Protocol, testing,
+    AttachRequest, AttachTarget, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute,
+    Overlay, Protocol, testing,
 };
 use std::{
     collections::BTreeSet,
@@ -31,9 +31,9 @@ impl testing::attach::Fixture for Kernel {
         Arc::new(node(self.0.path()).await)
     }
 
-    async fn place(&self, _: &str) -> Place {
+    async fn place(&self, _: &str) -> AttachTarget {
         let host = Host::new();
-        let place = Place::Netns(host.path().into());
+        let place = AttachTarget::Netns(host.path().into());
         self.1.lock().unwrap().push(host);
         place
     }
@@ -67,11 +67,11 @@ fn ptp_and_host_gateway_keep_their_contracts() {
             ip link set uplink up",
         );
         let kernel = Kernel(tempfile::tempdir().unwrap(), Mutex::default());
-        for outcome in testing::run(testing::attach::clauses(), &kernel).await {
+        for outcome in testing::run(testing::attach::test_cases(), &kernel).await {
             assert!(outcome.result.is_ok(), "{outcome}");
             eprintln!("CLAUSE NetworkPlugin | ptp | yes | {}", outcome.name);
         }
-        for outcome in testing::run(testing::overlay::clauses(), &kernel).await {
+        for outcome in testing::run(testing::overlay::test_cases(), &kernel).await {
             assert!(outcome.result.is_ok(), "{outcome}");
             eprintln!("CLAUSE Overlay | host-gw | yes | {}", outcome.name);
         }
@@ -122,7 +122,7 @@ fn failed_attach_leaves_no_lease() {
             (Host::path(&occupied).into(), "File exists"),
             ("/proc/thread-self/ns/net".into(), "the node's own"),
         ] {
-            let request = AttachRequest::new(key("a"), Place::Netns(path));
+            let request = AttachRequest::new(key("a"), AttachTarget::Netns(path));
             let refused = ptp.attach(&request).await.unwrap_err().to_string();
             assert!(refused.contains(why), "{refused}");
             assert_eq!(ptp.gc(&BTreeSet::new()).await.unwrap(), []);
@@ -344,7 +344,7 @@ async fn churn(arguments: &[&str]) {
     let ptp = &Ptp::open(&Env::real(), options).await.unwrap();
     println!("churning");
     let pods = arguments[1..].iter().enumerate().map(async |(n, path)| {
-        let mut request = AttachRequest::new(key(&n.to_string()), Place::Netns(path.into()));
+        let mut request = AttachRequest::new(key(&n.to_string()), AttachTarget::Netns(path.into()));
         if n == 3 {
             request = request.with_host_port(HostPort::new(Protocol::Udp, 53, 53));
         }

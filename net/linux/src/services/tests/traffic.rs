@@ -38,7 +38,7 @@ async fn nft_services_keep_the_contract() {
     let Some(lab) = Lab::start(NODE).await else {
         return;
     };
-    for outcome in testing::run(testing::service::clauses(), &lab).await {
+    for outcome in testing::run(testing::service::test_cases(), &lab).await {
         assert!(outcome.result.is_ok(), "{outcome}");
         let name = outcome.name;
         eprintln!("CLAUSE ServiceDataplane | nftables | yes | {name}");
