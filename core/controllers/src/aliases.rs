@@ -1,6 +1,6 @@
-//! The names by which `--controllers` of kube-controller-manager selects controllers.
+//! The names and aliases that kube-controller-manager's `--controllers` flag accepts.
 
-/// Controllers of Kubernetes that do not exist here. Turning one off is accepted.
+/// Kubernetes controllers that Luthier does not implement. Disabling one is not an error.
 const ABSENT: &[&str] = &[
     "horizontal-pod-autoscaler-controller",
     "kube-apiserver-serving-clustertrustbundle-publisher-controller",
@@ -14,7 +14,7 @@ const ABSENT: &[&str] = &[
     "validatingadmissionpolicy-status-controller",
 ];
 
-/// The older names that are not the current one without `-controller`.
+/// Legacy names that are not simply the current name without `-controller`.
 const ALIASES: &[(&str, &str)] = &[
     ("attachdetach", "persistentvolume-attach-detach"),
     ("bootstrapsigner", "bootstrap-signer"),

@@ -1,11 +1,13 @@
-//! The signatures in the ConfigMap `cluster-info`, by which a machine that holds only a bootstrap
-//! token verifies the cluster's certificate authority (as `kubeadm join` does).
+//! The bootstrap signer: signs the `cluster-info` ConfigMap with each bootstrap token.
+//!
+//! A machine that holds only a token uses the signature to verify the cluster's CA, as
+//! `kubeadm join` does.
 
 use crate::{
-    bootstrap_tokens::expires,
     error::{Error, Result},
-    finalizers::unless_obsolete,
+    finalizers::ignore_obsolete,
     time::{now, until},
+    token_cleaner::expires,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -18,7 +20,7 @@ use serde_json::json;
 
 /// The field selector for the ConfigMap.
 pub(crate) const CLUSTER_INFO: &str = "metadata.namespace=kube-public,metadata.name=cluster-info";
-/// Followed by a token's id.
+/// The prefix of a signature's key in the ConfigMap. The token's id follows it.
 const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
 #[derive(Debug)]
@@ -28,7 +30,7 @@ pub(crate) struct BootstrapSigner {
     pub(crate) writer: Writer,
 }
 
-/// Returns the id and the secret of a well-formed token that may sign.
+/// Returns the id and the secret of a token that is well-formed and enabled for signing.
 fn signing_key(token: &Secret) -> Option<(&str, &str)> {
     let field = |name: &str| std::str::from_utf8(&token.data.as_ref()?.get(name)?.0).ok();
     let id = token
@@ -86,7 +88,7 @@ impl ControlLoop for BootstrapSigner {
         }
         if map.data.as_ref() != Some(&data) {
             let replace = |m: &mut ConfigMap| m.data.replace(data.clone()) == map.data;
-            unless_obsolete(self.writer.amend(&*map, replace).await)?;
+            ignore_obsolete(self.writer.update(&*map, replace).await)?;
         }
         let expiry = tokens
             .iter()

@@ -1,4 +1,4 @@
-//! Conditions in a status: one of each type, whose times say when it last changed.
+//! Status conditions: at most one of each type, with the time of its last transition.
 
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -10,7 +10,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-/// What the condition types of all kinds have in common.
+/// The fields that the condition types of all kinds share.
 pub(crate) trait Condition {
     fn kind(&self) -> &str;
     fn status(&self) -> &str;
@@ -39,18 +39,18 @@ conditions!(
     NodeCondition
 );
 
-/// The condition of this type.
+/// Returns the condition of this type.
 pub(crate) fn find<'a, C: Condition>(all: &'a [C], kind: &str) -> Option<&'a C> {
     all.iter().find(|c| c.kind() == kind)
 }
 
-/// Whether the condition of this type is there and true.
+/// Returns whether the condition of this type exists and is `True`.
 pub(crate) fn is_true<C: Condition>(all: &[C], kind: &str) -> bool {
     find(all, kind).is_some_and(|c| c.status() == "True")
 }
 
-/// Puts `new` in the place of the one of its type. Nothing happens if status and reason stay the same; the time of the
-/// last transition stays if the status does.
+/// Replaces the condition of the same type with `new`. Does nothing if status and reason are
+/// unchanged, and keeps the last transition time if the status is unchanged.
 pub(crate) fn set<C: Condition>(all: &mut Vec<C>, mut new: C) {
     if let Some(old) = find(all, new.kind()) {
         if old.status() == new.status() {
@@ -64,7 +64,7 @@ pub(crate) fn set<C: Condition>(all: &mut Vec<C>, mut new: C) {
     all.push(new);
 }
 
-/// Takes away the one of this type.
+/// Removes the condition of this type.
 pub(crate) fn remove<C: Condition>(all: &mut Vec<C>, kind: &str) {
     all.retain(|c| c.kind() != kind);
 }

@@ -3,8 +3,8 @@
 use crate::{
     error::{Error, Result},
     nodes::evict,
-    pod_facts::{is_active, node},
-    time::{now, plus, until},
+    pod_status::{is_active, node},
+    time::{add_seconds, now, until},
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -20,17 +20,17 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of};
 use std::{sync::Arc, time::Duration};
 
-/// The wait for a consumer that is not bound or cached yet, or for a cache that is stale.
+/// The retry delay for a consumer that is not bound or cached yet, and for a stale cache.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(crate) struct DeviceTaintEviction {
+pub(crate) struct DeviceTaintEvictionController {
     pub(crate) claims: Objects<ResourceClaim>,
     pub(crate) slices: Objects<ResourceSlice>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
-    /// The controller's start. Time before it does not count against a toleration.
+    /// The controller's start time. Time before it does not count against a toleration.
     pub(crate) started: Timestamp,
 }
 
@@ -53,7 +53,7 @@ fn taints(slice: &ResourceSlice) -> impl Iterator<Item = (&str, &DeviceTaint)> {
     all.filter(|(_, taint)| taint.effect == "NoExecute")
 }
 
-/// As in Kubernetes, only a toleration that names the effect prevents an eviction.
+/// Returns whether a toleration matches a taint. As in Kubernetes, it must name the effect.
 fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     text(&toleration.effect) == taint.effect
@@ -80,15 +80,15 @@ fn deadline(claim: &ResourceClaim, slice: &ResourceSlice, started: Timestamp) ->
                 .time_added
                 .as_ref()
                 .map_or(started, |t| t.0.max(started));
-            deadlines.extend(seconds.map(|seconds| plus(added, seconds.max(0))));
+            deadlines.extend(seconds.map(|seconds| add_seconds(added, seconds.max(0))));
         }
     }
     deadlines.into_iter().min()
 }
 
 #[async_trait]
-impl ControlLoop for DeviceTaintEviction {
-    /// A claim.
+impl ControlLoop for DeviceTaintEvictionController {
+    /// The key of a ResourceClaim.
     type Key = ObjectKey;
     type Error = Error;
 
@@ -122,8 +122,8 @@ impl ControlLoop for DeviceTaintEviction {
             return Ok(Next::After(wait));
         }
         let (slice, claim) = (
-            self.writer.fresh(&*slice).await?,
-            self.writer.fresh(&*claim).await?,
+            self.writer.get_live(&*slice).await?,
+            self.writer.get_live(&*claim).await?,
         );
         let confirmed = slice.and_then(|slice| deadline(claim.as_ref()?, &slice, self.started));
         let Some(claim) = claim.filter(|_| confirmed.is_some_and(|at| at <= now)) else {
@@ -167,7 +167,7 @@ impl ControlLoop for DeviceTaintEviction {
     }
 }
 
-impl DeviceTaintEviction {
+impl DeviceTaintEvictionController {
     /// Returns a claim's earliest deadline and the slice that sets it. Only the newest generation
     /// of a pool counts.
     fn earliest(&self, claim: &ResourceClaim) -> Option<(Timestamp, Arc<ResourceSlice>)> {

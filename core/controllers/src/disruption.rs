@@ -1,14 +1,15 @@
-//! How many pods of a PodDisruptionBudget may be evicted now, which `kubectl drain` goes by.
+//! The disruption controller: computes how many pods of each PodDisruptionBudget may be evicted.
+//! The eviction API, and so `kubectl drain`, relies on this status.
 
 mod stale_target;
 
 use crate::{
-    catalog,
-    claims::{matches, selector},
+    controller_ref::{matches, selector},
+    discovery,
     error::{Error, ErrorKind, Result},
-    pod_facts::is_ready,
-    share::{Round, of},
-    time::{now, plus, stamp, until},
+    int_or_percent::{Round, scaled_value},
+    pod_status::is_ready,
+    time::{add_seconds, api_time, now, until},
     writer::{Kind, Writer},
 };
 use async_trait::async_trait;
@@ -30,22 +31,22 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How many seconds an evicted pod may take until it is being deleted.
-const DELETION: i64 = 120;
+/// The time within which an evicted pod must start terminating, or it counts as healthy again.
+const DELETION_TIMEOUT_SECONDS: i64 = 120;
 
-/// How long to wait before asking again for a scale that could not be determined.
-const SCALE_RETRY: Duration = Duration::from_secs(30);
+/// The retry delay after a workload's scale could not be determined.
+const SCALE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Budget(ObjectKey),
-    /// A pod that is marked for a disruption which may never come.
+    /// A pod with a `DisruptionTarget` condition that may become stale.
     Target(ObjectKey),
 }
 
-/// Keeps the status of budgets.
+/// The controller that maintains the status of PodDisruptionBudgets.
 #[derive(Debug)]
-pub(crate) struct Budgets {
+pub(crate) struct DisruptionController {
     pub(crate) budgets: Objects<PodDisruptionBudget>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) deployments: Objects<Deployment>,
@@ -56,14 +57,14 @@ pub(crate) struct Budgets {
     pub(crate) recorder: Recorder,
 }
 
-/// The selector of a budget. An empty one selects all pods, none selects nothing.
-fn selects(budget: &PodDisruptionBudget) -> Option<Selector> {
+/// Returns a budget's selector. An empty selector matches all pods, and a missing one matches none.
+fn budget_selector(budget: &PodDisruptionBudget) -> Option<Selector> {
     let from = budget.spec.as_ref()?.selector.as_ref()?;
     selector(from).or_else(|| Selector::try_from(from.clone()).ok())
 }
 
 #[async_trait]
-impl ControlLoop for Budgets {
+impl ControlLoop for DisruptionController {
     type Key = Key;
     type Error = Error;
 
@@ -77,10 +78,10 @@ impl ControlLoop for Budgets {
         });
         let budgets = self.budgets.clone();
         s.watch(&*self.pods, move |pod: &Pod| {
-            let near = budgets.by_index("namespace", &pod.namespace().unwrap_or_default());
-            let of = near
+            let in_namespace = budgets.by_index("namespace", &pod.namespace().unwrap_or_default());
+            let of = in_namespace
                 .iter()
-                .filter(|b| selects(b).is_some_and(|s| matches(&s, pod)));
+                .filter(|b| budget_selector(b).is_some_and(|s| matches(&s, pod)));
             let target = stale_target::expires(pod).map(|_| Key::Target(key_of(pod)));
             of.map(|b| Key::Budget(key_of(&**b)))
                 .chain(target)
@@ -94,7 +95,7 @@ impl ControlLoop for Budgets {
 
     async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
         match key {
-            Key::Budget(key) => self.budget(cx, key).await,
+            Key::Budget(key) => self.sync_budget(cx, key).await,
             Key::Target(key) => match self.pods.get(key) {
                 Some(pod) => stale_target::clear(&self.writer, &pod, now(&cx.env)).await,
                 None => Ok(Next::Done),
@@ -103,7 +104,7 @@ impl ControlLoop for Budgets {
     }
 }
 
-impl Budgets {
+impl DisruptionController {
     /// Recomputes the budgets that may depend on a workload's scale when its spec changes. No pod
     /// event need follow, for instance if a quota rejects the new pods.
     fn watch_scale<K: Kind>(&self, s: &mut Sources<Key>, workloads: &Objects<K>) {
@@ -115,38 +116,43 @@ impl Budgets {
                 Delta::Delete(old) => old,
                 _ => return vec![],
             };
-            let near = budgets.by_index("namespace", &workload.namespace().unwrap_or_default());
-            let affected = near.iter().filter(|b| by_share(b));
+            let in_namespace =
+                budgets.by_index("namespace", &workload.namespace().unwrap_or_default());
+            let affected = in_namespace.iter().filter(|b| needs_scale(b));
             affected.map(|b| Key::Budget(key_of(&**b))).collect()
         }));
     }
 
-    async fn budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn sync_budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(budget) = self.budgets.get(key) else {
             return Ok(Next::Done);
         };
         let mut pods = self.pods.by_index("namespace", &key.namespace);
-        let selects = selects(&budget);
-        pods.retain(|p| selects.as_ref().is_some_and(|s| matches(s, &**p)));
+        let budget_selector = budget_selector(&budget);
+        pods.retain(|p| budget_selector.as_ref().is_some_and(|s| matches(s, &**p)));
         let at = now(&cx.env);
-        let scale = match by_share(&budget) {
+        let scale = match needs_scale(&budget) {
             true => self.scale(&budget, &pods).await,
             false => Ok(i32::try_from(pods.len()).unwrap_or(i32::MAX)),
         };
-        let (status, again) = match &scale {
+        let (status, requeue_at) = match &scale {
             Ok(expected) => status(&budget, &pods, *expected, at),
-            Err(e) => (failed(&budget, e, at), None),
+            Err(e) => (failed_status(&budget, e, at), None),
         };
         if budget.status.as_ref() != Some(&status) {
-            // An eviction may have counted itself in since: then this is decided anew.
+            // An eviction may have updated the status in the meantime. The write then fails with a
+            // conflict, and the status is recomputed.
             let version = budget.metadata.resource_version.clone();
-            let written = self.writer.amend_status_if(&*budget, |b| {
+            let written = self.writer.update_status_if(&*budget, |b| {
                 b.status = Some(status.clone());
                 b.metadata.resource_version == version
             });
             written.await?;
             if let Err(e) = &scale {
-                let note = format!("Failed to calculate the number of expected pods: {e}");
+                let note = format!(
+                    "Failed to calculate the number of expected pods: {}",
+                    e.full_message()
+                );
                 self.recorder
                     .warning(&*budget, "CalculateExpectedPodCountFailed", note);
             } else if pods.is_empty() {
@@ -156,48 +162,49 @@ impl Budgets {
         }
         match scale {
             Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
-            // The fault is the budget's, and its status reports it.
-            Err(_) => return Ok(Next::After(SCALE_RETRY)),
+            // The budget is misconfigured, and its status reports that.
+            Err(_) => return Ok(Next::After(SCALE_RETRY_DELAY)),
             Ok(_) => {}
         }
-        Ok(match again.and_then(|t| until(t, at)) {
+        Ok(match requeue_at.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait),
             None => Next::Done,
         })
     }
 }
 
-/// Whether the budget depends on how many pods there should be, and not only on how many there are.
-fn by_share(budget: &PodDisruptionBudget) -> bool {
+/// Returns whether the budget depends on the desired number of pods, not only on the actual one.
+fn needs_scale(budget: &PodDisruptionBudget) -> bool {
     let spec = budget.spec.as_ref();
     spec.is_some_and(|s| {
         s.max_unavailable.is_some() || matches!(s.min_available, Some(IntOrString::String(_)))
     })
 }
 
-impl Budgets {
-    /// How many pods those who control `pods` want.
+impl DisruptionController {
+    /// Returns the total number of replicas that the controllers of `pods` specify.
     async fn scale(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<i32> {
         self.deployments.ready().await;
         self.replica_sets.ready().await;
         self.controllers.ready().await;
         self.stateful_sets.ready().await;
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
-        let mut alone = 0;
+        let mut unmanaged = 0;
         for pod in pods {
             match controller_of(&**pod) {
-                None => alone += 1,
+                None => unmanaged += 1,
                 Some(owner) if scales.contains_key(&owner.uid) => {}
                 Some(owner) => {
                     let (uid, scale) = self
                         .scale_of(&pod.namespace().unwrap_or_default(), owner)
                         .await?;
-                    scales.insert(owner.uid.clone(), 0); // asked once, counted under whoever decides
+                    // Mark the owner as visited. Its pods count under the workload that scales it.
+                    scales.insert(owner.uid.clone(), 0);
                     scales.insert(uid, scale);
                 }
             }
         }
-        if alone > 0 {
+        if unmanaged > 0 {
             let note = "Pods selected by this PodDisruptionBudget are not managed by a controller. To account for them set \
                         .spec.minAvailable to an integer value.";
             self.recorder.warning(budget, "UnmanagedPods", note);
@@ -205,18 +212,19 @@ impl Budgets {
         Ok(scales.into_values().fold(0, i32::saturating_add))
     }
 
-    /// Who decides on the number of a controller's pods, and that number.
+    /// Returns the UID and the replica count of the workload that scales `owner`. For a ReplicaSet
+    /// of a Deployment, that is the Deployment.
     async fn scale_of(&self, namespace: &str, owner: &OwnerReference) -> Result<(String, i32)> {
         let key = ObjectKey::new(namespace, &owner.name);
         let uid = owner.uid.clone();
         let found = match (group(owner), owner.kind.as_str()) {
             ("apps" | "extensions", "ReplicaSet") => resolve(&self.replica_sets, namespace, owner)
                 .map(|set| {
-                    let above = controller_of(&*set).and_then(|c| {
+                    let deployment = controller_of(&*set).and_then(|c| {
                         let d = resolve(&self.deployments, namespace, c)?;
                         Some((c.uid.clone(), d.spec.as_ref()?.replicas))
                     });
-                    above.unwrap_or((uid, set.spec.as_ref().and_then(|s| s.replicas)))
+                    deployment.unwrap_or((uid, set.spec.as_ref().and_then(|s| s.replicas)))
                 }),
             ("", "ReplicationController") => resolve(&self.controllers, namespace, owner)
                 .map(|c| (uid, c.spec.as_ref().and_then(|s| s.replicas))),
@@ -224,18 +232,21 @@ impl Budgets {
                 .map(|s| (uid, s.spec.as_ref().and_then(|s| s.replicas))),
             _ => return self.custom_scale(&key, owner).await,
         };
-        let (uid, replicas) = found
-            .ok_or_else(|| Error::invalid("find the controller of pods", &key, "it is gone"))?;
+        let (uid, replicas) = found.ok_or_else(|| {
+            Error::invalid("find the controller of pods", &key, "it no longer exists")
+        })?;
         Ok((uid, replicas.unwrap_or(1)))
     }
 
-    /// Any other kind says it in its subresource `scale`.
+    /// Reads the replica count of any other kind from its `scale` subresource.
     async fn custom_scale(&self, key: &ObjectKey, owner: &OwnerReference) -> Result<(String, i32)> {
-        let kinds = catalog::served(self.writer.client()).await?;
+        let kinds = discovery::served(self.writer.client()).await?;
         let kind = kinds
             .iter()
             .find(|k| k.resource.kind == owner.kind && k.resource.group == group(owner));
-        let kind = kind.ok_or_else(|| Error::invalid("scale", key, "nobody serves its kind"))?;
+        let kind = kind.ok_or_else(|| {
+            Error::invalid("scale", key, "the API server does not serve its kind")
+        })?;
         let client = self.writer.client().clone();
         let api: Api<DynamicObject> = Api::namespaced_with(client, &key.namespace, &kind.resource);
         let scale = api
@@ -246,7 +257,7 @@ impl Budgets {
             return Err(Error::invalid(
                 "find the controller of pods",
                 key,
-                "it is gone",
+                "it no longer exists",
             ));
         }
         Ok((
@@ -269,7 +280,7 @@ fn resolve<K: Kind>(cache: &Objects<K>, namespace: &str, owner: &OwnerReference)
     found.filter(|k| k.meta().uid.as_ref() == Some(&owner.uid))
 }
 
-/// The status, and when an eviction that came to nothing is forgotten.
+/// Returns the status, and the time at which the next entry of `disruptedPods` expires.
 fn status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -282,16 +293,18 @@ fn status(
     let limited = spec.max_unavailable.is_some() || spec.min_available.is_some();
     let expected = if limited { expected } else { 0 };
     let desired = match (&spec.max_unavailable, &spec.min_available) {
-        (Some(most), _) => (expected - of(most, expected, Round::Up).unwrap_or(0)).max(0),
-        (None, Some(least)) => of(least, expected, Round::Up).unwrap_or(0),
+        (Some(max), _) => (expected - scaled_value(max, expected, Round::Up).unwrap_or(0)).max(0),
+        (None, Some(min)) => scaled_value(min, expected, Round::Up).unwrap_or(0),
         (None, None) => 0,
     };
-    let lives = |name: &str| {
+    let is_present = |name: &str| {
         pods.iter()
             .any(|p| p.metadata.deletion_timestamp.is_none() && p.name_any() == name)
     };
     let mut evicted = old.disrupted_pods.unwrap_or_default();
-    evicted.retain(|name, since| plus(since.0, DELETION) > at && lives(name));
+    evicted.retain(|name, since| {
+        add_seconds(since.0, DELETION_TIMEOUT_SECONDS) > at && is_present(name)
+    });
     let healthy = pods.iter().filter(|p| {
         p.metadata.deletion_timestamp.is_none()
             && !evicted.contains_key(&p.name_any())
@@ -303,8 +316,11 @@ fn status(
     } else {
         0
     };
-    let again = evicted.values().map(|t| plus(t.0, DELETION)).min();
-    let (holds, reason) = if allowed > 0 {
+    let requeue_at = evicted
+        .values()
+        .map(|t| add_seconds(t.0, DELETION_TIMEOUT_SECONDS))
+        .min();
+    let (condition_status, reason) = if allowed > 0 {
         ("True", "SufficientPods")
     } else {
         ("False", "InsufficientPods")
@@ -319,18 +335,22 @@ fn status(
         observed_generation: generation,
         conditions: Some(conditions(
             old.conditions,
-            holds,
+            condition_status,
             reason,
             "",
             generation,
             at,
         )),
     };
-    (status, again)
+    (status, requeue_at)
 }
 
-/// Nobody may be evicted while it is not known how many pods there should be.
-fn failed(budget: &PodDisruptionBudget, e: &Error, at: Timestamp) -> PodDisruptionBudgetStatus {
+/// Returns a status that allows no disruption, for when the expected number of pods is unknown.
+fn failed_status(
+    budget: &PodDisruptionBudget,
+    e: &Error,
+    at: Timestamp,
+) -> PodDisruptionBudgetStatus {
     let old = budget.status.clone().unwrap_or_default();
     PodDisruptionBudgetStatus {
         disruptions_allowed: Some(0),
@@ -338,7 +358,7 @@ fn failed(budget: &PodDisruptionBudget, e: &Error, at: Timestamp) -> PodDisrupti
             old.conditions,
             "False",
             "SyncFailed",
-            &e.to_string(),
+            &e.full_message(),
             old.observed_generation,
             at,
         )),
@@ -351,27 +371,27 @@ fn failed(budget: &PodDisruptionBudget, e: &Error, at: Timestamp) -> PodDisrupti
 
 fn conditions(
     old: Option<Vec<Condition>>,
-    holds: &str,
+    condition_status: &str,
     reason: &str,
     message: &str,
     generation: Option<i64>,
     at: Timestamp,
 ) -> Vec<Condition> {
     let mut all = old.unwrap_or_default();
-    let known = all
+    let previous = all
         .iter()
         .position(|c| c.type_ == "DisruptionAllowed")
         .map(|i| all.remove(i));
-    let since = known
-        .filter(|c| c.status == holds)
+    let since = previous
+        .filter(|c| c.status == condition_status)
         .map(|c| c.last_transition_time);
     all.push(Condition {
         type_: "DisruptionAllowed".into(),
-        status: holds.into(),
+        status: condition_status.into(),
         reason: reason.into(),
         message: message.into(),
         observed_generation: generation,
-        last_transition_time: since.unwrap_or_else(|| stamp(at)),
+        last_transition_time: since.unwrap_or_else(|| api_time(at)),
     });
     all
 }
@@ -379,7 +399,7 @@ fn conditions(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{pod_facts::examples::pod, time::at};
+    use crate::{pod_status::test_pods::pod, time::at};
     use k8s_openapi::{
         api::policy::v1::PodDisruptionBudgetSpec, apimachinery::pkg::apis::meta::v1::Time,
     };
@@ -399,32 +419,32 @@ mod tests {
         let pods: Vec<_> = ["a", "b", "c", "d"]
             .map(|n| Arc::new(pod(n, "n", (n != "d").then_some(0))))
             .into();
-        let (status, again) = status(&budget, &pods, 4, at(1000));
-        (status.disruptions_allowed.unwrap(), again)
+        let (status, requeue_at) = status(&budget, &pods, 4, at(1000));
+        (status.disruptions_allowed.unwrap(), requeue_at)
     }
 
     #[test]
-    fn ready_pods_beyond_the_wanted_may_be_evicted() {
-        let least = |n| PodDisruptionBudgetSpec {
+    fn disruptions_allowed_is_healthy_minus_desired_pods() {
+        let min = |n| PodDisruptionBudgetSpec {
             min_available: Some(n),
             ..Default::default()
         };
-        let most = |n| PodDisruptionBudgetSpec {
+        let max = |n| PodDisruptionBudgetSpec {
             max_unavailable: Some(n),
             ..Default::default()
         };
         assert_eq!(allowed(PodDisruptionBudgetSpec::default(), None).0, 0);
-        assert_eq!(allowed(least(IntOrString::Int(2)), None).0, 1);
-        assert_eq!(allowed(least(IntOrString::String("50%".into())), None).0, 1);
-        assert_eq!(allowed(least(IntOrString::Int(4)), None).0, 0);
-        assert_eq!(allowed(most(IntOrString::Int(1)), None).0, 0);
-        assert_eq!(allowed(most(IntOrString::Int(2)), None).0, 1);
+        assert_eq!(allowed(min(IntOrString::Int(2)), None).0, 1);
+        assert_eq!(allowed(min(IntOrString::String("50%".into())), None).0, 1);
+        assert_eq!(allowed(min(IntOrString::Int(4)), None).0, 0);
+        assert_eq!(allowed(max(IntOrString::Int(1)), None).0, 0);
+        assert_eq!(allowed(max(IntOrString::Int(2)), None).0, 1);
         assert_eq!(
-            allowed(most(IntOrString::Int(2)), Some(("a", 990))),
+            allowed(max(IntOrString::Int(2)), Some(("a", 990))),
             (0, Some(at(1110)))
         );
         assert_eq!(
-            allowed(most(IntOrString::Int(2)), Some(("a", 800))),
+            allowed(max(IntOrString::Int(2)), Some(("a", 800))),
             (1, None)
         );
     }

@@ -1,4 +1,4 @@
-//! Finalizers that keep an object while it is in use.
+//! Protection finalizers, which block the deletion of an object while it is in use.
 
 use crate::{
     error::Result,
@@ -10,8 +10,8 @@ fn has<K: Kind>(object: &K, finalizer: &str) -> bool {
     object.finalizers().iter().any(|f| f == finalizer)
 }
 
-/// Returns whether an object is being deleted and waits for this finalizer.
-pub(crate) fn waits<K: Kind>(object: &K, finalizer: &str) -> bool {
+/// Returns whether an object is terminating and still has this finalizer.
+pub(crate) fn is_waiting_for<K: Kind>(object: &K, finalizer: &str) -> bool {
     object.meta().deletion_timestamp.is_some() && has(object, finalizer)
 }
 
@@ -21,12 +21,12 @@ pub(crate) async fn protect<K: Kind>(writer: &Writer, object: &K, finalizer: &st
     if !lacks(object) {
         return Ok(());
     }
-    let added = writer.amend(object, |o| {
+    let added = writer.update(object, |o| {
         let lacked = lacks(o);
         o.finalizers_mut().push(finalizer.to_owned());
         lacked
     });
-    unless_obsolete(added.await)
+    ignore_obsolete(added.await)
 }
 
 /// Removes a finalizer, provided that `unused` holds for the version that is replaced.
@@ -36,18 +36,18 @@ pub(crate) async fn release<K: Kind>(
     finalizer: &str,
     unused: impl Fn(&K) -> bool,
 ) -> Result<()> {
-    let released = writer.amend(object, |o| {
+    let released = writer.update(object, |o| {
         o.finalizers_mut().retain(|f| f != finalizer);
         unused(o)
     });
-    unless_obsolete(released.await)
+    ignore_obsolete(released.await)
 }
 
 /// Ignores the failure of a write whose object was deleted, replaced or changed so that the write
-/// no longer applies. The watch delivers that change, which queues the object again.
-pub(crate) fn unless_obsolete<K>(written: Result<K>) -> Result<()> {
+/// no longer applies. The watch delivers that change, which enqueues the object again.
+pub(crate) fn ignore_obsolete<K>(written: Result<K>) -> Result<()> {
     match written {
-        Err(e) if !e.has_code(404) && !e.is_gone() => Err(e),
+        Err(e) if !e.has_code(404) && !e.is_obsolete() => Err(e),
         _ => Ok(()),
     }
 }

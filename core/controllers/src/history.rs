@@ -1,12 +1,13 @@
-//! ControllerRevisions: the templates that a StatefulSet or DaemonSet had, by which `kubectl rollout undo` goes back.
+//! ControllerRevisions: the past templates of a StatefulSet or DaemonSet, which
+//! `kubectl rollout undo` restores.
 
 use crate::{
-    claims,
+    controller_ref,
     error::{Error, Result},
-    own_writes::OwnWrites,
+    expectations::Expectations,
     pod_control::Parent,
     template::hash,
-    writer::{Delete, Kind, Writer},
+    writer::{DeleteOptions, Kind, Writer},
 };
 use k8s_openapi::{
     api::{
@@ -20,15 +21,15 @@ use luthier_kube::{ObjectKey, Objects, version_of};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The part of a parent's name that the names of its revisions keep.
+/// The maximum length of the parent's name within the name of a revision.
 const MAX_PREFIX_BYTES: usize = 223;
 
-/// The revisions of all parents of one loop.
+/// The manager of the ControllerRevisions of one controller's parents.
 #[derive(Debug)]
 pub(crate) struct History {
     revisions: Objects<ControllerRevision>,
     writer: Writer,
-    own: OwnWrites<ObjectKey>,
+    expectations: Expectations<ObjectKey>,
     /// The label that holds a revision's hash.
     label: &'static str,
 }
@@ -36,21 +37,21 @@ pub(crate) struct History {
 /// The revisions of one parent.
 #[derive(Clone, Debug)]
 pub(crate) struct Revisions {
-    /// The one of the present template.
-    pub(crate) present: Arc<ControllerRevision>,
-    /// All others, oldest first.
+    /// The revision of the current template.
+    pub(crate) latest: Arc<ControllerRevision>,
+    /// All other revisions, oldest first.
     pub(crate) past: Vec<Arc<ControllerRevision>>,
 }
 
-/// A parent that has revisions, and counts how often one's name was taken.
-pub(crate) trait Revised: Kind {
+/// A kind that has ControllerRevisions and a `status.collisionCount`.
+pub(crate) trait Revisioned: Kind {
     /// Whether past revisions that pods still run count against `revisionHistoryLimit`.
     const LIVE_REVISIONS_COUNT: bool;
 
     fn collisions(&mut self) -> &mut Option<i32>;
 }
 
-impl Revised for DaemonSet {
+impl Revisioned for DaemonSet {
     const LIVE_REVISIONS_COUNT: bool = true;
 
     fn collisions(&mut self) -> &mut Option<i32> {
@@ -58,7 +59,7 @@ impl Revised for DaemonSet {
     }
 }
 
-impl Revised for StatefulSet {
+impl Revisioned for StatefulSet {
     const LIVE_REVISIONS_COUNT: bool = false;
 
     fn collisions(&mut self) -> &mut Option<i32> {
@@ -66,15 +67,15 @@ impl Revised for StatefulSet {
     }
 }
 
-/// What a revision holds: the patch that brings its template back.
+/// Returns a revision's data: the strategic merge patch that restores `template`.
 fn snapshot(template: &PodTemplateSpec) -> Value {
     let mut template =
-        serde_json::to_value(template).expect("API objects are written as JSON all the time");
+        serde_json::to_value(template).expect("API objects always serialize to JSON");
     template["$patch"] = json!("replace");
     json!({ "spec": { "template": template } })
 }
 
-/// The template that a revision holds.
+/// Returns the template stored in a revision.
 pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision
         .data
@@ -96,7 +97,7 @@ impl History {
         Self {
             revisions,
             writer,
-            own: OwnWrites::new(),
+            expectations: Expectations::new(),
             label,
         }
     }
@@ -105,21 +106,23 @@ impl History {
         &self.revisions
     }
 
-    /// The parent is gone.
+    /// Drops the state kept for a deleted parent.
     pub(crate) fn forget(&self, key: &ObjectKey) {
-        self.own.forget(key);
+        self.expectations.forget(key);
     }
 
-    /// The revisions of `parent`, after the present template got one of its own if it had none, and the highest number.
+    /// Returns the revisions of `parent`, after making sure that `template` has a revision and that
+    /// it has the highest number.
     ///
     /// # Errors
-    /// A conflict if another template has its name: the parent's count of collisions is then raised, for another name next time,
-    /// and that write is noted in `parent_writes`.
-    pub(crate) async fn of<P: Revised>(
+    /// A conflict if a revision of another template has the same name. The parent's collision count
+    /// is then incremented, so that the retry uses another name, and that write is recorded in
+    /// `parent_writes`.
+    pub(crate) async fn sync<P: Revisioned>(
         &self,
         parent: &Parent<'_, P>,
         template: &PodTemplateSpec,
-        parent_writes: &OwnWrites<ObjectKey>,
+        parent_writes: &Expectations<ObjectKey>,
     ) -> Result<Revisions> {
         let Parent {
             key,
@@ -127,9 +130,11 @@ impl History {
             selector,
             ..
         } = parent;
-        self.revisions.observed(self.own.last(key).0).await;
-        let claims = claims::find(&self.revisions, *object, selector, |_| true);
-        let mut all = claims::settle(&self.writer, *object, selector, None, claims).await?;
+        self.revisions.observed(self.expectations.last(key).0).await;
+        let claims = controller_ref::find(&self.revisions, *object, selector, |_| true);
+        let mut all =
+            controller_ref::adopt_and_release(&self.writer, *object, selector, None, claims)
+                .await?;
         all.sort_by_key(|r| {
             (
                 r.revision,
@@ -147,32 +152,32 @@ impl History {
                 all.iter()
                     .rposition(|r| template_of(r).as_ref() == Some(template))
             });
-        let present = match same.map(|i| all.remove(i)) {
+        let latest = match same.map(|i| all.remove(i)) {
             Some(r) if r.revision == highest => r,
             Some(r) => {
                 let next = highest + 1;
-                let renumbered = self.writer.amend(&*r, |r| {
+                let renumbered = self.writer.update(&*r, |r| {
                     r.revision = next;
                     true
                 });
                 Arc::new(renumbered.await?)
             }
             None => Arc::new(
-                self.make(parent, template, data, highest + 1, parent_writes)
+                self.create_revision(parent, template, data, highest + 1, parent_writes)
                     .await?,
             ),
         };
-        self.own.wrote(key, version_of(&*present));
-        Ok(Revisions { present, past: all })
+        self.expectations.record_write(key, version_of(&*latest));
+        Ok(Revisions { latest, past: all })
     }
 
-    async fn make<P: Revised>(
+    async fn create_revision<P: Revisioned>(
         &self,
         parent: &Parent<'_, P>,
         template: &PodTemplateSpec,
         data: Value,
         revision: i64,
-        parent_writes: &OwnWrites<ObjectKey>,
+        parent_writes: &Expectations<ObjectKey>,
     ) -> Result<ControllerRevision> {
         let Parent { key, object, .. } = parent;
         // The revision may be missing because the parent was deleted.
@@ -200,27 +205,28 @@ impl History {
         };
         let taken = match self.writer.create(&new).await {
             Err(e) if e.has_code(409) => e,
-            made => return made,
+            result => return result,
         };
-        let there: Option<ControllerRevision> = self
+        let existing: Option<ControllerRevision> = self
             .writer
             .get(Some(&key.namespace), &new.name_any())
             .await?;
-        match there {
+        match existing {
             Some(r) if r.data == new.data => Ok(r),
             Some(_) => {
-                let raised = self.writer.amend_status(*object, |p| {
+                let raised = self.writer.update_status(*object, |p| {
                     *p.collisions() = Some(collisions + 1);
                 });
-                parent_writes.wrote(key, version_of(&raised.await?));
+                parent_writes.record_write(key, version_of(&raised.await?));
                 Err(Error::conflict("name a revision of", key))
             }
             None => Err(taken),
         }
     }
 
-    /// Deletes the oldest past revisions beyond `limit` that no pod runs; `live` are their names or hashes.
-    pub(crate) async fn trim<P: Revised>(
+    /// Deletes the oldest past revisions that exceed `limit` and that no pod uses. `live` holds the
+    /// names or hashes of the revisions in use.
+    pub(crate) async fn trim<P: Revisioned>(
         &self,
         past: &[Arc<ControllerRevision>],
         live: &BTreeSet<&str>,
@@ -229,14 +235,14 @@ impl History {
         let Ok(limit) = usize::try_from(limit.unwrap_or(10)) else {
             return Ok(());
         };
-        let runs = |r: &&Arc<ControllerRevision>| {
+        let is_live = |r: &&Arc<ControllerRevision>| {
             let by_hash = r
                 .labels()
                 .get(self.label)
                 .is_some_and(|h| live.contains(h.as_str()));
             by_hash || live.contains(r.metadata.name.as_deref().unwrap_or(""))
         };
-        let old: Vec<_> = past.iter().filter(|r| !runs(r)).collect();
+        let old: Vec<_> = past.iter().filter(|r| !is_live(r)).collect();
         let counted = if P::LIVE_REVISIONS_COUNT {
             past.len()
         } else {
@@ -244,13 +250,14 @@ impl History {
         };
         for revision in old.into_iter().take(counted.saturating_sub(limit)) {
             self.writer
-                .delete_unchanged(&**revision, Delete::default())
+                .delete_unchanged(&**revision, DeleteOptions::default())
                 .await?;
         }
         Ok(())
     }
 
-    /// The hash by which pods of a revision are labelled. Without the label, its name serves.
+    /// Returns the hash with which a revision's pods are labelled, or its name if it has no hash
+    /// label.
     pub(crate) fn hash_of<'a>(&self, revision: &'a ControllerRevision) -> &'a str {
         let hash = revision.labels().get(self.label);
         hash.or(revision.metadata.name.as_ref())
@@ -263,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_revision_gives_its_template_back() {
+    fn template_round_trips_through_a_revision() {
         let template = PodTemplateSpec {
             metadata: Some(ObjectMeta {
                 labels: Some([("app".to_owned(), "web".to_owned())].into()),

@@ -1,9 +1,9 @@
-//! Volumes that are directories on a node, as k3s's local-path provisioner makes them.
+//! Volumes that are directories on a node, compatible with k3s's local-path provisioner.
 //!
-//! The [`Provisioner`] runs with the other control loops and is the only writer of
-//! PersistentVolumes. [`LocalDirectories`] runs on each node and creates and removes directories.
-//! They exchange [tasks](task) through annotations of the Node, so a node needs no right beyond
-//! those it has on its own Node object.
+//! The [`Provisioner`] runs with the other controllers and is the only writer of PersistentVolumes.
+//! [`LocalDirectories`] runs on each node and creates and removes directories. They exchange
+//! [tasks](task) through annotations of the Node, so a node needs no permission beyond those on its
+//! own Node object.
 
 mod class;
 mod directories;
@@ -12,11 +12,11 @@ mod provisioner;
 mod task;
 mod volume;
 
-pub(crate) use class::DefaultClass;
+pub(crate) use class::StorageClassInstaller;
 pub use directories::LocalDirectories;
 pub(crate) use provisioner::Provisioner;
 
-/// The name of the loops on the master.
-pub(crate) const LOOP_NAME: &str = "local-path-provisioner";
-/// The `provisioner` of a StorageClass whose volumes are made here.
+/// The name of the control plane's two local-path controllers.
+pub(crate) const CONTROLLER_NAME: &str = "local-path-provisioner";
+/// The `provisioner` value of the StorageClasses that this module serves.
 const PROVISIONER: &str = "rancher.io/local-path";

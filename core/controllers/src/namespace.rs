@@ -1,13 +1,13 @@
-//! Namespaces that are being deleted: everything in them goes first, pods before the rest.
+//! The namespace controller: deletes the content of terminating namespaces, pods first.
 
 use crate::{
-    catalog::{self, Served},
     conditions,
+    discovery::{self, ServedKind},
     error::{Error, Result},
-    finalizers::unless_obsolete,
+    finalizers::ignore_obsolete,
     live::concurrently,
     sync::lock,
-    time::{now, stamp},
+    time::{api_time, now},
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -27,25 +27,26 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 /// The finalizer of `spec.finalizers` that stands for a namespace's content.
 const FINALIZER: &str = "kubernetes";
 
-/// How soon to look again at content that someone else must let go.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The interval between checks of content that is still being deleted.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time that all API servers get to learn of a deletion and refuse new content. Only a pass
-/// that begins after it may let the namespace go.
+/// The time that all API servers get to observe a deletion and reject new content. Only a pass that
+/// begins after it may finalize the namespace.
 const PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
-/// Empties namespaces and lets them go.
+/// The controller that empties and finalizes terminating namespaces.
 #[derive(Debug)]
-pub(crate) struct Namespaces {
+pub(crate) struct NamespaceController {
     pub(crate) namespaces: Objects<Namespace>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
-    /// The uid of each terminating namespace, and the time at which it was first seen so.
+    /// The UID of each terminating namespace, and the time at which it was first observed
+    /// terminating.
     pub(crate) seen: Mutex<BTreeMap<ObjectKey, (Option<String>, Mono)>>,
 }
 
 #[async_trait]
-impl ControlLoop for Namespaces {
+impl ControlLoop for NamespaceController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -58,10 +59,10 @@ impl ControlLoop for Namespaces {
         let namespaces = self.namespaces.clone();
         s.watch(&*self.pods, move |pod: &Pod| {
             let key = ObjectKey::new("", pod.namespace().unwrap_or_default());
-            let ending = namespaces
+            let terminating = namespaces
                 .get(&key)
                 .is_some_and(|n| n.metadata.deletion_timestamp.is_some());
-            ending.then_some(key).into_iter().collect()
+            terminating.then_some(key).into_iter().collect()
         });
     }
 
@@ -80,46 +81,46 @@ impl ControlLoop for Namespaces {
             return Ok(Next::Done);
         };
         let wait = self.propagation_wait(key, &namespace, cx.env.now());
-        let catalog = catalog::discover(self.writer.client()).await?;
+        let discovery = discovery::discover(self.writer.client()).await?;
         // The name may belong to a new namespace by now, whose content must not be touched.
-        let Some(namespace) = self.writer.fresh(&*namespace).await?.filter(held) else {
+        let Some(namespace) = self.writer.get_live(&*namespace).await?.filter(held) else {
             return Ok(Next::Done);
         };
-        let at = stamp(now(&cx.env));
-        let mut found = Findings::default();
-        let (pods, rest): (Vec<_>, Vec<_>) = catalog
+        let at = api_time(now(&cx.env));
+        let mut found = Blockers::default();
+        let (pods, rest): (Vec<_>, Vec<_>) = discovery
             .kinds
             .into_iter()
-            .filter(|k| k.namespaced && k.can(&["delete"]))
+            .filter(|k| k.namespaced && k.supports(&["delete"]))
             .partition(|k| k.resource.group.is_empty() && k.resource.plural == "pods");
-        self.empty(&key.name, &pods, &mut found).await;
+        self.delete_content(&key.name, &pods, &mut found).await;
         if found.is_clear() {
-            self.empty(&key.name, &rest, &mut found).await;
+            self.delete_content(&key.name, &rest, &mut found).await;
         }
-        found.undiscovered = Vec::from_iter(catalog.failed);
+        found.undiscovered = Vec::from_iter(discovery.failed);
         if found.is_clear() && !wait.is_zero() {
             return Ok(Next::After(wait));
         }
         let mut status = namespace.status.clone().unwrap_or_default();
-        found.tell(&mut status, &at);
+        found.write_conditions(&mut status, &at);
         if found.is_clear() {
-            let let_go = self.writer.amend_part(&namespace, "finalize", |n| {
+            let finalized = self.writer.update_subresource(&namespace, "finalize", |n| {
                 if let Some(all) = n.spec.as_mut().and_then(|s| s.finalizers.as_mut()) {
                     all.retain(|f| f != FINALIZER);
                 }
             });
-            return unless_obsolete(let_go.await).map(|()| Next::Done);
+            return ignore_obsolete(finalized.await).map(|()| Next::Done);
         }
         if namespace.status.as_ref() != Some(&status) {
             self.writer
-                .amend_status(&namespace, |n| n.status = Some(status.clone()))
+                .update_status(&namespace, |n| n.status = Some(status.clone()))
                 .await?;
         }
-        Ok(Next::After(AGAIN))
+        Ok(Next::After(RECHECK_INTERVAL))
     }
 }
 
-impl Namespaces {
+impl NamespaceController {
     /// Returns how much of [`PROPAGATION_TIME`] is left.
     fn propagation_wait(&self, key: &ObjectKey, namespace: &Namespace, now: Mono) -> Duration {
         let mut all = lock(&self.seen);
@@ -130,8 +131,8 @@ impl Namespaces {
         (seen.1 + PROPAGATION_TIME) - now
     }
 
-    /// Deletes everything of these kinds and notes what is still there.
-    async fn empty(&self, namespace: &str, kinds: &[Served], found: &mut Findings) {
+    /// Deletes all objects of these kinds and records in `found` what remains.
+    async fn delete_content(&self, namespace: &str, kinds: &[ServedKind], found: &mut Blockers) {
         let deletions = Vec::from_iter(kinds.iter().map(|k| self.delete_all(namespace, k)));
         let left = concurrently(deletions).await;
         for (kind, left) in kinds.iter().zip(left) {
@@ -149,30 +150,30 @@ impl Namespaces {
         }
     }
 
-    async fn delete_all(&self, namespace: &str, kind: &Served) -> kube::Result<Left> {
+    async fn delete_all(&self, namespace: &str, kind: &ServedKind) -> kube::Result<Remaining> {
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.writer.client().clone(), namespace, &kind.resource);
-        let (all, how) = (ListParams::default(), DeleteParams::background());
-        if kind.can(&["list"])
+        let (all, params) = (ListParams::default(), DeleteParams::background());
+        if kind.supports(&["list"])
             && api
                 .list_metadata(&all.clone().limit(1))
                 .await?
                 .items
                 .is_empty()
         {
-            return Ok(Left::default());
+            return Ok(Remaining::default());
         }
-        if kind.can(&["deletecollection"]) {
-            api.delete_collection(&how, &all).await?;
+        if kind.supports(&["deletecollection"]) {
+            api.delete_collection(&params, &all).await?;
         } else {
             for object in api.list_metadata(&all).await?.items {
-                match api.delete(&object.name_any(), &how).await {
+                match api.delete(&object.name_any(), &params).await {
                     Err(e) if !e.is_not_found() => return Err(e),
                     _ => {}
                 }
             }
         }
-        let mut left = Left::default();
+        let mut left = Remaining::default();
         for object in api.list_metadata(&all).await?.items {
             left.count += 1;
             for finalizer in object.finalizers() {
@@ -183,32 +184,32 @@ impl Namespaces {
     }
 }
 
-/// What is left of one kind.
+/// The remaining objects of one kind.
 #[derive(Default)]
-struct Left {
+struct Remaining {
     count: usize,
     finalizers: BTreeMap<String, usize>,
 }
 
-/// What keeps a namespace from going.
+/// The reasons why a namespace cannot be finalized yet.
 #[derive(Debug, Default)]
-struct Findings {
-    /// Objects left, by resource and group.
+struct Blockers {
+    /// The number of remaining objects, by resource and group.
     content: BTreeMap<String, usize>,
-    /// Objects that each finalizer holds.
+    /// The number of remaining objects that have each finalizer.
     finalizers: BTreeMap<String, usize>,
     failures: Vec<String>,
     /// Group versions whose kinds are unknown, and which may therefore hold content.
     undiscovered: Vec<String>,
 }
 
-impl Findings {
+impl Blockers {
     fn is_clear(&self) -> bool {
         self.content.is_empty() && self.failures.is_empty() && self.undiscovered.is_empty()
     }
 
-    /// Says it in the conditions that `kubectl describe` shows.
-    fn tell(&self, status: &mut NamespaceStatus, at: &Time) {
+    /// Writes the blockers to the namespace's conditions, which `kubectl describe` shows.
+    fn write_conditions(&self, status: &mut NamespaceStatus, at: &Time) {
         status.phase = Some("Terminating".into());
         let list = |of: &BTreeMap<String, usize>, word: &str| {
             let each: Vec<_> = of
@@ -217,8 +218,8 @@ impl Findings {
                 .collect();
             each.join(", ")
         };
-        // type; reason and message while it holds; reason and message once it does not
-        let facts = [
+        // Each entry has the type, the reason and message if it is true, and those if it is false.
+        let entries = [
             (
                 "NamespaceDeletionDiscoveryFailure",
                 (!self.undiscovered.is_empty()).then(|| {
@@ -277,24 +278,24 @@ impl Findings {
                 ),
             ),
         ];
-        let known = status.conditions.get_or_insert_default();
-        for (kind, trouble, fine) in facts {
-            let holds = if trouble.is_some() { "True" } else { "False" };
-            let (reason, message) = trouble.unwrap_or((fine.0, fine.1.to_owned()));
-            let old = conditions::find(known, kind);
+        let existing = status.conditions.get_or_insert_default();
+        for (kind, problem, resolved) in entries {
+            let condition_status = if problem.is_some() { "True" } else { "False" };
+            let (reason, message) = problem.unwrap_or((resolved.0, resolved.1.to_owned()));
+            let old = conditions::find(existing, kind);
             let since = old
-                .filter(|c| c.status == holds)
+                .filter(|c| c.status == condition_status)
                 .and_then(|c| c.last_transition_time.clone());
             let new = NamespaceCondition {
                 type_: kind.into(),
-                status: holds.into(),
+                status: condition_status.into(),
                 reason: Some(reason.into()),
                 message: Some(message),
                 last_transition_time: Some(since.unwrap_or_else(|| at.clone())),
             };
-            match known.iter_mut().find(|c| c.type_ == kind) {
+            match existing.iter_mut().find(|c| c.type_ == kind) {
                 Some(c) => *c = new,
-                None => known.push(new),
+                None => existing.push(new),
             }
         }
     }
@@ -306,14 +307,14 @@ mod tests {
     use crate::time::at;
 
     #[test]
-    fn conditions_say_what_is_left_and_keep_their_times() {
-        let mut found = Findings::default();
+    fn conditions_report_remaining_content_and_keep_transition_times() {
+        let mut found = Blockers::default();
         found.content.insert("pods.".into(), 3);
         found.finalizers.insert("example.com/hold".into(), 1);
         let mut status = NamespaceStatus::default();
-        found.tell(&mut status, &Time(at(1)));
+        found.write_conditions(&mut status, &Time(at(1)));
         let first = status.clone();
-        found.tell(&mut status, &Time(at(9)));
+        found.write_conditions(&mut status, &Time(at(9)));
         assert_eq!(first, status);
         let of = |s: &NamespaceStatus, kind| {
             conditions::find(s.conditions.as_ref().unwrap(), kind)
@@ -326,7 +327,7 @@ mod tests {
             left.message.as_deref(),
             Some("Some resources are remaining: pods. has 3 resource instances")
         );
-        Findings::default().tell(&mut status, &Time(at(10)));
+        Blockers::default().write_conditions(&mut status, &Time(at(10)));
         assert_eq!(
             of(&status, "NamespaceContentRemaining").last_transition_time,
             Some(Time(at(10)))

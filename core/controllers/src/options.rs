@@ -1,3 +1,5 @@
+//! The configuration of the controllers.
+
 use crate::{
     aliases::{is_absent, refers_to},
     error::{Error, Result},
@@ -5,27 +7,46 @@ use crate::{
 use ipnet::IpNet;
 use std::time::Duration;
 
-/// What can be chosen about the loops. The defaults are kube-controller-manager's.
+/// The configuration of the controllers. The defaults are those of kube-controller-manager.
+///
+/// ```
+/// use luthier_controllers::Options;
+/// use std::time::Duration;
+///
+/// let options = Options::default()
+///     .with_controllers(["*", "-cronjob"])
+///     .with_node_monitor_grace_period(Duration::from_secs(20))
+///     .with_cluster_cidrs(["10.42.0.0/16".parse().unwrap()]);
+/// assert!(options.validate().is_ok());
+/// assert_eq!(options.node_mask_v4, 24);
+/// ```
 #[non_exhaustive]
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which loops run, by name: `*` for all, `name` for one, `-name` for all but one. See [`names`](crate::names).
+    /// The controllers to run: `*` enables all, `name` enables one and `-name` disables one. See
+    /// [`names`](crate::names).
     pub controllers: Vec<String>,
-    /// The certificate of the cluster's authority (PEM), which pods find in the ConfigMap `kube-root-ca.crt`.
+    /// The cluster's CA certificate in PEM format, which is published to pods in the
+    /// `kube-root-ca.crt` ConfigMap.
     pub root_ca: Option<String>,
-    /// How long a node may be silent before it counts as unreachable.
+    /// The time without a heartbeat after which a node is marked unreachable.
     pub node_monitor_grace_period: Duration,
-    /// The networks from which nodes get theirs, one a family. Empty: nodes get none.
+    /// The CIDRs from which nodes' pod CIDRs are allocated, one per IP family. If it is empty, none
+    /// are allocated.
     pub cluster_cidrs: Vec<IpNet>,
-    /// The prefix length of a node's IPv4 network.
+    /// The prefix length of a node's IPv4 pod CIDR.
+    #[doc(alias = "node_cidr_mask_size_ipv4")]
     pub node_mask_v4: u8,
-    /// The prefix length of a node's IPv6 network.
+    /// The prefix length of a node's IPv6 pod CIDR.
+    #[doc(alias = "node_cidr_mask_size_ipv6")]
     pub node_mask_v6: u8,
-    /// How many pods that are over may stay before the oldest are deleted; 0 keeps all.
+    /// The number of succeeded or failed pods above which the oldest are deleted. 0 keeps all.
+    #[doc(alias = "terminated_pod_gc_threshold")]
     pub terminated_pods: usize,
-    /// How long signed certificates are good, unless the request asks for less.
+    /// The lifetime of signed certificates, unless a request specifies a shorter one.
+    #[doc(alias = "cluster_signing_duration")]
     pub certificate_duration: Duration,
-    /// Whether the loop `local-path-provisioner` is among those that `*` selects. Off by default.
+    /// Whether `*` includes `local-path-provisioner`. Off by default.
     pub local_storage: bool,
 }
 
@@ -46,32 +67,33 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Chooses the loops that run, as [`controllers`](Self::controllers) says.
+    /// Selects the controllers to run. See [`controllers`](Self::controllers) for the syntax.
     pub fn with_controllers(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.controllers = names.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Publishes this certificate to all namespaces.
+    /// Sets the CA certificate to publish in every namespace.
     pub fn with_root_ca(mut self, pem: impl Into<String>) -> Self {
         self.root_ca = Some(pem.into());
         self
     }
 
-    /// Sets how long a node may be silent.
+    /// Sets the time without a heartbeat after which a node is marked unreachable.
     pub fn with_node_monitor_grace_period(mut self, period: Duration) -> Self {
         self.node_monitor_grace_period = period;
         self
     }
 
-    /// Gives each node a part of these networks.
+    /// Sets the CIDRs from which nodes' pod CIDRs are allocated.
     pub fn with_cluster_cidrs(mut self, cidrs: impl IntoIterator<Item = IpNet>) -> Self {
         self.cluster_cidrs = cidrs.into_iter().collect();
         self
     }
 
-    /// Creates the default StorageClass `local-path`, once, and provisions its volumes. Each node
-    /// has to run [`LocalDirectories`](crate::LocalDirectories).
+    /// Enables the local-path provisioner, which creates the default StorageClass `local-path` once
+    /// and provisions its volumes. Each node has to run
+    /// [`LocalDirectories`](crate::LocalDirectories).
     pub fn with_local_storage(mut self, enabled: bool) -> Self {
         self.local_storage = enabled;
         self
@@ -81,7 +103,8 @@ impl Options {
     /// names of kube-controller-manager, such as `deployment`, are accepted too.
     ///
     /// # Errors
-    /// For an unknown name, and for selecting a controller that only Kubernetes has.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a name is unknown, or enables a
+    /// Kubernetes controller that Luthier does not implement.
     pub fn validate(&self) -> Result<()> {
         for entry in self.controllers.iter().filter(|entry| *entry != "*") {
             let word = entry.strip_prefix('-').unwrap_or(entry);
@@ -105,14 +128,14 @@ impl Options {
         Ok(())
     }
 
-    /// Whether the loop of this name runs.
-    pub(crate) fn wants(&self, name: &str) -> bool {
+    /// Returns whether the controller with this name is enabled.
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
         let entries = || self.controllers.iter();
         let off = entries()
             .filter_map(|e| e.strip_prefix('-'))
             .any(|word| refers_to(word, name));
         let on = entries().any(|word| refers_to(word, name));
-        let by_default = name != crate::local_path::LOOP_NAME || self.local_storage;
+        let by_default = name != crate::local_path::CONTROLLER_NAME || self.local_storage;
         !off && (on || (by_default && entries().any(|e| e == "*")))
     }
 }
@@ -122,18 +145,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loops_are_chosen_by_name() {
+    fn controllers_are_enabled_and_disabled_by_name() {
         let all = Options::default().with_controllers(["*", "-b"]);
-        assert!(all.wants("a") && !all.wants("b"));
+        assert!(all.is_enabled("a") && !all.is_enabled("b"));
         let one = Options::default().with_controllers(["a"]);
-        assert!(one.wants("a") && !one.wants("b"));
+        assert!(one.is_enabled("a") && !one.is_enabled("b"));
     }
 
     #[test]
     fn short_names_select_their_controllers() {
         let options = Options::default().with_controllers(["*", "-job", "-podgc", "-attachdetach"]);
         assert!(options.validate().is_ok());
-        let off = Vec::from_iter(crate::names().filter(|name| !options.wants(name)));
+        let off = Vec::from_iter(crate::names().filter(|name| !options.is_enabled(name)));
         let expected = [
             "pod-garbage-collector-controller",
             "job-controller",

@@ -1,10 +1,10 @@
-//! How loops make, delete and claim the pods of a parent, and never twice.
+//! The creation, deletion and adoption of a workload's pods, without duplicates.
 
 use crate::{
-    claims,
+    controller_ref,
     error::{Error, ErrorKind, Result},
-    own_writes::OwnWrites,
-    writer::{Delete, Kind, Writer},
+    expectations::Expectations,
+    writer::{DeleteOptions, Kind, Writer},
 };
 use futures::{FutureExt, future::join_all};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::OwnerReference};
@@ -21,17 +21,18 @@ pub(crate) const MAX_PREFIX_BYTES: usize = 58;
 const SUFFIX_BYTES: usize = 5;
 const SUFFIX_ALPHABET: &str = "bcdfghjklmnpqrstvwxz2456789";
 
-/// The most pods made or deleted for one parent in one turn, as kube-controller-manager has it.
-pub(crate) const BURST: usize = 500;
+/// The maximum number of pods created or deleted for one parent in one reconcile, as in
+/// kube-controller-manager.
+pub(crate) const BURST_REPLICAS: usize = 500;
 
-/// The pods of all parents of one loop.
+/// The manager of the pods of one controller's parents.
 #[derive(Debug)]
 pub(crate) struct PodControl {
     pods: Objects<Pod>,
     writer: Writer,
     recorder: Recorder,
-    own: OwnWrites<ObjectKey>,
-    /// Added to a pod on adoption and removed on release.
+    expectations: Expectations<ObjectKey>,
+    /// A finalizer to add to a pod on adoption and to remove on release.
     finalizer: Option<&'static str>,
     /// A resourceVersion that includes all writes of earlier leaders.
     start_version: OnceLock<u64>,
@@ -47,7 +48,7 @@ struct State {
     compared: BTreeSet<ObjectKey>,
 }
 
-/// The parent for which something is done.
+/// The workload that controls the pods, such as a ReplicaSet or a Job.
 #[derive(Debug)]
 pub(crate) struct Parent<'a, P> {
     pub(crate) key: &'a ObjectKey,
@@ -62,7 +63,7 @@ impl PodControl {
             pods,
             writer,
             recorder,
-            own: OwnWrites::new(),
+            expectations: Expectations::new(),
             finalizer: None,
             start_version: OnceLock::new(),
             state: Mutex::default(),
@@ -83,25 +84,25 @@ impl PodControl {
         &self.pods
     }
 
-    /// The parent is gone.
+    /// Drops the state kept for a deleted parent.
     pub(crate) fn forget(&self, key: &ObjectKey) {
-        self.own.forget(key);
+        self.expectations.forget(key);
         let mut state = self.state();
         state.unconfirmed.remove(key);
         state.compared.remove(key);
     }
 
-    /// Like [`settled`](Self::settled), and also waits for what earlier leaders did: the cache is
-    /// older than this term, and may lag behind their writes.
+    /// Like [`wait_for_own_writes`](Self::wait_for_own_writes), but also waits for the writes of
+    /// earlier leaders: the cache is older than this term, and may lag behind them.
     pub(crate) async fn catch_up<P: Kind>(&self, parent: &Parent<'_, P>) -> Result<()> {
         if !self.state().compared.contains(parent.key) {
             let start = self.start_version(parent.key).await?;
             if self.pods.observed(start).now_or_never().is_none() {
-                self.own.begin(parent.key);
+                self.expectations.begin(parent.key);
             }
             self.state().compared.insert(parent.key.clone());
         }
-        self.settled(parent).await
+        self.wait_for_own_writes(parent).await
     }
 
     async fn start_version(&self, key: &ObjectKey) -> Result<u64> {
@@ -115,12 +116,12 @@ impl PodControl {
         Ok(*self.start_version.get_or_init(|| version.unwrap_or(0)))
     }
 
-    /// Waits until the cache has seen what was done for this parent before.
-    pub(crate) async fn settled<P: Kind>(&self, parent: &Parent<'_, P>) -> Result<()> {
-        let (mut last, unsure) = self.own.last(parent.key);
-        if unsure {
+    /// Waits until the cache has observed this controller's earlier writes for the parent.
+    pub(crate) async fn wait_for_own_writes<P: Kind>(&self, parent: &Parent<'_, P>) -> Result<()> {
+        let (mut last, uncertain) = self.expectations.last(parent.key);
+        if uncertain {
             last = last.max(self.live_version(parent).await?);
-            self.own.end(parent.key, last, true);
+            self.expectations.end(parent.key, last, true);
         }
         if last > 0 {
             self.pods.observed(last).await;
@@ -128,10 +129,10 @@ impl PodControl {
         Ok(())
     }
 
-    /// Returns the newest resourceVersion among the parent's pods on the API server, and notes
-    /// cached pods that no longer exist.
+    /// Returns the newest resourceVersion among the parent's pods on the API server, and records
+    /// cached pods that no longer exist as deleted.
     async fn live_version<P: Kind>(&self, parent: &Parent<'_, P>) -> Result<u64> {
-        let cached = claims::dependents(&self.pods, parent.object);
+        let cached = controller_ref::dependents(&self.pods, parent.object);
         let api = Api::<Pod>::namespaced(self.writer.client().clone(), &parent.key.namespace);
         let live = api
             .list_metadata(&ListParams::default().labels_from(parent.selector))
@@ -141,37 +142,42 @@ impl PodControl {
         let listed: BTreeSet<_> = live.iter().map(|p| &p.metadata.uid).collect();
         for pod in cached.iter().filter(|p| !listed.contains(&p.metadata.uid)) {
             // It may only have lost its labels.
-            match self.writer.fresh(&**pod).await? {
+            match self.writer.get_live(&**pod).await? {
                 Some(live) => newest = newest.max(version_of(&live)),
-                None => self.own.deleted(parent.key, uid(pod)),
+                None => self.expectations.deleted(parent.key, uid(pod)),
             }
         }
         Ok(newest)
     }
 
-    /// The pods of the parent that match its selector, after those that match newly were adopted and others let go.
-    /// Only pods for which `wanted` holds are claimed. Pods that are known to be gone are left out.
+    /// Adopts and releases pods by the parent's selector, and returns those that it then controls.
+    /// Only pods that `wanted` accepts are considered. Pods known to be deleted are omitted.
     pub(crate) async fn claim<P: Kind>(
         &self,
         parent: &Parent<'_, P>,
         wanted: impl Fn(&Pod) -> bool,
     ) -> Result<Vec<Arc<Pod>>> {
-        let mut all = claims::find(&self.pods, parent.object, parent.selector, wanted);
-        self.own
-            .without_deleted(parent.key, &mut all.mine, |p| uid(p));
+        let mut all = controller_ref::find(&self.pods, parent.object, parent.selector, wanted);
+        self.expectations
+            .remove_deleted(parent.key, &mut all.claimed, |p| uid(p));
         let adopts = !all.adopt.is_empty();
         let (object, selector) = (parent.object, parent.selector);
-        let mine = claims::settle(&self.writer, object, selector, self.finalizer, all).await?;
+        let claimed =
+            controller_ref::adopt_and_release(&self.writer, object, selector, self.finalizer, all)
+                .await?;
         if adopts {
-            let newest = mine.iter().map(|p| version_of(&**p)).max();
-            self.own.wrote(parent.key, newest.unwrap_or(0));
+            let newest = claimed.iter().map(|p| version_of(&**p)).max();
+            self.expectations
+                .record_write(parent.key, newest.unwrap_or(0));
         }
-        Ok(mine)
+        Ok(claimed)
     }
 
-    /// Makes pods, first one, then two, four and so on, so that a refusal costs one request and not hundreds.
+    /// Creates pods in slow-start batches of 1, 2, 4 and so on, so that a rejection costs one
+    /// request and not hundreds.
     ///
-    /// Returns how many were made, and the first refusal. That the namespace is being deleted is none.
+    /// Returns the number of pods created, and the first error. A terminating namespace is not an
+    /// error.
     pub(crate) async fn create<P: Kind>(
         &self,
         env: &Env,
@@ -181,17 +187,17 @@ impl PodControl {
         if pods.is_empty() {
             return (0, Ok(()));
         }
-        let mut sure = self.own.begin(parent.key);
-        let (mut made, mut highest, mut refused, mut stop) = (0, 0, None, false);
+        let mut certain = self.expectations.begin(parent.key);
+        let (mut created_count, mut highest, mut first_error, mut stop) = (0, 0, None, false);
         let (mut rest, mut size) = (&mut pods[..], 1);
         while !rest.is_empty() && !stop {
             let (batch, later) = rest.split_at_mut(size.min(rest.len()));
             self.assign_names(env, parent.key, batch);
-            let answers = join_all(batch.iter().map(|p| self.create_one(parent, p))).await;
-            for (pod, answer) in batch.iter().zip(answers) {
-                match answer {
+            let results = join_all(batch.iter().map(|p| self.create_one(parent, p))).await;
+            for (pod, result) in batch.iter().zip(results) {
+                match result {
                     Ok(version) => {
-                        made += 1;
+                        created_count += 1;
                         highest = highest.max(version);
                         self.recorder.normal(
                             parent.object,
@@ -202,24 +208,24 @@ impl PodControl {
                     Err(e) => {
                         stop = true;
                         if e.kind() == ErrorKind::Unavailable {
-                            sure = false;
-                            self.note_unconfirmed(parent.key, pod);
+                            certain = false;
+                            self.record_unconfirmed(parent.key, pod);
                         }
-                        if !e.is_namespace_ending() {
+                        if !e.is_namespace_terminating() {
                             self.recorder.warning(
                                 parent.object,
                                 "FailedCreate",
                                 format!("Error creating: {}", e.message()),
                             );
-                            refused.get_or_insert(e);
+                            first_error.get_or_insert(e);
                         }
                     }
                 }
             }
             (rest, size) = (later, size * 2);
         }
-        self.own.end(parent.key, highest, sure);
-        (made, refused.map_or(Ok(()), Err))
+        self.expectations.end(parent.key, highest, certain);
+        (created_count, first_error.map_or(Ok(()), Err))
     }
 
     /// Completes `generateName` here instead of in the API server, which makes a create
@@ -232,7 +238,8 @@ impl PodControl {
             self.pods.get(&key).is_none()
         };
         retries.retain(|name| is_free(name));
-        // Each term needs a stream of its own, also where streams depend on their names alone.
+        // Each leadership term needs its own random stream, even if streams are seeded by name
+        // alone.
         let suffixes = state
             .suffixes
             .get_or_insert_with(|| env.rng(&format!("pod-names/{}", env.wall().0)));
@@ -258,18 +265,18 @@ impl PodControl {
         }
     }
 
-    fn note_unconfirmed(&self, parent: &ObjectKey, pod: &Pod) {
+    fn record_unconfirmed(&self, parent: &ObjectKey, pod: &Pod) {
         let mut state = self.state();
         let names = state.unconfirmed.entry(parent.clone()).or_default();
         if pod.metadata.generate_name.is_some() {
             names.push(pod.name_any());
-            names.drain(..names.len().saturating_sub(BURST));
+            names.drain(..names.len().saturating_sub(BURST_REPLICAS));
         }
     }
 
     /// Creates a pod and returns its resourceVersion. An earlier attempt may have created it.
     async fn create_one<P: Kind>(&self, parent: &Parent<'_, P>, pod: &Pod) -> Result<u64> {
-        let conflict = match self.writer.create_plain(pod).await {
+        let conflict = match self.writer.create_returning_metadata(pod).await {
             Ok(created) => return Ok(version_of(&created)),
             Err(e) if e.has_code(409) => e,
             Err(e) => return Err(e),
@@ -281,10 +288,10 @@ impl PodControl {
             .ok_or(conflict)
     }
 
-    /// Deletes pods, all at once.
+    /// Deletes pods concurrently.
     ///
     /// # Errors
-    /// The first refusal; the others are tried all the same.
+    /// The first failure. The other deletions are still attempted.
     pub(crate) async fn delete<P: Kind>(
         &self,
         parent: &Parent<'_, P>,
@@ -293,42 +300,43 @@ impl PodControl {
         if pods.is_empty() {
             return Ok(());
         }
-        let (mut highest, mut sure) = (0, self.own.begin(parent.key));
-        let answers = join_all(
+        let (mut highest, mut certain) = (0, self.expectations.begin(parent.key));
+        let results = join_all(
             pods.iter()
-                .map(|p| self.writer.delete(&**p, Delete::default())),
+                .map(|p| self.writer.delete(&**p, DeleteOptions::default())),
         )
         .await;
-        let mut refused = Ok(());
-        for (pod, answer) in pods.iter().zip(answers) {
-            match answer {
+        let mut first_error = Ok(());
+        for (pod, result) in pods.iter().zip(results) {
+            match result {
                 Ok(version) => {
                     highest = highest.max(version);
                     if version == 0 {
-                        self.own.deleted(parent.key, uid(pod));
+                        self.expectations.deleted(parent.key, uid(pod));
                     }
                     let note = format!("Deleted pod: {}", pod.name_any());
                     self.recorder
                         .normal(parent.object, "SuccessfulDelete", note);
                 }
                 Err(e) => {
-                    sure &= e.kind() != ErrorKind::Unavailable;
+                    certain &= e.kind() != ErrorKind::Unavailable;
                     self.recorder.warning(
                         parent.object,
                         "FailedDelete",
                         format!("Error deleting: {}", e.message()),
                     );
-                    refused = refused.and(Err(e));
+                    first_error = first_error.and(Err(e));
                 }
             }
         }
-        self.own.end(parent.key, highest, sure);
-        refused
+        self.expectations.end(parent.key, highest, certain);
+        first_error
     }
 
-    /// Notes that a pod of the parent was written at `version`, so that the next turn sees it.
-    pub(crate) fn wrote(&self, key: &ObjectKey, version: u64) {
-        self.own.wrote(key, version);
+    /// Records that a pod of the parent was written at `version`, so that the next reconcile sees
+    /// it.
+    pub(crate) fn record_write(&self, key: &ObjectKey, version: u64) {
+        self.expectations.record_write(key, version);
     }
 }
 

@@ -1,10 +1,10 @@
-//! The protection of PodGroups: one that is deleted stays until its pods have ended.
+//! The PodGroup protection controller: a deleted PodGroup stays until its pods are terminal.
 
 use crate::{
     error::{Error, Result},
-    finalizers::{protect, release, waits},
+    finalizers::{is_waiting_for, protect, release},
     live,
-    pod_facts::is_over,
+    pod_status::is_terminal,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -15,17 +15,17 @@ use luthier_kube::{KubeSources, ObjectKey, Objects};
 use std::time::Duration;
 
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
-/// The interval between looks at a group in use. A pod that comes and goes quickly causes no event.
+/// The interval between checks of a group in use. A short-lived pod may cause no event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(crate) struct ProtectedPodGroups {
+pub(crate) struct PodGroupProtectionController {
     pub(crate) groups: Objects<PodGroup>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
 }
 
-/// Returns the group of a pod that has not ended.
+/// Returns the group of a pod that is not terminal.
 fn group_of(pod: &Pod) -> Option<ObjectKey> {
     let name = pod
         .spec
@@ -34,11 +34,11 @@ fn group_of(pod: &Pod) -> Option<ObjectKey> {
         .as_ref()?
         .pod_group_name
         .as_ref()?;
-    (!is_over(pod)).then(|| ObjectKey::new(pod.namespace().unwrap_or_default(), name))
+    (!is_terminal(pod)).then(|| ObjectKey::new(pod.namespace().unwrap_or_default(), name))
 }
 
 #[async_trait]
-impl ControlLoop for ProtectedPodGroups {
+impl ControlLoop for PodGroupProtectionController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -56,7 +56,7 @@ impl ControlLoop for ProtectedPodGroups {
             return Ok(Next::Done);
         };
         protect(&self.writer, &*group, FINALIZER).await?;
-        if !waits(&*group, FINALIZER) {
+        if !is_waiting_for(&*group, FINALIZER) {
             return Ok(Next::Done);
         }
         let is_member = |pod: &Pod| group_of(pod).as_ref() == Some(key);

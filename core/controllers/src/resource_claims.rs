@@ -1,10 +1,11 @@
-//! ResourceClaims follow their pods: they are made from templates, and lose their devices when the last pod that used them has ended.
+//! The ResourceClaim controller: creates claims from the templates that pods name, and deallocates
+//! a claim when its last consumer has finished.
 
 use crate::{
     error::{Error, Result},
-    pod_facts::{is_active, is_over, node},
+    pod_status::{is_active, is_terminal, node},
     template::hash,
-    writer::{Delete, Writer, subject},
+    writer::{DeleteOptions, Writer, subject},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::{
@@ -18,12 +19,13 @@ use kube::{Resource, ResourceExt};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of};
 
-/// On claims that a scheduler has allocated. Other allocations are their makers' to remove.
+/// The finalizer on claims that a scheduler allocated. Other allocations are left to their
+/// creators.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// On a claim from a template: which entry of the pod's `resourceClaims` it is for.
-const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
-/// How many names are tried for a new claim.
-const NAMES: i32 = 4;
+/// The annotation on a generated claim that names its entry in the pod's `resourceClaims`.
+const POD_CLAIM_NAME: &str = "resource.kubernetes.io/pod-claim-name";
+/// The maximum number of names to try for a new claim.
+const MAX_NAME_ATTEMPTS: i32 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
@@ -32,7 +34,7 @@ pub(crate) enum Key {
 }
 
 #[derive(Debug)]
-pub(crate) struct ResourceClaims {
+pub(crate) struct ResourceClaimController {
     pub(crate) pods: Objects<Pod>,
     pub(crate) claims: Objects<ResourceClaim>,
     pub(crate) templates: Objects<ResourceClaimTemplate>,
@@ -49,23 +51,23 @@ fn recorded<'a>(pod: &'a Pod, entry: &str) -> Option<&'a PodResourceClaimStatus>
     statuses.iter().find(|s| s.name == entry)
 }
 
-/// The key of `name` in the namespace of `object`.
-fn beside(object: &impl Resource, name: &str) -> ObjectKey {
+/// Returns the key of `name` in the namespace of `object`.
+fn sibling_key(object: &impl Resource, name: &str) -> ObjectKey {
     ObjectKey::new(object.namespace().unwrap_or_default(), name)
 }
 
-/// The claim of an entry, once it has a name.
+/// Returns the key of an entry's claim, once the claim has a name.
 fn claim_key(pod: &Pod, entry: &PodResourceClaim) -> Option<ObjectKey> {
-    let made = || recorded(pod, &entry.name)?.resource_claim_name.as_ref();
-    Some(beside(
+    let generated = || recorded(pod, &entry.name)?.resource_claim_name.as_ref();
+    Some(sibling_key(
         pod,
-        entry.resource_claim_name.as_ref().or_else(made)?,
+        entry.resource_claim_name.as_ref().or_else(generated)?,
     ))
 }
 
-/// It does not run, and never will.
+/// Returns whether a pod is not running and never will.
 fn is_done(pod: &Pod) -> bool {
-    is_over(pod) || (pod.metadata.deletion_timestamp.is_some() && node(pod).is_none())
+    is_terminal(pod) || (pod.metadata.deletion_timestamp.is_some() && node(pod).is_none())
 }
 
 fn is_owner(pod: &Pod, claim: &ResourceClaim) -> bool {
@@ -75,7 +77,7 @@ fn is_owner(pod: &Pod, claim: &ResourceClaim) -> bool {
 
 fn owner_key(claim: &ResourceClaim) -> Option<ObjectKey> {
     let owner = controller_of(claim).filter(|o| o.kind == "Pod" && o.api_version == "v1")?;
-    Some(beside(claim, &owner.name))
+    Some(sibling_key(claim, &owner.name))
 }
 
 fn consumers(claim: &ResourceClaim) -> &[Consumer] {
@@ -94,14 +96,15 @@ fn is_protected(claim: &ResourceClaim) -> bool {
     claim.finalizers().iter().any(|f| f == FINALIZER)
 }
 
-/// Its name follows from the pod's uid, so that it is not made twice, whatever the cache has seen.
+/// Builds a claim from a template. Its name is derived from the pod's UID, so a stale cache cannot
+/// cause a duplicate.
 fn from_template(
     template: &ResourceClaimTemplate,
     pod: &Pod,
     entry: &str,
     collisions: i32,
 ) -> ResourceClaim {
-    // With the hash, at most 63 characters
+    // With the hash, the name has at most 63 characters.
     let prefix = format!("{:.52}", format!("{}-{entry}", pod.name_any()));
     let hash = hash(&(&pod.metadata.uid, entry), collisions);
     let given = template.spec.metadata.clone().unwrap_or_default();
@@ -114,12 +117,14 @@ fn from_template(
     meta.namespace = pod.namespace();
     meta.owner_references = Some(pod.controller_owner_ref(&()).into_iter().collect());
     (meta.labels, meta.annotations) = (given.labels, given.annotations);
-    claim.annotations_mut().insert(ENTRY.into(), entry.into());
+    claim
+        .annotations_mut()
+        .insert(POD_CLAIM_NAME.into(), entry.into());
     claim
 }
 
 #[async_trait]
-impl ControlLoop for ResourceClaims {
+impl ControlLoop for ResourceClaimController {
     type Key = Key;
     type Error = Error;
 
@@ -138,7 +143,7 @@ impl ControlLoop for ResourceClaims {
             let key = key_of(claim);
             let mut keys = match owner_key(claim) {
                 Some(owner) => vec![Key::Pod(owner)],
-                None if is_allocated(claim) => naming(&pods, &key, |e| &e.resource_claim_name),
+                None if is_allocated(claim) => pods_naming(&pods, &key, |e| &e.resource_claim_name),
                 None => vec![],
             };
             keys.push(Key::Claim(key));
@@ -146,7 +151,7 @@ impl ControlLoop for ResourceClaims {
         });
         let pods = self.pods.clone();
         s.watch(&*self.templates, move |template| {
-            naming(&pods, &key_of(template), |e| {
+            pods_naming(&pods, &key_of(template), |e| {
                 &e.resource_claim_template_name
             })
         });
@@ -154,18 +159,20 @@ impl ControlLoop for ResourceClaims {
 
     async fn reconcile(&self, _: &Ctx, key: &Key) -> Result<Next> {
         let result = match key {
-            Key::Pod(key) => self.provide(key).await,
-            Key::Claim(key) => self.release(key).await,
+            Key::Pod(key) => self.sync_pod(key).await,
+            Key::Claim(key) => self.sync_claim(key).await,
         };
         match result {
-            Err(e) if !(e.has_code(404) || e.is_gone() || e.is_namespace_ending()) => Err(e),
+            Err(e) if !(e.has_code(404) || e.is_obsolete() || e.is_namespace_terminating()) => {
+                Err(e)
+            }
             _ => Ok(Next::Done),
         }
     }
 }
 
-/// The pods that name `object` in this field of an entry.
-fn naming(
+/// Returns the keys of the pods that name `object` in this field of a `resourceClaims` entry.
+fn pods_naming(
     pods: &Objects<Pod>,
     object: &ObjectKey,
     field: fn(&PodResourceClaim) -> &Option<String>,
@@ -175,25 +182,26 @@ fn naming(
     pods.iter().map(|pod| Key::Pod(key_of(&**pod))).collect()
 }
 
-impl ResourceClaims {
-    /// Gives a pod the claims of its templates, and reserves its claims if it came to its node without a scheduler.
-    async fn provide(&self, key: &ObjectKey) -> Result<()> {
+impl ResourceClaimController {
+    /// Creates a pod's claims from their templates, and reserves its claims if the pod was bound
+    /// without a scheduler.
+    async fn sync_pod(&self, key: &ObjectKey) -> Result<()> {
         let Some(pod) = self.pods.get(key).filter(|pod| is_active(pod)) else {
             return Ok(());
         };
-        let mut made = vec![];
+        let mut generated = vec![];
         for entry in entries(&pod) {
             let template = entry.resource_claim_template_name.as_deref();
             let claim = claim_key(&pod, entry).and_then(|key| self.claims.get(&key));
-            let known = recorded(&pod, &entry.name);
+            let recorded_status = recorded(&pod, &entry.name);
             if let Some(claim) = claim.filter(|c| template.is_none() || is_owner(&pod, c)) {
                 self.reserve(&pod, &claim).await?;
             } else if let Some(template) = template
-                // A status without a name says that no claim is needed
-                && known.is_none_or(|s| s.resource_claim_name.is_some())
+                // A status entry without a claim name means that no claim is needed.
+                && recorded_status.is_none_or(|s| s.resource_claim_name.is_some())
             {
                 let name = self
-                    .make(&pod, &entry.name, template)
+                    .ensure_claim(&pod, &entry.name, template)
                     .await
                     .inspect_err(|e| {
                         let note = format!("PodResourceClaim {}: {}", entry.name, e.message());
@@ -204,50 +212,55 @@ impl ResourceClaims {
                     name: entry.name.clone(),
                     resource_claim_name: Some(name),
                 };
-                made.extend(Some(status).filter(|status| Some(status) != known));
+                generated.extend(Some(status).filter(|status| Some(status) != recorded_status));
             }
         }
-        if !made.is_empty() {
+        if !generated.is_empty() {
             let record = |pod: &mut Pod| {
                 let status = pod.status.get_or_insert_default();
                 let all = status.resource_claim_statuses.get_or_insert_default();
-                all.retain(|old| made.iter().all(|new| new.name != old.name));
-                all.extend_from_slice(&made);
+                all.retain(|old| generated.iter().all(|new| new.name != old.name));
+                all.extend_from_slice(&generated);
             };
-            self.writer.amend_status(&*pod, record).await?;
+            self.writer.update_status(&*pod, record).await?;
         }
         Ok(())
     }
 
-    /// The name of the pod's claim for an entry. It is made unless it is there.
-    async fn make(&self, pod: &Pod, entry: &str, template: &str) -> Result<String> {
-        let meant = |c: &ResourceClaim| {
-            is_owner(pod, c) && c.annotations().get(ENTRY).is_some_and(|e| e == entry)
+    /// Returns the name of the pod's claim for an entry, and creates the claim if it does not
+    /// exist.
+    async fn ensure_claim(&self, pod: &Pod, entry: &str, template: &str) -> Result<String> {
+        let is_expected = |c: &ResourceClaim| {
+            is_owner(pod, c)
+                && c.annotations()
+                    .get(POD_CLAIM_NAME)
+                    .is_some_and(|e| e == entry)
         };
         let owned = self
             .claims
             .by_index("owner", &pod.uid().unwrap_or_default());
-        if let Some(claim) = owned.iter().find(|c| meant(c)) {
+        if let Some(claim) = owned.iter().find(|c| is_expected(c)) {
             return Ok(claim.name_any());
         }
-        let failed = |why: &str| Error::invalid("make a claim for", subject(pod), why);
-        let Some(template) = self.templates.get(&beside(pod, template)) else {
+        let failed =
+            |cause: &str| Error::invalid("create a ResourceClaim for", subject(pod), cause);
+        let Some(template) = self.templates.get(&sibling_key(pod, template)) else {
             return Err(failed(&format!(
                 "resource claim template \"{template}\" not found"
             )));
         };
-        for collisions in 0..NAMES {
+        for collisions in 0..MAX_NAME_ATTEMPTS {
             let claim = from_template(&template, pod, entry, collisions);
             let (namespace, name) = (claim.namespace(), claim.name_any());
-            let there = match self.writer.create(&claim).await {
+            let existing = match self.writer.create(&claim).await {
                 Err(e) if e.has_code(409) => self.writer.get(namespace.as_deref(), &name).await?,
                 created => Some(created?),
             };
-            if there.is_some_and(|claim| meant(&claim)) {
+            if existing.is_some_and(|claim| is_expected(&claim)) {
                 return Ok(name);
             }
         }
-        Err(failed("its names are taken by other claims"))
+        Err(failed("all generated names are taken by other claims"))
     }
 
     async fn reserve(&self, pod: &Pod, claim: &ResourceClaim) -> Result<()> {
@@ -268,11 +281,12 @@ impl ResourceClaims {
             });
             lacked
         };
-        self.writer.amend_status_if(claim, add).await.map(drop)
+        self.writer.update_status_if(claim, add).await.map(drop)
     }
 
-    /// Takes from a claim the pods that have ended, and with the last its devices and the finalizer. One that was made for such a pod goes.
-    async fn release(&self, key: &ObjectKey) -> Result<()> {
+    /// Removes finished pods from a claim's `reservedFor`. After the last one, clears the
+    /// allocation and the finalizer. Deletes a claim that was generated for a finished pod.
+    async fn sync_claim(&self, key: &ObjectKey) -> Result<()> {
         let Some(mut claim) = self.claims.get(key) else {
             return Ok(());
         };
@@ -282,8 +296,10 @@ impl ResourceClaims {
                 ended.push(consumer.uid.clone());
             }
         }
-        let ending = claim.metadata.deletion_timestamp.is_some();
-        if !ended.is_empty() || (ending && is_protected(&claim) && consumers(&claim).is_empty()) {
+        let terminating = claim.metadata.deletion_timestamp.is_some();
+        if !ended.is_empty()
+            || (terminating && is_protected(&claim) && consumers(&claim).is_empty())
+        {
             let unreserve = |claim: &mut ResourceClaim| {
                 let protected = is_protected(claim);
                 let status = claim.status.get_or_insert_default();
@@ -293,20 +309,22 @@ impl ResourceClaims {
                     *status = ResourceClaimStatus::default();
                 }
             };
-            claim = self.writer.amend_status(&*claim, unreserve).await?.into();
+            claim = self.writer.update_status(&*claim, unreserve).await?.into();
             if is_protected(&claim) && !is_allocated(&claim) {
                 let unprotect = |claim: &mut ResourceClaim| {
                     claim.finalizers_mut().retain(|f| f != FINALIZER);
                     !is_allocated(claim)
                 };
-                claim = self.writer.amend(&*claim, unprotect).await?.into();
+                claim = self.writer.update(&*claim, unprotect).await?.into();
             }
         }
-        // If the owner is gone, the garbage collector deletes it
+        // If the owner is gone, the garbage collector deletes the claim.
         let owner = owner_key(&claim).and_then(|key| self.pods.get(&key));
         let done = owner.is_some_and(|pod| is_owner(&pod, &claim) && is_done(&pod));
-        if done && !ending && consumers(&claim).is_empty() {
-            self.writer.delete(&*claim, Delete::default()).await?;
+        if done && !terminating && consumers(&claim).is_empty() {
+            self.writer
+                .delete(&*claim, DeleteOptions::default())
+                .await?;
         }
         Ok(())
     }
@@ -315,13 +333,13 @@ impl ResourceClaims {
         if consumer.resource != "pods" || consumer.api_group.iter().any(|g| !g.is_empty()) {
             return Ok(false);
         }
-        let meant = |pod: &Pod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
+        let is_expected = |pod: &Pod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
         let cached = self.pods.get(&ObjectKey::new(namespace, &consumer.name));
-        if let Some(pod) = cached.filter(|pod| meant(pod)) {
+        if let Some(pod) = cached.filter(|pod| is_expected(pod)) {
             return Ok(is_done(&pod));
         }
-        // The scheduler may have seen it before this cache has
+        // The scheduler may have observed the pod before this cache has.
         let pod = self.writer.get(Some(namespace), &consumer.name).await?;
-        Ok(pod.filter(meant).is_none_or(|pod| is_done(&pod)))
+        Ok(pod.filter(is_expected).is_none_or(|pod| is_done(&pod)))
     }
 }

@@ -1,4 +1,4 @@
-//! ClusterRoles whose rules are those of others, chosen by label.
+//! The ClusterRole aggregation controller.
 
 use crate::{
     error::{Error, Result},
@@ -11,15 +11,15 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::sync::Arc;
 
-/// Keeps their rules up to date.
+/// The controller that sets an aggregated ClusterRole's rules to those of the roles it selects.
 #[derive(Debug)]
-pub(crate) struct AggregatedRoles {
+pub(crate) struct ClusterRoleAggregationController {
     pub(crate) roles: Objects<ClusterRole>,
     pub(crate) writer: Writer,
 }
 
 #[async_trait]
-impl ControlLoop for AggregatedRoles {
+impl ControlLoop for ClusterRoleAggregationController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -35,7 +35,7 @@ impl ControlLoop for AggregatedRoles {
                 let all = roles.list();
                 keys.extend(
                     all.iter()
-                        .filter(|r| chooses(r, role))
+                        .filter(|r| selects(r, role))
                         .map(|r| key_of(&**r)),
                 );
             }
@@ -47,9 +47,9 @@ impl ControlLoop for AggregatedRoles {
         let Some(role) = self.roles.get(key).filter(|r| r.aggregation_rule.is_some()) else {
             return Ok(Next::Done);
         };
-        let rules = together(&role, &self.roles.list());
+        let rules = aggregated_rules(&role, &self.roles.list());
         if role.rules.as_deref().unwrap_or(&[]) != rules {
-            let changed = self.writer.amend(&*role, |r| {
+            let changed = self.writer.update(&*role, |r| {
                 r.rules = Some(rules.clone());
                 r.aggregation_rule == role.aggregation_rule
             });
@@ -59,8 +59,8 @@ impl ControlLoop for AggregatedRoles {
     }
 }
 
-/// Whether `role` takes the rules of `other`.
-fn chooses(role: &ClusterRole, other: &ClusterRole) -> bool {
+/// Returns whether the aggregation rule of `role` selects `other`.
+fn selects(role: &ClusterRole, other: &ClusterRole) -> bool {
     let selectors = role
         .aggregation_rule
         .iter()
@@ -68,15 +68,15 @@ fn chooses(role: &ClusterRole, other: &ClusterRole) -> bool {
     role.metadata.name != other.metadata.name
         && selectors
             .filter_map(|s| Selector::try_from(s.clone()).ok())
-            .any(|s| crate::claims::matches(&s, other))
+            .any(|s| crate::controller_ref::matches(&s, other))
 }
 
-/// The rules of all that `role` chooses, each once.
-fn together(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Vec<PolicyRule> {
+/// Returns the rules of all roles that `role` selects, without duplicates.
+fn aggregated_rules(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Vec<PolicyRule> {
     let mut rules: Vec<PolicyRule> = vec![];
     for rule in all
         .iter()
-        .filter(|r| chooses(role, r))
+        .filter(|r| selects(role, r))
         .flat_map(|r| r.rules.iter().flatten())
     {
         if !rules.contains(rule) {
@@ -94,7 +94,7 @@ mod tests {
     };
 
     #[test]
-    fn a_role_has_the_rules_of_those_it_chooses_each_once() {
+    fn aggregated_role_gets_selected_rules_without_duplicates() {
         let labels = |v: &str| Some([("for".to_owned(), v.to_owned())].into());
         let role = |name: &str, to: &str, verb: &str| {
             let mut r = ClusterRole {
@@ -120,7 +120,7 @@ mod tests {
             role("c", "view", "list"),
             Arc::new(edit.clone()),
         ];
-        let verbs: Vec<_> = together(&edit, &all)
+        let verbs: Vec<_> = aggregated_rules(&edit, &all)
             .into_iter()
             .flat_map(|r| r.verbs)
             .collect();

@@ -1,14 +1,14 @@
-//! The ServiceAccount `default` that every namespace has, and the tokens that Secrets hold.
+//! The ServiceAccount controllers: the `default` account of each namespace, and token Secrets.
 
 mod legacy;
 mod tokens;
 
 pub(crate) use legacy::LegacyTokenCleaner;
-pub(crate) use tokens::{AccountTokens, TOKEN_SECRETS};
+pub(crate) use tokens::{TOKEN_SECRETS, TokensController};
 
 use crate::{
     error::{Error, Result},
-    root_certificate::{is_active, made},
+    root_ca_publisher::{ignore_create_race, is_active},
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -20,17 +20,17 @@ use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
 
-/// Makes it where it is missing.
+/// The controller that creates the `default` ServiceAccount in each namespace that lacks it.
 #[derive(Debug)]
-pub(crate) struct DefaultAccounts {
+pub(crate) struct ServiceAccountController {
     pub(crate) namespaces: Objects<Namespace>,
-    /// Only those named `default`.
+    /// The ServiceAccounts named `default`.
     pub(crate) accounts: Objects<ServiceAccount>,
     pub(crate) writer: Writer,
 }
 
 #[async_trait]
-impl ControlLoop for DefaultAccounts {
+impl ControlLoop for ServiceAccountController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -46,11 +46,11 @@ impl ControlLoop for DefaultAccounts {
     }
 
     async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
-        let there = self
+        let exists = self
             .accounts
             .get(&ObjectKey::new(&key.name, "default"))
             .is_some();
-        if there || !self.namespaces.get(key).is_some_and(|n| is_active(&n)) {
+        if exists || !self.namespaces.get(key).is_some_and(|n| is_active(&n)) {
             return Ok(Next::Done);
         }
         let account = ServiceAccount {
@@ -61,6 +61,6 @@ impl ControlLoop for DefaultAccounts {
             },
             ..Default::default()
         };
-        made(self.writer.create(&account).await)
+        ignore_create_race(self.writer.create(&account).await)
     }
 }

@@ -1,13 +1,14 @@
-//! The protection of ServiceCIDRs: one that is deleted stays while Services have addresses in it.
+//! The ServiceCIDR controller: a deleted ServiceCIDR stays while Services have addresses in it.
 //!
-//! The condition `Ready` is only ever set to false. kube-apiserver allocates from any range that is
-//! not marked so, and Luthier's API server only from the default one, which it marks itself.
+//! This controller only ever sets the `Ready` condition to false. kube-apiserver allocates from any
+//! range whose condition is not false. Luthier's API server allocates only from the default range,
+//! and sets that range's condition itself.
 
 use crate::{
     error::{Error, Result},
-    finalizers::{protect, release, unless_obsolete, waits},
+    finalizers::{ignore_obsolete, is_waiting_for, protect, release},
     live,
-    time::{now, plus, stamp, until},
+    time::{add_seconds, api_time, now, until},
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -22,16 +23,16 @@ use luthier_kube::{KubeSources, ObjectKey, Objects};
 use std::{net::IpAddr, time::Duration};
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The API server creates this one again when it is deleted, so it needs no finalizer.
+/// The name of the default range. The API server recreates it, so it needs no finalizer.
 const DEFAULT_NAME: &str = "kubernetes";
 const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 /// The time that API servers get to stop allocating from a deleted range.
 const DELETION_GRACE_SECONDS: i64 = 10;
-/// Addresses are listed while a range is terminating, rather than watched all the time.
+/// The interval at which addresses are listed while a range is terminating. They are not watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) struct ServiceCidrs {
+pub(crate) struct ServiceCidrController {
     pub(crate) cidrs: Objects<ServiceCIDR>,
     pub(crate) writer: Writer,
 }
@@ -46,7 +47,7 @@ fn contains(cidr: &ServiceCIDR, address: IpAddr) -> bool {
 }
 
 #[async_trait]
-impl ControlLoop for ServiceCidrs {
+impl ControlLoop for ServiceCidrController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -66,14 +67,14 @@ impl ControlLoop for ServiceCidrs {
             protect(&self.writer, &*cidr, FINALIZER).await?;
         }
         let deleted = cidr.metadata.deletion_timestamp.as_ref();
-        let Some(deleted) = deleted.filter(|_| waits(&*cidr, FINALIZER)) else {
+        let Some(deleted) = deleted.filter(|_| is_waiting_for(&*cidr, FINALIZER)) else {
             return Ok(Next::Done);
         };
         if self.is_in_use(&cidr).await? {
             self.mark_terminating(cx, &cidr).await?;
             return Ok(Next::After(RECHECK_INTERVAL));
         }
-        if let Some(wait) = until(plus(deleted.0, DELETION_GRACE_SECONDS), now(&cx.env)) {
+        if let Some(wait) = until(add_seconds(deleted.0, DELETION_GRACE_SECONDS), now(&cx.env)) {
             return Ok(Next::After(wait));
         }
         release(&self.writer, &*cidr, FINALIZER, |_| true).await?;
@@ -81,7 +82,7 @@ impl ControlLoop for ServiceCidrs {
     }
 }
 
-impl ServiceCidrs {
+impl ServiceCidrController {
     /// Returns whether a Service has an address that only this range covers.
     async fn is_in_use(&self, cidr: &ServiceCIDR) -> Result<bool> {
         let client = self.writer.client();
@@ -103,12 +104,12 @@ impl ServiceCidrs {
     }
 
     async fn mark_terminating(&self, cx: &Ctx, cidr: &ServiceCIDR) -> Result<()> {
-        let known = cidr.status.as_ref().and_then(|s| s.conditions.as_deref());
+        let conditions = cidr.status.as_ref().and_then(|s| s.conditions.as_deref());
         let is_mark = |c: &Condition| c.type_ == "Ready" && c.reason == "Terminating";
-        if known.unwrap_or_default().iter().any(is_mark) {
+        if conditions.unwrap_or_default().iter().any(is_mark) {
             return Ok(());
         }
-        let written = self.writer.amend_status(cidr, |cidr| {
+        let written = self.writer.update_status(cidr, |cidr| {
             let all = cidr
                 .status
                 .get_or_insert_default()
@@ -122,10 +123,10 @@ impl ServiceCidrs {
                 message: "There are still IPAddresses referencing the ServiceCIDR, please remove \
                           them or create a new ServiceCIDR"
                     .into(),
-                last_transition_time: stamp(now(&cx.env)),
+                last_transition_time: api_time(now(&cx.env)),
                 observed_generation: None,
             });
         });
-        unless_obsolete(written.await)
+        ignore_obsolete(written.await)
     }
 }

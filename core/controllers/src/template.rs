@@ -1,4 +1,4 @@
-//! Pods made from a template, and the hash that tells templates apart.
+//! The construction of pods from a template, and the template hash.
 
 use k8s_openapi::{
     api::core::v1::{Pod, PodTemplateSpec},
@@ -6,7 +6,7 @@ use k8s_openapi::{
 };
 use std::io;
 
-/// A pod of `template` whose name the API server completes: `<prefix>-xxxxx`.
+/// Builds a pod from `template`, with `<prefix>-` as its `generateName`.
 pub(crate) fn pod(
     template: &PodTemplateSpec,
     namespace: &str,
@@ -29,11 +29,11 @@ pub(crate) fn pod(
     }
 }
 
-/// A short name for the content of `value`; `collisions` gives it another one when the first is taken.
-/// Only letters and digits that form no words (the alphabet of Kubernetes' generated names).
+/// Returns a short hash of `value`. A different `collisions` count gives a different hash. The
+/// result uses the alphabet of Kubernetes' generated names, which has no vowels.
 pub(crate) fn hash(value: &impl serde::Serialize, collisions: i32) -> String {
     let mut fnv = Fnv(0x811c_9dc5);
-    serde_json::to_writer(&mut fnv, value).expect("API objects are written as JSON all the time");
+    serde_json::to_writer(&mut fnv, value).expect("API objects always serialize to JSON");
     if collisions != 0 {
         io::Write::write_all(&mut fnv, &collisions.to_le_bytes()).expect("hashing does not fail");
     }
@@ -45,7 +45,7 @@ pub(crate) fn hash(value: &impl serde::Serialize, collisions: i32) -> String {
         .collect()
 }
 
-/// FNV-1a, 32 bits.
+/// A 32-bit FNV-1a hasher.
 struct Fnv(u32);
 
 impl io::Write for Fnv {
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_changes_with_content_and_collisions_and_fits_a_label() {
+    fn hash_depends_on_content_and_collision_count_and_fits_a_label() {
         let (a, b) = (hash(&"one", 0), hash(&"two", 0));
         assert_ne!(a, b);
         assert_ne!(a, hash(&"one", 1));

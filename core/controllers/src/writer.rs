@@ -1,4 +1,4 @@
-//! Writes to the API server, for any kind.
+//! Typed requests to the API server, with retries on conflict.
 
 use crate::error::{Error, Result};
 use kube::{
@@ -10,7 +10,7 @@ use luthier_kube::version_of;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
-/// A kind whose type says what it is.
+/// A Kubernetes resource type whose group, version and kind are known at compile time.
 pub(crate) trait Kind:
     Resource<DynamicType = ()> + Serialize + DeserializeOwned + Clone + Debug + Send + Sync + 'static
 {
@@ -30,19 +30,20 @@ impl<T> Kind for T where
 /// The name under which `metadata.managedFields` records the controllers' writes.
 pub(crate) const FIELD_MANAGER: &str = "kube-controller-manager";
 
-/// How often a change is tried again on a fresh copy before the loop's own back-off takes over.
-const FRESH_COPIES: usize = 4;
+/// The maximum number of attempts at an update that conflicts. After that the controller's backoff
+/// applies.
+const MAX_UPDATE_ATTEMPTS: usize = 4;
 
-/// Writes objects and tells what became of it.
+/// A client for writes and for reads that bypass the caches.
 #[derive(Clone)]
 pub(crate) struct Writer {
     client: Client,
 }
 
 #[derive(Copy, Clone)]
-enum Part {
-    Whole,
-    Sub(&'static str),
+enum Target {
+    Object,
+    Subresource(&'static str),
 }
 
 impl Writer {
@@ -54,42 +55,45 @@ impl Writer {
         &self.client
     }
 
-    /// Makes `object`; its namespace is the one it names.
+    /// Creates `object` in the namespace that its metadata names.
     pub(crate) async fn create<K: Kind>(&self, object: &K) -> Result<K> {
         self.post(object).await
     }
 
-    /// The same for those who need to know no more than what it was called.
-    pub(crate) async fn create_plain<K: Kind>(&self, object: &K) -> Result<PartialObjectMeta> {
+    /// Like [`create`](Self::create), but decodes only the metadata of the response.
+    pub(crate) async fn create_returning_metadata<K: Kind>(
+        &self,
+        object: &K,
+    ) -> Result<PartialObjectMeta> {
         self.post(object).await
     }
 
     async fn post<K: Kind, T: DeserializeOwned>(&self, object: &K) -> Result<T> {
         let name = || subject(object);
-        let body =
-            serde_json::to_vec(object).expect("API objects are written as JSON all the time");
+        let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
         let request = requests::<K>(object.namespace().as_deref())
             .create(&post_params(), body)
             .map_err(|e| Error::api("create", name(), kube::Error::BuildRequest(e)))?;
-        let answer = self.client.request(request).await;
-        answer.map_err(|e| Error::api("create", name(), e))
+        let response = self.client.request(request).await;
+        response.map_err(|e| Error::api("create", name(), e))
     }
 
-    /// What the API server has now under the name of `known`; nothing if that is another object or none.
-    pub(crate) async fn fresh<K: Kind>(&self, known: &K) -> Result<Option<K>> {
-        let now = self
-            .get::<K>(known.namespace().as_deref(), &known.name_any())
+    /// Reads the current version of `cached` from the API server. Returns `None` if it was deleted
+    /// or replaced by an object with another UID.
+    pub(crate) async fn get_live<K: Kind>(&self, cached: &K) -> Result<Option<K>> {
+        let live = self
+            .get::<K>(cached.namespace().as_deref(), &cached.name_any())
             .await?;
-        Ok(now.filter(|k| k.meta().uid == known.meta().uid))
+        Ok(live.filter(|k| k.meta().uid == cached.meta().uid))
     }
 
     /// Checks with the API server that `cached` still exists, is not being deleted, and has the
     /// same generation.
     ///
     /// # Errors
-    /// A conflict if not. The cache then has an event to come, which starts a new reconcile.
+    /// A conflict otherwise. The cache will then receive an event, which starts a new reconcile.
     pub(crate) async fn confirm<K: Kind>(&self, cached: &K) -> Result<()> {
-        let live = self.fresh(cached).await?;
+        let live = self.get_live(cached).await?;
         match live.as_ref().map(Resource::meta) {
             Some(m)
                 if m.deletion_timestamp.is_none() && m.generation == cached.meta().generation =>
@@ -100,7 +104,7 @@ impl Writer {
         }
     }
 
-    /// What the API server has now under this name.
+    /// Reads an object from the API server by name. Returns `None` if it does not exist.
     pub(crate) async fn get<K: Kind>(
         &self,
         namespace: Option<&str>,
@@ -116,42 +120,45 @@ impl Writer {
         }
     }
 
-    /// Changes an object. `change` is given the copy of the cache and, if that is old, fresh ones; it answers whether
-    /// what was decided still holds for the copy.
-    pub(crate) async fn amend<K: Kind>(
+    /// Updates an object. `change` is applied to a copy of `cached` and, after each conflict, to
+    /// the current version. It returns whether the update still applies. If not, the result is a
+    /// conflict.
+    pub(crate) async fn update<K: Kind>(
         &self,
         cached: &K,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
-        self.put(cached, Part::Whole, change).await
+        self.put(cached, Target::Object, change).await
     }
 
-    /// Changes the status of an object, and of its metadata what a status may change, in the same way.
-    pub(crate) async fn amend_status<K: Kind>(
+    /// Updates an object through its `status` subresource, with the retries of
+    /// [`update`](Self::update).
+    pub(crate) async fn update_status<K: Kind>(
         &self,
         cached: &K,
         change: impl Fn(&mut K),
     ) -> Result<K> {
-        self.amend_part(cached, "status", change).await
+        self.update_subresource(cached, "status", change).await
     }
 
-    /// Changes the status if `change` answers that what was decided still holds.
-    pub(crate) async fn amend_status_if<K: Kind>(
+    /// Updates the status, provided that `change` returns `true`.
+    pub(crate) async fn update_status_if<K: Kind>(
         &self,
         cached: &K,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
-        self.put(cached, Part::Sub("status"), change).await
+        self.put(cached, Target::Subresource("status"), change)
+            .await
     }
 
-    /// Changes what a subresource of the object may change, in the same way.
-    pub(crate) async fn amend_part<K: Kind>(
+    /// Updates an object through a subresource, with the retries of [`update`](Self::update).
+    pub(crate) async fn update_subresource<K: Kind>(
         &self,
         cached: &K,
-        part: &'static str,
+        target: &'static str,
         change: impl Fn(&mut K),
     ) -> Result<K> {
-        self.put(cached, Part::Sub(part), |k| {
+        self.put(cached, Target::Subresource(target), |k| {
             change(k);
             true
         })
@@ -161,16 +168,16 @@ impl Writer {
     async fn put<K: Kind>(
         &self,
         cached: &K,
-        part: Part,
+        target: Target,
         change: impl Fn(&mut K) -> bool,
     ) -> Result<K> {
         let mut copy = cached.clone();
-        for left in (0..FRESH_COPIES).rev() {
+        for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
             if !change(&mut copy) {
                 return Err(Error::conflict("update", subject(cached)));
             }
-            match self.put_once(&copy, part).await {
-                Err(e) if e.has_code(409) && left > 0 => match self.fresh(cached).await? {
+            match self.put_once(&copy, target).await {
+                Err(e) if e.has_code(409) && left > 0 => match self.get_live(cached).await? {
                     Some(k) => copy = k,
                     None => return Err(Error::conflict("update", subject(cached))),
                 },
@@ -180,41 +187,47 @@ impl Writer {
         Err(Error::conflict("update", subject(cached)))
     }
 
-    async fn put_once<K: Kind>(&self, object: &K, part: Part) -> Result<K> {
-        let body =
-            serde_json::to_vec(object).expect("API objects are written as JSON all the time");
+    async fn put_once<K: Kind>(&self, object: &K, target: Target) -> Result<K> {
+        let body = serde_json::to_vec(object).expect("API objects always serialize to JSON");
         let at = requests::<K>(object.namespace().as_deref());
         let (name, params) = (object.name_any(), post_params());
-        let request = match part {
-            Part::Whole => at.replace(&name, &params, body),
-            Part::Sub(s) => at.replace_subresource(s, &name, &params, body),
+        let request = match target {
+            Target::Object => at.replace(&name, &params, body),
+            Target::Subresource(s) => at.replace_subresource(s, &name, &params, body),
         }
         .map_err(|e| Error::api("update", subject(object), kube::Error::BuildRequest(e)))?;
         let response = self.client.request(request).await;
         response.map_err(|e| Error::api("update", subject(object), e))
     }
 
-    /// Deletes exactly this object. One that is gone, or replaced by another of its name, is no error.
+    /// Deletes an object, with its UID as a precondition. Succeeds if it is already deleted or
+    /// replaced.
     ///
-    /// Returns the version at which it began to go, or 0 if it went at once.
-    pub(crate) async fn delete<K: Kind>(&self, object: &K, how: Delete) -> Result<u64> {
-        self.delete_at(object, None, how).await
+    /// Returns the resourceVersion of the terminating object, or 0 if the response has none because
+    /// the object is gone.
+    pub(crate) async fn delete<K: Kind>(&self, object: &K, options: DeleteOptions) -> Result<u64> {
+        self.delete_at(object, None, options).await
     }
 
-    /// Like [`delete`](Self::delete), but leaves an object alone that changed since it was read.
-    pub(crate) async fn delete_unchanged<K: Kind>(&self, object: &K, how: Delete) -> Result<u64> {
-        self.delete_at(object, object.resource_version(), how).await
+    /// Like [`delete`](Self::delete), but does nothing if the object has changed since it was read.
+    pub(crate) async fn delete_unchanged<K: Kind>(
+        &self,
+        object: &K,
+        options: DeleteOptions,
+    ) -> Result<u64> {
+        self.delete_at(object, object.resource_version(), options)
+            .await
     }
 
     async fn delete_at<K: Kind>(
         &self,
         object: &K,
         resource_version: Option<String>,
-        how: Delete,
+        options: DeleteOptions,
     ) -> Result<u64> {
         let params = DeleteParams {
-            grace_period_seconds: how.grace,
-            propagation_policy: how.dependents,
+            grace_period_seconds: options.grace_period_seconds,
+            propagation_policy: options.propagation_policy,
             preconditions: Some(Preconditions {
                 uid: object.meta().uid.clone(),
                 resource_version,
@@ -224,12 +237,12 @@ impl Writer {
         let request = requests::<K>(object.namespace().as_deref())
             .delete(&object.name_any(), &params)
             .map_err(|e| Error::api("delete", subject(object), kube::Error::BuildRequest(e)))?;
-        let answer = self
+        let response = self
             .client
             .request_status::<PartialObjectMeta>(request)
             .await;
-        match answer {
-            Ok(ends) => Ok(ends.left().map_or(0, |e| version_of(&e))),
+        match response {
+            Ok(object_or_status) => Ok(object_or_status.left().map_or(0, |e| version_of(&e))),
             Err(kube::Error::Api(s))
                 if s.code == 404 || (s.code == 409 && s.reason == "Conflict") =>
             {
@@ -240,13 +253,13 @@ impl Writer {
     }
 }
 
-/// How an object is deleted. The default leaves all to the kind.
+/// The options of a deletion. Unset fields take the kind's defaults.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Delete {
-    /// Seconds that a pod may take.
-    pub(crate) grace: Option<u32>,
-    /// What becomes of the objects it owns.
-    pub(crate) dependents: Option<PropagationPolicy>,
+pub(crate) struct DeleteOptions {
+    /// The grace period of a pod, in seconds.
+    pub(crate) grace_period_seconds: Option<u32>,
+    /// The propagation policy for the object's dependents.
+    pub(crate) propagation_policy: Option<PropagationPolicy>,
 }
 
 fn post_params() -> PostParams {
@@ -260,7 +273,7 @@ fn requests<K: Kind>(namespace: Option<&str>) -> Request {
     Request::new(K::url_path(&(), namespace))
 }
 
-/// `Pod ns/name`, for messages.
+/// Formats an object for messages, as in `Pod ns/name`.
 pub(crate) fn subject<K: Kind>(object: &K) -> String {
     let meta = object.meta();
     let name = meta

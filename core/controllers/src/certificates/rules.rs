@@ -1,4 +1,4 @@
-//! What each signer of Kubernetes signs, and for whom.
+//! The constraints that each built-in Kubernetes signer places on a request.
 
 use luthier_pki::SigningRequest;
 
@@ -6,46 +6,54 @@ pub(super) const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub(super) const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub(super) const NODE_SERVING: &str = "kubernetes.io/kubelet-serving";
 
-/// Whether `signer` may sign this.
+/// Checks that `signer` may sign `csr` for `usages`.
 ///
 /// # Errors
-/// Why not, in words for the request's status.
+/// The violated constraint, as a message for the request's status.
 pub(super) fn check(
     signer: &str,
-    asks: &SigningRequest,
+    csr: &SigningRequest,
     usages: &[String],
 ) -> Result<(), &'static str> {
     let has = |u: &str| usages.iter().any(|x| x == u);
-    let only = |own: &str| {
-        let plain = ["digital signature", "key encipherment", own];
-        has(own) && usages.iter().all(|u| plain.contains(&u.as_str()))
+    let only_allows = |required: &str| {
+        let allowed = ["digital signature", "key encipherment", required];
+        has(required) && usages.iter().all(|u| allowed.contains(&u.as_str()))
     };
-    let node = asks
+    let is_node = csr
         .subject
         .user
         .strip_prefix("system:node:")
         .is_some_and(|n| !n.is_empty());
-    let nodes = asks.subject.groups == ["system:nodes"];
+    let in_nodes_group = csr.subject.groups == ["system:nodes"];
     match signer {
-        _ if !asks.other_names.is_empty() => Err("only DNS names and addresses are signed"),
-        CLIENT if !only("client auth") => Err("the usages are not those of a client"),
+        _ if !csr.other_names.is_empty() => {
+            Err("subject alternative names must be DNS names or IP addresses")
+        }
+        CLIENT if !only_allows("client auth") => {
+            Err("usages must be client auth and optionally digital signature, key encipherment")
+        }
         CLIENT => Ok(()),
-        NODE_CLIENT | NODE_SERVING if !node => {
-            Err("the common name does not begin with system:node:")
+        NODE_CLIENT | NODE_SERVING if !is_node => {
+            Err("the subject common name must be system:node:<node name>")
         }
-        NODE_CLIENT | NODE_SERVING if !nodes => Err("the organization is not system:nodes"),
-        NODE_CLIENT if !asks.names.is_empty() => Err("a client certificate of a node has no names"),
-        NODE_CLIENT if !(only("client auth") && has("digital signature")) => {
-            Err("the usages are not those of a node's client")
+        NODE_CLIENT | NODE_SERVING if !in_nodes_group => {
+            Err("the subject organization must be system:nodes")
         }
-        NODE_SERVING if asks.names.is_empty() => {
-            Err("a serving certificate needs a name or an address")
+        NODE_CLIENT if !csr.names.is_empty() => {
+            Err("a kubelet client certificate must not have subject alternative names")
         }
-        NODE_SERVING if !(only("server auth") && has("digital signature")) => {
-            Err("the usages are not those of a node's server")
+        NODE_CLIENT if !(only_allows("client auth") && has("digital signature")) => {
+            Err("usages must be client auth, digital signature and optionally key encipherment")
+        }
+        NODE_SERVING if csr.names.is_empty() => {
+            Err("a kubelet serving certificate requires a DNS name or an IP address")
+        }
+        NODE_SERVING if !(only_allows("server auth") && has("digital signature")) => {
+            Err("usages must be server auth, digital signature and optionally key encipherment")
         }
         NODE_CLIENT | NODE_SERVING => Ok(()),
-        _ => Err("no such signer"),
+        _ => Err("unknown signer name"),
     }
 }
 
@@ -54,19 +62,19 @@ mod tests {
     use super::*;
     use luthier_pki::{Credentials, Template};
 
-    fn asks(template: &Template) -> SigningRequest {
+    fn csr(template: &Template) -> SigningRequest {
         SigningRequest::parse(&Credentials::request(template).unwrap().0).unwrap()
     }
 
     #[test]
-    fn a_node_gets_a_client_certificate_for_itself_alone() {
+    fn signers_reject_wrong_subjects_and_usages() {
         let usages = ["digital signature", "client auth"].map(ToOwned::to_owned);
-        let node = asks(&Template::client("system:node:a").with_group("system:nodes"));
-        assert_eq!(check(NODE_CLIENT, &node, &usages), Ok(()));
-        assert!(check(NODE_SERVING, &node, &usages).is_err());
-        let admin = asks(&Template::client("admin").with_group("system:masters"));
+        let is_node = csr(&Template::client("system:node:a").with_group("system:nodes"));
+        assert_eq!(check(NODE_CLIENT, &is_node, &usages), Ok(()));
+        assert!(check(NODE_SERVING, &is_node, &usages).is_err());
+        let admin = csr(&Template::client("admin").with_group("system:masters"));
         assert!(check(NODE_CLIENT, &admin, &usages).is_err());
         assert!(check(CLIENT, &admin, &["server auth".to_owned()]).is_err());
-        assert!(check("example.com/other", &node, &usages).is_err());
+        assert!(check("example.com/other", &is_node, &usages).is_err());
     }
 }

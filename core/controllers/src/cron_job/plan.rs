@@ -1,10 +1,10 @@
-//! What a CronJob's turn comes to: no clock, no client.
+//! The decisions of a CronJob reconcile, as pure functions.
 
 use super::schedule::{MAX_MISSED, latest, upcoming};
 use crate::{
     conditions,
     job::is_finished,
-    time::{plus, stamp},
+    time::{add_seconds, api_time},
 };
 use jiff::{Timestamp, tz::TimeZone};
 use k8s_openapi::{
@@ -20,25 +20,25 @@ use luthier_kube::controller_of;
 use std::sync::Arc;
 
 /// The annotation that holds the time for which a Job was created.
-const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+const SCHEDULED_TIMESTAMP: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
-/// What to do.
+/// The actions of one reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// Active Jobs that give way to the next one.
+    /// Active Jobs to delete under the `Replace` concurrency policy.
     pub(crate) replace: Vec<Arc<Job>>,
-    /// Finished Jobs beyond the history's limits.
+    /// Finished Jobs that exceed the history limits.
     pub(crate) trim: Vec<Arc<Job>>,
-    /// The Job whose time has come, and that time.
+    /// The Job that is due, and its scheduled time.
     pub(crate) create: Option<(Job, Timestamp)>,
     pub(crate) status: CronJobStatus,
-    /// What to say: whether it is a warning, reason, note.
-    pub(crate) notes: Vec<(bool, &'static str, String)>,
-    /// When the next Job is due.
-    pub(crate) again: Option<Timestamp>,
+    /// The events to record: whether it is a warning, reason and message.
+    pub(crate) events: Vec<(bool, &'static str, String)>,
+    /// The time at which the next Job is due.
+    pub(crate) requeue_at: Option<Timestamp>,
 }
 
-/// Decides for a CronJob. `jobs` are those that it controls or lists as active.
+/// Computes the plan for a CronJob. `jobs` are the Jobs that it controls or lists as active.
 pub(crate) fn plan(
     cron: &CronJob,
     jobs: &[Arc<Job>],
@@ -47,7 +47,7 @@ pub(crate) fn plan(
 ) -> Plan {
     let spec = &cron.spec;
     let mut out = Plan::default();
-    observe(cron, jobs, &mut out);
+    update_status_from_jobs(cron, jobs, &mut out);
     if cron.metadata.deletion_timestamp.is_some() {
         return out;
     }
@@ -57,7 +57,7 @@ pub(crate) fn plan(
         Ok(zone) => zone,
         Err(e) => {
             let note = format!("invalid timeZone: {zone_name:?}: {e}");
-            out.notes.push((true, "UnknownTimeZone", note));
+            out.events.push((true, "UnknownTimeZone", note));
             return out;
         }
     };
@@ -69,13 +69,13 @@ pub(crate) fn plan(
             "CRON_TZ or TZ used in schedule {:?} is not officially supported",
             spec.schedule
         );
-        out.notes.push((true, "UnsupportedSchedule", note));
+        out.events.push((true, "UnsupportedSchedule", note));
     }
     let schedule = match spec.schedule.parse::<Schedule>() {
         Ok(s) => s,
         Err(e) => {
             let note = format!("unparseable schedule: {:?} : {e}", spec.schedule);
-            out.notes.push((true, "UnparseableSchedule", note));
+            out.events.push((true, "UnparseableSchedule", note));
             return out;
         }
     };
@@ -83,23 +83,23 @@ pub(crate) fn plan(
     let last = last
         .or(cron.metadata.creation_timestamp.as_ref())
         .map_or(at, |t| t.0);
-    out.again = upcoming(&schedule, &zone, last, at);
+    out.requeue_at = upcoming(&schedule, &zone, last, at);
     let oldest = spec
         .starting_deadline_seconds
-        .map_or(last, |s| plus(at, -s).max(last));
+        .map_or(last, |s| add_seconds(at, -s).max(last));
     let Some((due, missed)) = latest(&schedule, &zone, last, oldest, at) else {
         return out;
     };
     if missed > MAX_MISSED {
         let note = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-        out.notes.push((true, "TooManyMissedTimes", note.into()));
+        out.events.push((true, "TooManyMissedTimes", note.into()));
     }
-    let new = job(cron, due, &zone, owner);
+    let new = build_job(cron, due, &zone, owner);
     // Names have a resolution of one minute, so a shorter `@every` finds its name taken.
     if jobs.iter().any(|j| j.metadata.name == new.metadata.name) {
         return out;
     }
-    // Jobs made by hand from the template are owned too, but are not active.
+    // Jobs created manually from the template are owned too, but are not active.
     let active: Vec<_> = jobs
         .iter()
         .filter(|j| is_listed(&out.status, j))
@@ -108,7 +108,7 @@ pub(crate) fn plan(
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !active.is_empty() => {
             let note = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            out.notes.push((false, "JobAlreadyActive", note.into()));
+            out.events.push((false, "JobAlreadyActive", note.into()));
             return out;
         }
         Some("Replace") => out.replace = active,
@@ -118,8 +118,8 @@ pub(crate) fn plan(
     out
 }
 
-/// Brings the status up to date with the Jobs.
-fn observe(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Plan) {
+/// Updates the status from the observed Jobs.
+fn update_status_from_jobs(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Plan) {
     let mut status = cron.status.clone().unwrap_or_default();
     let recorded = status.last_schedule_time.as_ref().map(|t| t.0);
     if let Some(active) = &mut status.active {
@@ -136,14 +136,14 @@ fn observe(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Plan) {
                 }
                 None => ("MissingJob", format!("Active job went missing: {name}")),
             };
-            out.notes.push((false, reason, note));
+            out.events.push((false, reason, note));
             false
         });
     }
     for job in jobs {
         if let Some(due) = scheduled_for(cron, job).filter(|due| Some(*due) > recorded) {
             // It was created, but the response or the status update after it was lost.
-            note(&mut status, job, due);
+            record_job(&mut status, job, due);
         } else if !is_finished(job)
             && !is_listed(&status, job)
             && job.metadata.deletion_timestamp.is_none()
@@ -152,7 +152,7 @@ fn observe(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Plan) {
                 "Saw a job that the controller did not create or forgot: {}",
                 job.name_any()
             );
-            out.notes.push((true, "UnexpectedJob", note));
+            out.events.push((true, "UnexpectedJob", note));
         }
         if succeeded(job) {
             let end = job.status.as_ref().and_then(|s| s.completion_time.clone());
@@ -172,7 +172,7 @@ fn is_listed(status: &CronJobStatus, job: &Job) -> bool {
 
 /// Returns the time for which this controller created `job`, if it did.
 fn scheduled_for(cron: &CronJob, job: &Job) -> Option<Timestamp> {
-    let due = job.annotations().get(SCHEDULED)?.parse().ok()?;
+    let due = job.annotations().get(SCHEDULED_TIMESTAMP)?.parse().ok()?;
     (job.name_any() == job_name(cron, due)).then_some(due)
 }
 
@@ -180,7 +180,7 @@ fn job_name(cron: &CronJob, due: Timestamp) -> String {
     format!("{}-{}", cron.name_any(), due.as_second().div_euclid(60))
 }
 
-/// How a status names a Job that runs.
+/// Returns the entry of `status.active` for a Job.
 fn reference(job: &Job) -> ObjectReference {
     ObjectReference {
         api_version: Some("batch/v1".into()),
@@ -194,49 +194,49 @@ fn reference(job: &Job) -> ObjectReference {
 }
 
 fn succeeded(job: &Job) -> bool {
-    let known = job
+    let job_conditions = job
         .status
         .as_ref()
         .and_then(|s| s.conditions.as_deref())
         .unwrap_or(&[]);
-    conditions::is_true(known, "Complete")
+    conditions::is_true(job_conditions, "Complete")
 }
 
-/// Finished Jobs beyond the limits, oldest first.
+/// Appends the finished Jobs that exceed the history limits to `out`, oldest first.
 fn trim(cron: &CronJob, jobs: &[Arc<Job>], out: &mut Vec<Arc<Job>>) {
     let spec = &cron.spec;
     let limits = [
         (true, spec.successful_jobs_history_limit),
         (false, spec.failed_jobs_history_limit),
     ];
-    for (well, limit) in limits {
+    for (successful, limit) in limits {
         let Some(limit) = limit.and_then(|n| usize::try_from(n).ok()) else {
             continue;
         };
-        let ended = jobs
+        let finished = jobs
             .iter()
-            .filter(|j| is_finished(j) && succeeded(j) == well);
+            .filter(|j| is_finished(j) && succeeded(j) == successful);
         let owned = |j: &Job| controller_of(j).map(|c| &c.uid) == cron.metadata.uid.as_ref();
-        let mut ended: Vec<_> = ended
+        let mut finished: Vec<_> = finished
             .filter(|j| j.metadata.deletion_timestamp.is_none() && owned(j))
             .collect();
-        ended.sort_by_cached_key(|j| {
+        finished.sort_by_cached_key(|j| {
             let started = j.status.as_ref().and_then(|s| s.start_time.clone());
             (started.is_none(), started, j.name_any())
         });
         out.extend(
-            ended[..ended.len().saturating_sub(limit)]
+            finished[..finished.len().saturating_sub(limit)]
                 .iter()
                 .map(|j| (*j).clone()),
         );
     }
 }
 
-/// The Job of this time. Its name holds the time, so that it is made once.
-fn job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -> Job {
+/// Builds the Job scheduled for `due`. Its name contains that time, so creation is idempotent.
+fn build_job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -> Job {
     let template = cron.spec.job_template.clone();
     let meta = template.metadata.unwrap_or_default();
-    let mut notes = meta.annotations.unwrap_or_default();
+    let mut annotations = meta.annotations.unwrap_or_default();
     let local = due
         .to_zoned(zone.clone())
         .strftime("%Y-%m-%dT%H:%M:%S%:z")
@@ -245,13 +245,13 @@ fn job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -
         .strip_suffix("+00:00")
         .map(|t| format!("{t}Z"))
         .unwrap_or(local);
-    notes.insert(SCHEDULED.into(), local);
+    annotations.insert(SCHEDULED_TIMESTAMP.into(), local);
     Job {
         metadata: ObjectMeta {
             name: Some(job_name(cron, due)),
             namespace: cron.namespace(),
             labels: meta.labels,
-            annotations: Some(notes),
+            annotations: Some(annotations),
             owner_references: Some(vec![owner]),
             ..Default::default()
         },
@@ -260,12 +260,12 @@ fn job(cron: &CronJob, due: Timestamp, zone: &TimeZone, owner: OwnerReference) -
     }
 }
 
-/// Notes in the status that a Job was made.
-pub(crate) fn note(status: &mut CronJobStatus, job: &Job, due: Timestamp) {
+/// Records in the status that a Job was created.
+pub(crate) fn record_job(status: &mut CronJobStatus, job: &Job, due: Timestamp) {
     if !is_finished(job) && !is_listed(status, job) {
         status.active.get_or_insert_default().push(reference(job));
     }
-    status.last_schedule_time = status.last_schedule_time.take().max(Some(stamp(due)));
+    status.last_schedule_time = status.last_schedule_time.take().max(Some(api_time(due)));
 }
 
 #[cfg(test)]
@@ -295,7 +295,7 @@ mod tests {
         c
     }
 
-    fn ran(name: &str, started: &str, condition: Option<&str>) -> Arc<Job> {
+    fn job_started_at(name: &str, started: &str, condition: Option<&str>) -> Arc<Job> {
         let mut j = Job {
             status: Some(JobStatus {
                 start_time: Some(Time(time(started))),
@@ -317,11 +317,11 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_made_when_its_time_has_come_and_only_the_last_missed_one() {
+    fn job_is_created_when_due_and_only_for_the_latest_missed_time() {
         let p = |at| plan(&cron("Allow"), &[], OwnerReference::default(), time(at));
         let early = p("09:59:59");
         assert!(early.create.is_none());
-        assert_eq!(early.again, Some(time("10:00:00")));
+        assert_eq!(early.requeue_at, Some(time("10:00:00")));
         let (job, due) = p("13:20:00").create.unwrap();
         assert_eq!(due, time("13:00:00"));
         assert_eq!(job.name_any(), format!("tick-{}", due.as_second() / 60));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_too_late_is_no_start() {
+    fn job_is_not_created_after_the_starting_deadline() {
         let mut c = cron("Allow");
         c.spec.starting_deadline_seconds = Some(60);
         assert!(
@@ -346,8 +346,8 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_decides_about_a_job_that_still_runs() {
-        let running = [ran("a", "09:45:00", None)];
+    fn concurrency_policy_allows_forbids_or_replaces_an_active_job() {
+        let running = [job_started_at("a", "09:45:00", None)];
         let p = |policy| {
             let mut cron = cron(policy);
             cron.status.get_or_insert_default().active = Some(vec![reference(&running[0])]);
@@ -359,11 +359,11 @@ mod tests {
     }
 
     #[test]
-    fn old_jobs_go_and_the_last_success_is_noted() {
+    fn history_is_trimmed_and_the_last_success_is_recorded() {
         let jobs = [
-            ran("b", "09:40:00", Some("Complete")),
-            ran("a", "09:35:00", Some("Complete")),
-            ran("c", "09:36:00", Some("Failed")),
+            job_started_at("b", "09:40:00", Some("Complete")),
+            job_started_at("a", "09:35:00", Some("Complete")),
+            job_started_at("c", "09:36:00", Some("Failed")),
         ];
         let p = plan(
             &cron("Allow"),
@@ -371,15 +371,15 @@ mod tests {
             OwnerReference::default(),
             time("09:50:00"),
         );
-        let gone: Vec<_> = p.trim.iter().map(|j| j.name_any()).collect();
-        assert_eq!(gone, ["a"]);
+        let trimmed: Vec<_> = p.trim.iter().map(|j| j.name_any()).collect();
+        assert_eq!(trimmed, ["a"]);
         assert_eq!(p.status.last_successful_time, Some(Time(time("09:40:00"))));
         assert_eq!(p.status.active, None);
     }
 
     #[test]
-    fn job_made_by_hand_is_neither_replaced_nor_waited_for() {
-        let jobs = [ran("by-hand", "09:45:00", None)];
+    fn manual_job_is_neither_replaced_nor_waited_for() {
+        let jobs = [job_started_at("by-hand", "09:45:00", None)];
         for policy in ["Forbid", "Replace"] {
             let p = plan(
                 &cron(policy),
@@ -395,7 +395,12 @@ mod tests {
     #[test]
     fn job_whose_status_update_was_lost_becomes_active() {
         let (cron, due) = (cron("Forbid"), time("10:00:00"));
-        let lost = Arc::new(job(&cron, due, &TimeZone::UTC, OwnerReference::default()));
+        let lost = Arc::new(build_job(
+            &cron,
+            due,
+            &TimeZone::UTC,
+            OwnerReference::default(),
+        ));
         let p = plan(&cron, &[lost], OwnerReference::default(), time("11:00:01"));
         assert!(p.create.is_none());
         assert_eq!(p.status.last_schedule_time, Some(Time(due)));

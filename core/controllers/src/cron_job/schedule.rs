@@ -1,6 +1,6 @@
-//! The activations of a schedule around the present.
+//! The most recent and the next activation of a cron schedule.
 
-use crate::time::plus;
+use crate::time::add_seconds;
 use jiff::{Timestamp, tz::TimeZone};
 use luthier_apimachinery::cron::Schedule;
 
@@ -17,7 +17,7 @@ pub(super) fn upcoming(
     let from = match schedule.interval_seconds() {
         Some(interval) => {
             let elapsed = (now.as_second() - last.as_second()).max(0);
-            plus(last, elapsed - elapsed % interval)
+            add_seconds(last, elapsed - elapsed % interval)
         }
         None => now.max(last),
     };
@@ -36,7 +36,7 @@ pub(super) fn latest(
     if let Some(interval) = schedule.interval_seconds() {
         let passed = |t: Timestamp| (t.as_second() - last.as_second()) / interval;
         let missed = passed(now) - passed(oldest);
-        return (missed > 0).then(|| (plus(last, passed(now) * interval), missed));
+        return (missed > 0).then(|| (add_seconds(last, passed(now) * interval), missed));
     }
     let next = |after| schedule.next(after, zone).filter(|t| *t <= now);
     let (mut found, mut missed) = (next(oldest)?, 1);
@@ -49,7 +49,7 @@ pub(super) fn latest(
     // Bisect: `found` is an activation, and none lies between `bound` and `now`.
     let mut bound = now;
     while found.as_second() < bound.as_second() {
-        let middle = plus(found, (bound.as_second() - found.as_second()) / 2);
+        let middle = add_seconds(found, (bound.as_second() - found.as_second()) / 2);
         match next(middle) {
             Some(later) => found = later,
             None => bound = middle,

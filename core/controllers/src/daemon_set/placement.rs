@@ -1,4 +1,4 @@
-//! On which nodes a DaemonSet wants a pod, as the scheduler would judge.
+//! The nodes on which a DaemonSet should run a pod, by the scheduler's rules.
 
 use crate::nodes::taints::{self, tolerates};
 use k8s_openapi::api::core::v1::{
@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::ResourceExt;
 
-/// Whether a DaemonSet wants a pod on a node.
+/// The eligibility of a node for a DaemonSet's pod.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wants {
-    Yes,
-    /// None comes, but one that is there may stay.
-    Stay,
-    No,
+pub(crate) enum Eligibility {
+    Eligible,
+    /// No pod is created, but an existing one keeps running.
+    KeepExisting,
+    Ineligible,
 }
 
-/// The taints that daemons tolerate: key, effect.
+/// The taints that every daemon pod tolerates: key and effect.
 const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -26,19 +26,20 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
 
-/// Adds the tolerations of daemons.
-pub(crate) fn tolerate(spec: &mut PodSpec) {
+/// Adds the tolerations that every daemon pod has.
+pub(crate) fn add_daemon_tolerations(spec: &mut PodSpec) {
     let network = ("node.kubernetes.io/network-unavailable", "NoSchedule");
-    let more = (spec.host_network == Some(true)).then_some(network);
+    let host_network_only = (spec.host_network == Some(true)).then_some(network);
     let all = spec.tolerations.get_or_insert_default();
-    for (key, effect) in TOLERATED.into_iter().chain(more) {
+    for (key, effect) in TOLERATED.into_iter().chain(host_network_only) {
         let new = Toleration {
             key: Some(key.into()),
             operator: Some("Exists".into()),
             effect: Some(effect.into()),
             ..Default::default()
         };
-        // One of the template with `tolerationSeconds` would have the daemon evicted.
+        // Overwrite the template's own toleration: its `tolerationSeconds` would get the pod
+        // evicted.
         let same = |t: &&mut Toleration| {
             (&t.key, &t.operator, &t.effect) == (&new.key, &new.operator, &new.effect)
         };
@@ -52,34 +53,34 @@ pub(crate) fn tolerate(spec: &mut PodSpec) {
     }
 }
 
-/// Judges for a pod with this spec, which has the tolerations of daemons.
-pub(crate) fn wants(spec: &PodSpec, node: &Node) -> Wants {
+/// Returns the eligibility of `node`. `spec` must already have the daemon tolerations.
+pub(crate) fn eligibility(spec: &PodSpec, node: &Node) -> Eligibility {
     if spec
         .node_name
         .as_ref()
         .is_some_and(|n| !n.is_empty() && *n != node.name_any())
-        || !fits(spec, node)
+        || !matches_node_affinity(spec, node)
     {
-        return Wants::No;
+        return Eligibility::Ineligible;
     }
-    let own = spec.tolerations.as_deref().unwrap_or(&[]);
-    let stands = |effects: &[&str]| {
-        let mut hard = taints::of(node)
+    let tolerations = spec.tolerations.as_deref().unwrap_or(&[]);
+    let tolerates_all = |effects: &[&str]| {
+        let mut hard = taints::taints_of(node)
             .iter()
             .filter(|t| effects.contains(&t.effect.as_str()));
-        hard.all(|taint| own.iter().any(|t| tolerates(t, taint)))
+        hard.all(|taint| tolerations.iter().any(|t| tolerates(t, taint)))
     };
-    if stands(&["NoExecute", "NoSchedule"]) {
-        Wants::Yes
-    } else if stands(&["NoExecute"]) {
-        Wants::Stay
+    if tolerates_all(&["NoExecute", "NoSchedule"]) {
+        Eligibility::Eligible
+    } else if tolerates_all(&["NoExecute"]) {
+        Eligibility::KeepExisting
     } else {
-        Wants::No
+        Eligibility::Ineligible
     }
 }
 
-/// Whether selector and affinity let the pod onto the node.
-fn fits(spec: &PodSpec, node: &Node) -> bool {
+/// Returns whether the node satisfies the pod's node selector and required node affinity.
+fn matches_node_affinity(spec: &PodSpec, node: &Node) -> bool {
     let selector = spec.node_selector.iter().flatten();
     let labels = node.labels();
     let affinity = spec
@@ -97,16 +98,16 @@ fn fits(spec: &PodSpec, node: &Node) -> bool {
         !(expressions.is_empty() && fields.is_empty())
             && expressions
                 .iter()
-                .all(|r| meets(r, labels.get(&r.key).map(String::as_str)))
+                .all(|r| matches_requirement(r, labels.get(&r.key).map(String::as_str)))
             && fields
                 .iter()
-                .all(|r| r.key == "metadata.name" && meets(r, Some(&name)))
+                .all(|r| r.key == "metadata.name" && matches_requirement(r, Some(&name)))
     };
     selector.into_iter().all(|(k, v)| labels.get(k) == Some(v))
         && required.is_none_or(|r| r.node_selector_terms.iter().any(term))
 }
 
-fn meets(r: &NodeSelectorRequirement, has: Option<&str>) -> bool {
+fn matches_requirement(r: &NodeSelectorRequirement, has: Option<&str>) -> bool {
     let values = r.values.as_deref().unwrap_or(&[]);
     let listed = || has.is_some_and(|h| values.iter().any(|v| v == h));
     let numbers = || {
@@ -126,8 +127,8 @@ fn meets(r: &NodeSelectorRequirement, has: Option<&str>) -> bool {
     }
 }
 
-/// Ties a pod to one node, in a way that leaves the binding to the scheduler.
-pub(crate) fn bind(spec: &mut PodSpec, node: &str) {
+/// Pins a pod to one node through node affinity, which leaves the binding to the scheduler.
+pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
     let only = NodeSelector {
         node_selector_terms: vec![NodeSelectorTerm {
             match_expressions: None,
@@ -143,9 +144,9 @@ pub(crate) fn bind(spec: &mut PodSpec, node: &str) {
     affinity.required_during_scheduling_ignored_during_execution = Some(only);
 }
 
-/// The node that a daemon is on, or is tied to.
-pub(crate) fn target(pod: &Pod) -> Option<&str> {
-    if let Some(node) = crate::pod_facts::node(pod) {
+/// Returns the node that a daemon pod is bound or pinned to.
+pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
+    if let Some(node) = crate::pod_status::node(pod) {
         return Some(node);
     }
     let affinity = pod
@@ -194,54 +195,63 @@ mod tests {
     }
 
     #[test]
-    fn daemons_run_where_they_fit_and_are_tolerated() {
+    fn node_eligibility_follows_selector_and_taints() {
         let mut spec = PodSpec::default();
-        tolerate(&mut spec);
-        assert_eq!(wants(&spec, &node(&[], None)), Wants::Yes);
+        add_daemon_tolerations(&mut spec);
+        assert_eq!(eligibility(&spec, &node(&[], None)), Eligibility::Eligible);
         assert_eq!(
-            wants(
+            eligibility(
                 &spec,
                 &node(
                     &[],
                     Some(("node.kubernetes.io/unschedulable", "NoSchedule"))
                 )
             ),
-            Wants::Yes
+            Eligibility::Eligible
         );
         assert_eq!(
-            wants(&spec, &node(&[], Some(("mine", "NoSchedule")))),
-            Wants::Stay
+            eligibility(&spec, &node(&[], Some(("mine", "NoSchedule")))),
+            Eligibility::KeepExisting
         );
         assert_eq!(
-            wants(&spec, &node(&[], Some(("mine", "NoExecute")))),
-            Wants::No
+            eligibility(&spec, &node(&[], Some(("mine", "NoExecute")))),
+            Eligibility::Ineligible
         );
         spec.node_selector = Some([("disk".to_owned(), "ssd".to_owned())].into());
-        assert_eq!(wants(&spec, &node(&[("disk", "hdd")], None)), Wants::No);
-        assert_eq!(wants(&spec, &node(&[("disk", "ssd")], None)), Wants::Yes);
+        assert_eq!(
+            eligibility(&spec, &node(&[("disk", "hdd")], None)),
+            Eligibility::Ineligible
+        );
+        assert_eq!(
+            eligibility(&spec, &node(&[("disk", "ssd")], None)),
+            Eligibility::Eligible
+        );
     }
 
     #[test]
-    fn a_tied_pod_fits_its_node_alone() {
+    fn pinned_pod_is_eligible_only_for_its_node() {
         let mut spec = PodSpec::default();
-        bind(&mut spec, "a");
-        assert_eq!(wants(&spec, &node(&[], None)), Wants::Yes);
+        pin_to_node(&mut spec, "a");
+        assert_eq!(eligibility(&spec, &node(&[], None)), Eligibility::Eligible);
         let pod = Pod {
             spec: Some(spec.clone()),
             ..Default::default()
         };
-        assert_eq!(target(&pod), Some("a"));
-        bind(&mut spec, "b");
-        assert_eq!(wants(&spec, &node(&[], None)), Wants::No);
+        assert_eq!(target_node(&pod), Some("a"));
+        pin_to_node(&mut spec, "b");
+        assert_eq!(
+            eligibility(&spec, &node(&[], None)),
+            Eligibility::Ineligible
+        );
     }
 
     #[test]
     fn daemon_toleration_replaces_a_time_limited_one() {
         let mut expected = PodSpec::default();
-        tolerate(&mut expected);
+        add_daemon_tolerations(&mut expected);
         let mut spec = expected.clone();
         spec.tolerations.as_mut().unwrap()[0].toleration_seconds = Some(60);
-        tolerate(&mut spec);
+        add_daemon_tolerations(&mut spec);
         assert_eq!(spec, expected);
     }
 }

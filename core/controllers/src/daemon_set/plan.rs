@@ -1,9 +1,9 @@
-//! Which pods of a DaemonSet come and go: no clock, no client.
+//! The pods that a DaemonSet reconcile creates and deletes, computed by pure functions.
 
-use super::placement::{Wants, target, tolerate, wants};
+use super::placement::{Eligibility, add_daemon_tolerations, eligibility, target_node};
 use crate::{
-    pod_facts::{available_at, is_available, is_over, is_ready, node},
-    share::{Round, of},
+    int_or_percent::{Round, scaled_value},
+    pod_status::{available_at, is_available, is_ready, is_terminal, node},
     stateful_set::REVISION,
 };
 use jiff::Timestamp;
@@ -17,20 +17,20 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// What to do.
+/// The actions of one reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The nodes that get a pod.
+    /// The nodes on which to create a pod.
     pub(crate) create: Vec<String>,
     pub(crate) delete: Vec<Arc<Pod>>,
-    /// Pods that are over and are to be replaced, by node.
-    pub(crate) over: Vec<(String, Arc<Pod>)>,
+    /// Succeeded or failed pods to replace, each with its node's name.
+    pub(crate) terminal: Vec<(String, Arc<Pod>)>,
     pub(crate) status: DaemonSetStatus,
-    /// When the next pod becomes available.
-    pub(crate) again: Option<Timestamp>,
+    /// The time at which the next pod becomes available.
+    pub(crate) requeue_at: Option<Timestamp>,
 }
 
-/// What a rolling update may do.
+/// The `maxSurge` and `maxUnavailable` of a rolling update, in pods.
 struct Limits {
     surge: usize,
     unavailable: usize,
@@ -44,7 +44,9 @@ fn limits(set: &DaemonSet, desired: usize) -> Option<Limits> {
     let rules = strategy.and_then(|s| s.rolling_update.as_ref());
     let whole = i32::try_from(desired).unwrap_or(i32::MAX);
     let part = |p: Option<&IntOrString>, default| {
-        let n = p.and_then(|p| of(p, whole, Round::Up)).unwrap_or(default);
+        let n = p
+            .and_then(|p| scaled_value(p, whole, Round::Up))
+            .unwrap_or(default);
         usize::try_from(n).unwrap_or(0)
     };
     let surge = part(rules.and_then(|r| r.max_surge.as_ref()), 0);
@@ -56,18 +58,19 @@ fn limits(set: &DaemonSet, desired: usize) -> Option<Limits> {
     Some(Limits { surge, unavailable })
 }
 
-/// The pods of one node, those that are being deleted apart.
-struct Here<'a> {
+/// The pods of one node. Terminating and terminal pods are only counted, in `terminating`.
+struct NodePods<'a> {
     name: &'a str,
-    wants: Wants,
+    eligibility: Eligibility,
     new: Vec<&'a Arc<Pod>>,
     old: Vec<&'a Arc<Pod>>,
-    ending: usize,
-    /// Those of `ending` that are over and not deleted yet.
-    over: usize,
+    terminating: usize,
+    /// The number of pods in `terminating` that are terminal and not yet deleted.
+    terminal: usize,
 }
 
-/// Decides for a set, all nodes and all pods it controls. `hash` is that of the present revision.
+/// Computes the plan for a set from all nodes and the pods that the set controls. `hash` identifies
+/// the revision of the current template.
 pub(crate) fn plan(
     set: &DaemonSet,
     nodes: &[Arc<Node>],
@@ -80,97 +83,101 @@ pub(crate) fn plan(
     };
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let mut template = spec.template.spec.clone().unwrap_or_default();
-    tolerate(&mut template);
+    add_daemon_tolerations(&mut template);
     let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
     for pod in pods {
-        // A pod that is over and deleted runs nothing, even if a finalizer keeps it.
-        let gone = is_over(pod) && pod.metadata.deletion_timestamp.is_some();
-        if let Some(node) = target(pod).filter(|_| !gone) {
+        // A terminal pod that is being deleted runs nothing, even if a finalizer keeps it.
+        let gone = is_terminal(pod) && pod.metadata.deletion_timestamp.is_some();
+        if let Some(node) = target_node(pod).filter(|_| !gone) {
             by_node.entry(node).or_default().push(pod);
         }
     }
     let mut out = Plan {
-        again: pods
+        requeue_at: pods
             .iter()
             .filter_map(|p| available_at(p, min_ready))
             .filter(|t| *t > at)
             .min(),
         ..Default::default()
     };
-    let works = |p: &Pod| is_available(p, min_ready, at);
+    let available = |p: &Pod| is_available(p, min_ready, at);
     let is_new = |p: &Pod| p.labels().get(REVISION).is_some_and(|r| r == hash);
     let mut all = vec![];
     for n in nodes {
         let name = n.metadata.name.as_deref().unwrap_or("");
-        let mut here = Here {
+        let mut on_node = NodePods {
             name,
-            wants: wants(&template, n),
+            eligibility: eligibility(&template, n),
             new: vec![],
             old: vec![],
-            ending: 0,
-            over: 0,
+            terminating: 0,
+            terminal: 0,
         };
-        let mut own = by_node.remove(name).unwrap_or_default();
-        own.sort_by_key(|p| seniority(p));
-        for pod in &own {
+        let mut node_pods = by_node.remove(name).unwrap_or_default();
+        node_pods.sort_by_key(|p| keep_order(p));
+        for pod in &node_pods {
             if pod.metadata.deletion_timestamp.is_some() {
-                here.ending += 1;
-            } else if here.wants == Wants::No {
+                on_node.terminating += 1;
+            } else if on_node.eligibility == Eligibility::Ineligible {
                 out.delete.push((*pod).clone());
-            } else if is_over(pod) {
-                out.over.push((name.to_owned(), (*pod).clone()));
-                here.ending += 1;
-                here.over += 1;
+            } else if is_terminal(pod) {
+                out.terminal.push((name.to_owned(), (*pod).clone()));
+                on_node.terminating += 1;
+                on_node.terminal += 1;
             } else if is_new(pod) {
-                here.new.push(pod);
+                on_node.new.push(pod);
             } else {
-                here.old.push(pod);
+                on_node.old.push(pod);
             }
         }
         count(
             &mut out.status,
-            here.wants,
-            own.first().copied(),
+            on_node.eligibility,
+            node_pods.first().copied(),
             is_new,
-            works,
+            available,
         );
-        all.push(here);
+        all.push(on_node);
     }
-    // Pods tied to nodes that are gone, and never bound.
-    let lost = by_node.into_values().flatten();
+    // Delete unbound pods that are pinned to nodes that no longer exist.
+    let unplaced = by_node.into_values().flatten();
     out.delete.extend(
-        lost.filter(|p| node(p).is_none() && p.metadata.deletion_timestamp.is_none())
+        unplaced
+            .filter(|p| node(p).is_none() && p.metadata.deletion_timestamp.is_none())
             .cloned(),
     );
 
     let desired = usize::try_from(out.status.desired_number_scheduled).unwrap_or(0);
     let limits = limits(set, desired);
     let surges = limits.as_ref().is_some_and(|l| l.surge > 0);
-    for here in &mut all {
-        // One pod a node; a second one only while it takes over.
-        for pods in [&mut here.new, &mut here.old] {
+    for on_node in &mut all {
+        // Keep one pod per node, or two during a surge.
+        for pods in [&mut on_node.new, &mut on_node.old] {
             out.delete.extend(pods.drain(pods.len().min(1)..).cloned());
         }
-        let pairs = !here.new.is_empty() && !here.old.is_empty();
-        if pairs && !surges {
-            let junior = match seniority(here.new[0]) < seniority(here.old[0]) {
-                true => &mut here.old,
-                false => &mut here.new,
+        let has_both = !on_node.new.is_empty() && !on_node.old.is_empty();
+        if has_both && !surges {
+            let redundant = match keep_order(on_node.new[0]) < keep_order(on_node.old[0]) {
+                true => &mut on_node.old,
+                false => &mut on_node.new,
             };
-            out.delete.extend(junior.pop().cloned());
-        } else if pairs && (!is_ready(here.old[0]) || works(here.new[0])) {
-            out.delete.push(here.old[0].clone());
+            out.delete.extend(redundant.pop().cloned());
+        } else if has_both && (!is_ready(on_node.old[0]) || available(on_node.new[0])) {
+            out.delete.push(on_node.old[0].clone());
         }
-        let empty = here.new.is_empty() && here.old.is_empty();
-        if here.wants == Wants::Yes && empty && (here.ending == 0 || surges) {
-            out.create.push(here.name.to_owned());
+        let empty = on_node.new.is_empty() && on_node.old.is_empty();
+        if on_node.eligibility == Eligibility::Eligible
+            && empty
+            && (on_node.terminating == 0 || surges)
+        {
+            out.create.push(on_node.name.to_owned());
         }
     }
     if out.create.is_empty()
         && out.delete.is_empty()
         && let Some(limits) = limits
     {
-        roll(&all, &limits, desired, &mut out, works);
+        rolling_update(&all, &limits, desired, &mut out, available);
     }
     let old = set.status.as_ref();
     let s = &mut out.status;
@@ -183,24 +190,24 @@ pub(crate) fn plan(
 }
 
 /// Orders the pods of one node: bound before unbound, then the older first.
-fn seniority(pod: &Pod) -> (bool, Option<Timestamp>, String) {
+fn keep_order(pod: &Pod) -> (bool, Option<Timestamp>, String) {
     let created = pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
     (node(pod).is_none(), created, pod.name_any())
 }
 
 fn count(
     s: &mut DaemonSetStatus,
-    wants: Wants,
+    eligibility: Eligibility,
     pod: Option<&Arc<Pod>>,
     is_new: impl Fn(&Pod) -> bool,
-    works: impl Fn(&Pod) -> bool,
+    available: impl Fn(&Pod) -> bool,
 ) {
     let add = |n: &mut Option<i32>, one: bool| {
         if one {
             *n = Some(n.unwrap_or(0) + 1);
         }
     };
-    if wants != Wants::Yes {
+    if eligibility != Eligibility::Eligible {
         s.number_misscheduled += i32::from(pod.is_some());
         return;
     }
@@ -208,57 +215,68 @@ fn count(
     if let Some(pod) = pod {
         s.current_number_scheduled += 1;
         s.number_ready += i32::from(is_ready(pod));
-        add(&mut s.number_available, works(pod));
+        add(&mut s.number_available, available(pod));
         add(&mut s.updated_number_scheduled, is_new(pod));
     }
 }
 
-/// Replaces old pods: those that do not work at once, others as far as the limits allow.
-fn roll(
-    all: &[Here<'_>],
+/// Replaces old pods: unavailable ones at once, the others as far as the limits allow.
+fn rolling_update(
+    all: &[NodePods<'_>],
     limits: &Limits,
     desired: usize,
     out: &mut Plan,
-    works: impl Fn(&Pod) -> bool,
+    available: impl Fn(&Pod) -> bool,
 ) {
-    let wanted = || all.iter().filter(|h| h.wants != Wants::No);
+    let wanted = || {
+        all.iter()
+            .filter(|h| h.eligibility != Eligibility::Ineligible)
+    };
     if limits.surge > 0 {
         let outdated = || wanted().filter(|h| !h.old.is_empty());
-        let surging = |h: &&Here<'_>| !h.new.is_empty() || h.over > 0;
-        let mut room = limits
+        let surging = |h: &&NodePods<'_>| !h.new.is_empty() || h.terminal > 0;
+        let mut allowance = limits
             .surge
             .saturating_sub(outdated().filter(surging).count());
-        let serving =
-            wanted().filter(|h| h.old.first().or(h.new.first()).is_some_and(|p| works(p)));
+        let serving = wanted().filter(|h| {
+            h.old
+                .first()
+                .or(h.new.first())
+                .is_some_and(|p| available(p))
+        });
         let mut spare = serving.count().saturating_sub(desired);
-        for here in outdated().filter(|h| !surging(h)) {
-            // A node that takes no new pod loses its old one when the others can do without it.
-            let replaced = here.wants == Wants::Yes;
-            let budget = if replaced { &mut room } else { &mut spare };
-            if works(here.old[0]) {
+        for on_node in outdated().filter(|h| !surging(h)) {
+            // On a node that accepts no new pod, delete the old one once enough other pods are
+            // available.
+            let replaced = on_node.eligibility == Eligibility::Eligible;
+            let budget = if replaced { &mut allowance } else { &mut spare };
+            if available(on_node.old[0]) {
                 let Some(left) = budget.checked_sub(1) else {
                     continue;
                 };
                 *budget = left;
             }
             if replaced {
-                out.create.push(here.name.to_owned());
+                out.create.push(on_node.name.to_owned());
             } else {
-                out.delete.push(here.old[0].clone());
+                out.delete.push(on_node.old[0].clone());
             }
         }
         return;
     }
-    let broken = wanted().filter(|h| {
+    let unavailable_nodes = wanted().filter(|h| {
         let pod = h.new.first().or(h.old.first());
-        pod.map_or(h.ending > 0 || h.wants == Wants::Yes, |p| !works(p))
+        pod.map_or(
+            h.terminating > 0 || h.eligibility == Eligibility::Eligible,
+            |p| !available(p),
+        )
     });
-    let mut room = limits.unavailable.saturating_sub(broken.count());
+    let mut allowance = limits.unavailable.saturating_sub(unavailable_nodes.count());
     for pod in wanted().filter_map(|h| h.old.first()) {
-        if !works(pod) {
+        if !available(pod) {
             out.delete.push((*pod).clone());
-        } else if room > 0 {
-            room -= 1;
+        } else if allowance > 0 {
+            allowance -= 1;
             out.delete.push((*pod).clone());
         }
     }
@@ -267,7 +285,7 @@ fn roll(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{pod_facts::examples, time::at};
+    use crate::{pod_status::test_pods, time::at};
     use k8s_openapi::api::apps::v1::{
         DaemonSetSpec, DaemonSetUpdateStrategy, RollingUpdateDaemonSet,
     };
@@ -282,7 +300,7 @@ mod tests {
     }
 
     fn pod(name: &str, node: usize, revision: &str, ready: bool) -> Arc<Pod> {
-        let mut p = examples::pod(name, &format!("n{node}"), ready.then_some(0));
+        let mut p = test_pods::pod(name, &format!("n{node}"), ready.then_some(0));
         p.labels_mut().insert(REVISION.into(), revision.into());
         Arc::new(p)
     }
@@ -303,7 +321,11 @@ mod tests {
         }
     }
 
-    fn does(set: &DaemonSet, n: usize, pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
+    fn creates_and_deletes(
+        set: &DaemonSet,
+        n: usize,
+        pods: &[Arc<Pod>],
+    ) -> (Vec<String>, Vec<String>) {
         let p = plan(set, &nodes(n), pods, "new", at(100));
         (p.create, p.delete.iter().map(|p| p.name_any()).collect())
     }
@@ -313,45 +335,63 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_one_pod() {
+    fn missing_pods_are_created_and_duplicates_deleted() {
         let pods = [pod("a", 0, "new", true), pod("b", 0, "new", true)];
         assert_eq!(
-            does(&set(0, 1), 3, &pods),
+            creates_and_deletes(&set(0, 1), 3, &pods),
             (names(&["n1", "n2"]), names(&["b"]))
         );
     }
 
     #[test]
-    fn an_update_replaces_as_many_as_may_be_missing() {
+    fn rolling_update_respects_max_unavailable() {
         let old: Vec<_> = (0..3)
             .map(|n| pod(&n.to_string(), n, "old", true))
             .collect();
-        assert_eq!(does(&set(0, 1), 3, &old), (vec![], names(&["0"])));
-        assert_eq!(does(&set(0, 2), 3, &old), (vec![], names(&["0", "1"])));
-        let waits = [pod("x", 0, "new", false), old[1].clone(), old[2].clone()];
-        assert_eq!(does(&set(0, 1), 3, &waits), (vec![], vec![]));
-        let broken = [
+        assert_eq!(
+            creates_and_deletes(&set(0, 1), 3, &old),
+            (vec![], names(&["0"]))
+        );
+        assert_eq!(
+            creates_and_deletes(&set(0, 2), 3, &old),
+            (vec![], names(&["0", "1"]))
+        );
+        let waiting = [pod("x", 0, "new", false), old[1].clone(), old[2].clone()];
+        assert_eq!(
+            creates_and_deletes(&set(0, 1), 3, &waiting),
+            (vec![], vec![])
+        );
+        let unavailable_nodes = [
             pod("x", 0, "new", false),
             pod("y", 1, "old", false),
             old[2].clone(),
         ];
-        assert_eq!(does(&set(0, 1), 3, &broken), (vec![], names(&["y"])));
+        assert_eq!(
+            creates_and_deletes(&set(0, 1), 3, &unavailable_nodes),
+            (vec![], names(&["y"]))
+        );
     }
 
     #[test]
-    fn with_a_surge_the_new_pod_comes_first() {
+    fn surge_deletes_the_old_pod_after_the_new_one_is_ready() {
         let old: Vec<_> = (0..2)
             .map(|n| pod(&n.to_string(), n, "old", true))
             .collect();
-        assert_eq!(does(&set(1, 0), 2, &old), (names(&["n0"]), vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(1, 0), 2, &old),
+            (names(&["n0"]), vec![])
+        );
         let both = [old[0].clone(), pod("x", 0, "new", false), old[1].clone()];
-        assert_eq!(does(&set(1, 0), 2, &both), (vec![], vec![]));
+        assert_eq!(creates_and_deletes(&set(1, 0), 2, &both), (vec![], vec![]));
         let ready = [old[0].clone(), pod("x", 0, "new", true), old[1].clone()];
-        assert_eq!(does(&set(1, 0), 2, &ready), (vec![], names(&["0"])));
+        assert_eq!(
+            creates_and_deletes(&set(1, 0), 2, &ready),
+            (vec![], names(&["0"]))
+        );
     }
 
     #[test]
-    fn the_status_counts_nodes() {
+    fn status_counts_scheduled_ready_and_updated_nodes() {
         let pods = [pod("a", 0, "new", true), pod("b", 1, "old", false)];
         let s = plan(&set(0, 1), &nodes(3), &pods, "new", at(100)).status;
         assert_eq!(
@@ -381,9 +421,9 @@ mod tests {
     #[test]
     fn failed_pod_held_by_a_finalizer_is_replaced() {
         let mut held = failed("a", 0, "new");
-        held.metadata.deletion_timestamp = Some(crate::time::stamp(at(1)));
+        held.metadata.deletion_timestamp = Some(crate::time::api_time(at(1)));
         assert_eq!(
-            does(&set(0, 1), 1, &[Arc::new(held)]),
+            creates_and_deletes(&set(0, 1), 1, &[Arc::new(held)]),
             (names(&["n0"]), vec![])
         );
     }
@@ -391,17 +431,26 @@ mod tests {
     #[test]
     fn failed_pod_uses_up_only_its_own_share_of_an_update() {
         let pods = [Arc::new(failed("x", 0, "new")), pod("b", 1, "old", true)];
-        assert_eq!(does(&set(0, 1), 2, &pods), (vec![], vec![]));
-        assert_eq!(does(&set(0, 2), 2, &pods), (vec![], names(&["b"])));
+        assert_eq!(creates_and_deletes(&set(0, 1), 2, &pods), (vec![], vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(0, 2), 2, &pods),
+            (vec![], names(&["b"]))
+        );
         let pods = [&pods[..], &[pod("a", 0, "old", true)]].concat();
-        assert_eq!(does(&set(1, 0), 2, &pods), (vec![], vec![]));
-        assert_eq!(does(&set(2, 0), 2, &pods), (names(&["n1"]), vec![]));
+        assert_eq!(creates_and_deletes(&set(1, 0), 2, &pods), (vec![], vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(2, 0), 2, &pods),
+            (names(&["n1"]), vec![])
+        );
     }
 
     #[test]
     fn older_of_two_pods_stays_without_surge() {
         let pods = [pod("a", 0, "old", true), pod("b", 0, "new", false)];
-        assert_eq!(does(&set(0, 1), 1, &pods), (vec![], names(&["b"])));
+        assert_eq!(
+            creates_and_deletes(&set(0, 1), 1, &pods),
+            (vec![], names(&["b"]))
+        );
     }
 
     #[test]

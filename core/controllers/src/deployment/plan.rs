@@ -1,8 +1,8 @@
-//! What a Deployment's turn comes to, from what is there: no clock, no client.
+//! The decisions of a Deployment reconcile, as pure functions.
 
 use super::{
-    revision::{self, DESIRED, MAX},
-    rollout::{Limits, Set, grow, shrink, spread, total},
+    revision::{self, DESIRED_REPLICAS, MAX_REPLICAS},
+    rollout::{Limits, SetSize, scale_down_old, scale_proportionally, scale_up_new, total},
     status::{self, PROGRESSING, condition},
 };
 use crate::conditions;
@@ -13,23 +13,23 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// What to do. All of it may be done in one turn, in this order.
+/// The actions of one reconcile, in the order in which they are applied.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The ReplicaSet of a new template.
+    /// The ReplicaSet to create for a new template.
     pub(crate) create: Option<ReplicaSet>,
-    /// ReplicaSets that get another size or other notes.
+    /// ReplicaSets to scale or annotate.
     pub(crate) change: Vec<Change>,
-    /// Revisions beyond the history's limit.
+    /// Old ReplicaSets that exceed `revisionHistoryLimit`.
     pub(crate) remove: Vec<Arc<ReplicaSet>>,
-    /// The number of the present revision, if it has one.
+    /// The revision number of the current template, if it has a ReplicaSet.
     pub(crate) revision: Option<i64>,
     pub(crate) status: DeploymentStatus,
-    /// When to look again if nothing happens.
-    pub(crate) again: Option<Timestamp>,
+    /// The time at which to requeue if no event arrives.
+    pub(crate) requeue_at: Option<Timestamp>,
 }
 
-/// What a ReplicaSet becomes.
+/// An update of a ReplicaSet.
 #[derive(Debug)]
 pub(crate) struct Change {
     pub(crate) set: Arc<ReplicaSet>,
@@ -38,29 +38,30 @@ pub(crate) struct Change {
     pub(crate) annotations: BTreeMap<String, String>,
 }
 
-/// Pods that a ReplicaSet is asked for.
+/// Returns a ReplicaSet's `spec.replicas`.
 pub(crate) fn size(set: &ReplicaSet) -> i32 {
     set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
 }
 
-fn note(set: &ReplicaSet, name: &str) -> Option<i32> {
+fn int_annotation(set: &ReplicaSet, name: &str) -> Option<i32> {
     set.metadata.annotations.as_ref()?.get(name)?.parse().ok()
 }
 
-fn facts(set: &ReplicaSet) -> Set {
-    Set {
+fn set_size(set: &ReplicaSet) -> SetSize {
+    SetSize {
         replicas: size(set),
         available: set
             .status
             .as_ref()
             .and_then(|s| s.available_replicas)
             .unwrap_or(0),
-        most: note(set, MAX),
+        max_replicas: int_annotation(set, MAX_REPLICAS),
         created: set.metadata.creation_timestamp.as_ref().map(|t| t.0),
     }
 }
 
-/// Decides for `d` and all ReplicaSets it controls. `old_pods` tells whether pods of old sets still run or end.
+/// Computes the plan for `d` and the ReplicaSets that it controls. `old_pods` is whether old
+/// ReplicaSets still have running or terminating pods.
 pub(crate) fn plan(
     d: &Deployment,
     mut sets: Vec<Arc<ReplicaSet>>,
@@ -72,21 +73,21 @@ pub(crate) fn plan(
         return Plan::default();
     };
     let limits = Limits::of(d);
-    revision::by_age(&mut sets);
-    let fits = |s: &Arc<ReplicaSet>| {
+    revision::sort_by_age(&mut sets);
+    let matches_template = |s: &Arc<ReplicaSet>| {
         let template = s.spec.as_ref().and_then(|s| s.template.as_ref());
-        template.is_some_and(|t| revision::same(t, &spec.template))
+        template.is_some_and(|t| revision::equal_ignoring_hash(t, &spec.template))
     };
-    let new = sets.iter().position(fits);
+    let new = sets.iter().position(matches_template);
     let mut sizes: Vec<i32> = sets.iter().map(|s| size(s)).collect();
     let mut plan = Plan::default();
-    let ending = d.metadata.deletion_timestamp.is_some();
+    let terminating = d.metadata.deletion_timestamp.is_some();
     let paused = spec.paused == Some(true);
     let active = |i: &usize| size(&sets[*i]) > 0;
     let rescaled = (0..sets.len())
         .filter(active)
-        .any(|i| note(&sets[i], DESIRED).is_some_and(|n| n != limits.replicas));
-    let rolls = !ending && !paused && !rescaled;
+        .any(|i| int_annotation(&sets[i], DESIRED_REPLICAS).is_some_and(|n| n != limits.replicas));
+    let rolling = !terminating && !paused && !rescaled;
 
     let next = (0..sets.len())
         .filter(|i| Some(*i) != new)
@@ -94,104 +95,116 @@ pub(crate) fn plan(
         .max()
         .unwrap_or(0)
         .saturating_add(1);
-    let mut asked_new = 0;
-    if rolls {
+    let mut new_size = 0;
+    if rolling {
         let old: Vec<usize> = (0..sets.len()).filter(|i| Some(*i) != new).collect();
         let others = total(old.iter().map(|i| sizes[*i]));
         if limits.recreate && (others > 0 || old_pods) {
             old.iter().for_each(|i| sizes[*i] = 0);
         } else if let Some(new) = new {
-            let want = grow(limits, sizes[new], others);
+            let want = scale_up_new(limits, sizes[new], others);
             if want != sizes[new] {
                 sizes[new] = want;
             } else if others > 0 {
-                let facts: Vec<Set> = old.iter().map(|i| facts(&sets[*i])).collect();
+                let set_size: Vec<SetSize> = old.iter().map(|i| set_size(&sets[*i])).collect();
                 let mut smaller: Vec<i32> = old.iter().map(|i| sizes[*i]).collect();
-                shrink(limits, &self::facts(&sets[new]), &facts, &mut smaller);
+                scale_down_old(limits, &self::set_size(&sets[new]), &set_size, &mut smaller);
                 old.iter().zip(smaller).for_each(|(i, n)| sizes[*i] = n);
             }
         } else {
-            asked_new = grow(limits, 0, others);
-            let mut notes = revision::annotations(d, None, next);
-            revision::note_scale(&mut notes, limits.replicas, limits.most());
-            plan.create = Some(revision::new_set(d, owner, asked_new, notes));
+            new_size = scale_up_new(limits, 0, others);
+            let mut annotations = revision::annotations(d, None, next);
+            revision::set_replicas_annotations(
+                &mut annotations,
+                limits.replicas,
+                limits.max_replicas(),
+            );
+            plan.create = Some(revision::new_set(d, owner, new_size, annotations));
         }
-    } else if !ending {
+    } else if !terminating {
         sizes = rescale(d, limits, &sets, new);
     }
 
     for (i, set) in sets.iter().enumerate() {
         let has = set.metadata.annotations.clone().unwrap_or_default();
-        let is_new = Some(i) == new && !ending;
-        let mut notes = if is_new {
+        let is_new = Some(i) == new && !terminating;
+        let mut annotations = if is_new {
             revision::annotations(d, Some(&has), next)
         } else {
             has.clone()
         };
         if sizes[i] != size(set) || (rescaled && active(&i)) {
-            revision::note_scale(&mut notes, limits.replicas, limits.most());
+            revision::set_replicas_annotations(
+                &mut annotations,
+                limits.replicas,
+                limits.max_replicas(),
+            );
         }
-        let mine = set.spec.as_ref().and_then(|s| s.min_ready_seconds);
-        let min_ready_seconds = if is_new { spec.min_ready_seconds } else { mine };
-        let same_readiness = mine.unwrap_or(0) == min_ready_seconds.unwrap_or(0);
-        if sizes[i] != size(set) || notes != has || !same_readiness {
+        let current_min_ready = set.spec.as_ref().and_then(|s| s.min_ready_seconds);
+        let min_ready_seconds = if is_new {
+            spec.min_ready_seconds
+        } else {
+            current_min_ready
+        };
+        let same_readiness = current_min_ready.unwrap_or(0) == min_ready_seconds.unwrap_or(0);
+        if sizes[i] != size(set) || annotations != has || !same_readiness {
             plan.change.push(Change {
                 set: set.clone(),
                 replicas: sizes[i],
                 min_ready_seconds,
-                annotations: notes,
+                annotations,
             });
         }
     }
 
     let new_set = new.map(|i| &*sets[i]);
-    let asked = total(sizes.iter().copied().chain([asked_new]));
-    plan.status = status::count(d, limits, new_set, &sets, asked, at);
+    let desired = total(sizes.iter().copied().chain([new_size]));
+    plan.status = status::count(d, limits, new_set, &sets, desired, at);
     plan.revision = match new {
         Some(i) => Some(next.max(revision::number(sets[i].metadata.annotations.as_ref()))),
         None => plan.create.as_ref().map(|_| next),
     };
-    if !ending {
-        status::pause(d, &mut plan.status, at);
+    if !terminating {
+        status::update_pause_condition(d, &mut plan.status, at);
     }
     let complete = status::is_complete(d, limits, &plan.status);
-    if (rolls && complete && plan.change.iter().all(|c| c.replicas == size(&c.set)))
-        || (paused && !ending)
+    if (rolling && complete && plan.change.iter().all(|c| c.replicas == size(&c.set)))
+        || (paused && !terminating)
     {
         plan.remove = surplus(&sets, new, spec.revision_history_limit);
     }
-    if rolls {
+    if rolling {
         found_or_created(&mut plan, d, new_set, at);
-        plan.again = status::judge(d, limits, new_set, &sets, &mut plan.status, at);
+        plan.requeue_at = status::update_progress(d, limits, new_set, &sets, &mut plan.status, at);
     }
     plan
 }
 
-/// The first word on progress, when a ReplicaSet was made or found.
+/// Sets the first `Progressing` condition after the new ReplicaSet was created or found.
 fn found_or_created(plan: &mut Plan, d: &Deployment, new: Option<&ReplicaSet>, at: Timestamp) {
-    let known = plan.status.conditions.get_or_insert_default();
+    let existing = plan.status.conditions.get_or_insert_default();
     let name = |s: &ReplicaSet| s.metadata.name.clone().unwrap_or_default();
     if let Some(set) = &plan.create {
-        let made = format!("Created new replica set {:?}", name(set));
+        let message = format!("Created new replica set {:?}", name(set));
         conditions::set(
-            known,
-            condition(PROGRESSING, "True", "NewReplicaSetCreated", made, at),
+            existing,
+            condition(PROGRESSING, "True", "NewReplicaSetCreated", message, at),
         );
     } else if let Some(set) = new
-        && conditions::find(known, PROGRESSING).is_none()
+        && conditions::find(existing, PROGRESSING).is_none()
         && d.spec
             .as_ref()
             .is_some_and(|s| s.progress_deadline_seconds.is_some())
     {
         let found = format!("Found new replica set {:?}", name(set));
         conditions::set(
-            known,
+            existing,
             condition(PROGRESSING, "True", "FoundNewReplicaSet", found, at),
         );
     }
 }
 
-/// The sizes after the Deployment itself was scaled, or while it is paused.
+/// Returns the ReplicaSets' sizes after the Deployment was scaled, or while it is paused.
 fn rescale(
     d: &Deployment,
     limits: Limits,
@@ -210,10 +223,10 @@ fn rescale(
         return sizes;
     }
     let saturated = new.filter(|i| {
-        let set = facts(&sets[*i]);
+        let set = set_size(&sets[*i]);
         set.replicas == limits.replicas
             && set.available == limits.replicas
-            && note(&sets[*i], DESIRED) == Some(limits.replicas)
+            && int_annotation(&sets[*i], DESIRED_REPLICAS) == Some(limits.replicas)
     });
     if saturated.is_some() {
         active
@@ -221,15 +234,15 @@ fn rescale(
             .filter(|i| Some(**i) != new)
             .for_each(|i| sizes[*i] = 0);
     } else if !limits.recreate {
-        let facts: Vec<Set> = active.iter().map(|i| facts(&sets[*i])).collect();
-        let known = d.status.as_ref().and_then(|s| s.replicas).unwrap_or(0);
-        let shares = spread(limits, &facts, known);
+        let set_size: Vec<SetSize> = active.iter().map(|i| set_size(&sets[*i])).collect();
+        let existing = d.status.as_ref().and_then(|s| s.replicas).unwrap_or(0);
+        let shares = scale_proportionally(limits, &set_size, existing);
         active.iter().zip(shares).for_each(|(i, n)| sizes[*i] = n);
     }
     sizes
 }
 
-/// Old sets without pods that the history has no room for, oldest revision first.
+/// Returns the empty old ReplicaSets that exceed the history limit, oldest revision first.
 fn surplus(
     sets: &[Arc<ReplicaSet>],
     new: Option<usize>,

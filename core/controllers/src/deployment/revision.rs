@@ -1,5 +1,5 @@
-//! The ReplicaSets of a Deployment as its revisions: which one is the present template's, what it is called, and the
-//! annotations by which `kubectl rollout history` and `undo` find their way.
+//! The revisions of a Deployment: matching a ReplicaSet to a template, naming it, and the
+//! annotations that `kubectl rollout history` and `undo` read.
 
 use crate::template::hash;
 use k8s_openapi::{
@@ -11,49 +11,51 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The label that tells the pods of one revision from those of others.
+/// The label that distinguishes the pods of different revisions.
 pub(crate) const HASH: &str = "pod-template-hash";
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 pub(crate) const HISTORY: &str = "deployment.kubernetes.io/revision-history";
-pub(crate) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-pub(crate) const MAX: &str = "deployment.kubernetes.io/max-replicas";
+pub(crate) const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+pub(crate) const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
-/// Annotations of the Deployment that its ReplicaSets do not take over.
-const OWN: [&str; 6] = [
+/// Annotations of a Deployment that are not copied to its ReplicaSets.
+const NOT_COPIED: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     HISTORY,
-    DESIRED,
-    MAX,
+    DESIRED_REPLICAS,
+    MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
 
-/// The most characters of [`HISTORY`].
-const HISTORY_LENGTH: usize = 2000;
+/// The maximum length of the [`HISTORY`] annotation.
+const MAX_HISTORY_BYTES: usize = 2000;
 
-type Text = BTreeMap<String, String>;
+type StringMap = BTreeMap<String, String>;
 
-/// Whether two templates make the same pods; the label [`HASH`] does not count.
-pub(crate) fn same(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+/// Returns whether two templates are equal apart from the [`HASH`] label.
+pub(crate) fn equal_ignoring_hash(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     let labels = |t: &PodTemplateSpec| {
         let all = t
             .metadata
             .as_ref()
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
-        all.into_iter().filter(|(k, _)| k != HASH).collect::<Text>()
+        all.into_iter()
+            .filter(|(k, _)| k != HASH)
+            .collect::<StringMap>()
     };
-    let notes = |t: &PodTemplateSpec| {
+    let set_annotations = |t: &PodTemplateSpec| {
         t.metadata
             .as_ref()
             .and_then(|m| m.annotations.clone())
             .unwrap_or_default()
     };
-    a.spec == b.spec && labels(a) == labels(b) && notes(a) == notes(b)
+    a.spec == b.spec && labels(a) == labels(b) && set_annotations(a) == set_annotations(b)
 }
 
-/// Older first; the name decides between those of one second.
-pub(crate) fn by_age(sets: &mut [Arc<ReplicaSet>]) {
+/// Sorts ReplicaSets by creation time, oldest first, and then by name.
+pub(crate) fn sort_by_age(sets: &mut [Arc<ReplicaSet>]) {
     sets.sort_by(|a, b| {
         let key = |s: &Arc<ReplicaSet>| {
             (
@@ -65,19 +67,20 @@ pub(crate) fn by_age(sets: &mut [Arc<ReplicaSet>]) {
     });
 }
 
-/// The number of a revision; 0 if it has none.
-pub(crate) fn number(annotations: Option<&Text>) -> i64 {
+/// Returns the revision number in `annotations`, or 0 if there is none.
+pub(crate) fn number(annotations: Option<&StringMap>) -> i64 {
     annotations
         .and_then(|a| a.get(REVISION)?.parse().ok())
         .unwrap_or(0)
 }
 
-/// The annotations that the ReplicaSet of the present template should have: the Deployment's, the revision `next` if it
-/// is newer than its own, and then its own in the history.
-pub(crate) fn annotations(d: &Deployment, has: Option<&Text>, next: i64) -> Text {
+/// Returns the annotations for the ReplicaSet of the current template: those it `has` plus the
+/// Deployment's. If `next` is higher than its revision, it gets `next`, and its previous revision
+/// is appended to the history.
+pub(crate) fn annotations(d: &Deployment, has: Option<&StringMap>, next: i64) -> StringMap {
     let mut all = has.cloned().unwrap_or_default();
     for (k, v) in d.metadata.annotations.iter().flatten() {
-        if !OWN.contains(&k.as_str()) {
+        if !NOT_COPIED.contains(&k.as_str()) {
             all.insert(k.clone(), v.clone());
         }
     }
@@ -88,7 +91,7 @@ pub(crate) fn annotations(d: &Deployment, has: Option<&Text>, next: i64) -> Text
         let past = all.get(HISTORY).map_or("", String::as_str);
         let mut revisions: Vec<&str> = past.split(',').filter(|r| !r.is_empty()).collect();
         revisions.push(&old);
-        while revisions.iter().map(|r| r.len() + 1).sum::<usize>() > HISTORY_LENGTH + 1 {
+        while revisions.iter().map(|r| r.len() + 1).sum::<usize>() > MAX_HISTORY_BYTES + 1 {
             revisions.remove(0);
         }
         let history = revisions.join(",");
@@ -97,18 +100,18 @@ pub(crate) fn annotations(d: &Deployment, has: Option<&Text>, next: i64) -> Text
     all
 }
 
-/// Notes on a ReplicaSet for which size of the Deployment its own size was chosen.
-pub(crate) fn note_scale(all: &mut Text, desired: i32, max: i32) {
-    all.insert(DESIRED.to_owned(), desired.to_string());
-    all.insert(MAX.to_owned(), max.to_string());
+/// Records the Deployment's desired and maximum replicas at the time a ReplicaSet is scaled.
+pub(crate) fn set_replicas_annotations(all: &mut StringMap, desired: i32, max: i32) {
+    all.insert(DESIRED_REPLICAS.to_owned(), desired.to_string());
+    all.insert(MAX_REPLICAS.to_owned(), max.to_string());
 }
 
-/// A new ReplicaSet for the present template.
+/// Builds the ReplicaSet for the current template.
 pub(crate) fn new_set(
     d: &Deployment,
     owner: OwnerReference,
     replicas: i32,
-    notes: Text,
+    set_annotations: StringMap,
 ) -> ReplicaSet {
     let spec = d.spec.clone().unwrap_or_default();
     let collisions = d
@@ -131,13 +134,13 @@ pub(crate) fn new_set(
         .get_or_insert_default()
         .insert(HASH.to_owned(), id.clone());
     let mut name = d.metadata.name.clone().unwrap_or_default();
-    name.truncate(253 - 1 - id.len()); // the longest name of an object; names are ASCII
+    name.truncate(253 - 1 - id.len()); // Object names have at most 253 ASCII characters.
     ReplicaSet {
         metadata: ObjectMeta {
             name: Some(format!("{name}-{id}")),
             namespace: d.metadata.namespace.clone(),
             labels: Some(labels),
-            annotations: Some(notes),
+            annotations: Some(set_annotations),
             owner_references: Some(vec![owner]),
             ..Default::default()
         },
@@ -155,7 +158,7 @@ pub(crate) fn new_set(
 mod tests {
     use super::*;
 
-    fn text(pairs: &[(&str, &str)]) -> Text {
+    fn text(pairs: &[(&str, &str)]) -> StringMap {
         pairs
             .iter()
             .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_comes_back_keeps_its_history() {
+    fn rollback_appends_the_old_revision_to_the_history() {
         let mut d = Deployment::default();
         d.metadata.annotations = Some(text(&[
             ("kubernetes.io/change-cause", "undo"),
@@ -180,19 +183,19 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_history_stays_when_it_grows_too_long() {
+    fn overlong_history_drops_its_oldest_revisions() {
         let has = text(&[(REVISION, "1999"), (HISTORY, &vec!["123"; 500].join(","))]);
         let now = annotations(&Deployment::default(), Some(&has), 2000);
-        assert!(now[HISTORY].len() <= HISTORY_LENGTH && now[HISTORY].ends_with(",1999"));
+        assert!(now[HISTORY].len() <= MAX_HISTORY_BYTES && now[HISTORY].ends_with(",1999"));
     }
 
     #[test]
-    fn templates_are_the_same_but_for_their_hash() {
+    fn template_comparison_ignores_the_hash_label() {
         let mut a = PodTemplateSpec::default();
         let mut b = a.clone();
         b.metadata.get_or_insert_default().labels = Some(text(&[(HASH, "x")]));
-        assert!(same(&a, &b));
+        assert!(equal_ignoring_hash(&a, &b));
         a.metadata.get_or_insert_default().labels = Some(text(&[("app", "web")]));
-        assert!(!same(&a, &b));
+        assert!(!equal_ignoring_hash(&a, &b));
     }
 }

@@ -1,20 +1,20 @@
-//! How large each ReplicaSet of a Deployment should be: numbers in, numbers out.
+//! The arithmetic of a rollout: the size of each of a Deployment's ReplicaSets.
 
-use crate::share::{Round, of};
+use crate::int_or_percent::{Round, scaled_value};
 use jiff::Timestamp;
 use k8s_openapi::{api::apps::v1::Deployment, apimachinery::pkg::util::intstr::IntOrString};
 use std::cmp::Reverse;
 
-/// What a Deployment allows.
+/// A Deployment's replica count and strategy, with percentages resolved.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
-    /// Pods wanted.
+    /// The desired number of pods.
     pub(crate) replicas: i32,
-    /// Pods beyond that while it rolls.
+    /// The number of extra pods allowed during a rollout (`maxSurge`).
     pub(crate) surge: i32,
-    /// Pods below that that may be unavailable.
+    /// The number of desired pods that may be unavailable (`maxUnavailable`).
     pub(crate) unavailable: i32,
-    /// Old pods go before new ones come.
+    /// Whether the strategy is `Recreate`: old pods terminate before new ones are created.
     pub(crate) recreate: bool,
 }
 
@@ -33,7 +33,9 @@ impl Limits {
         }
         let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
         let part = |p: Option<&IntOrString>, round| {
-            p.and_then(|p| of(p, replicas, round)).unwrap_or(0).max(0)
+            p.and_then(|p| scaled_value(p, replicas, round))
+                .unwrap_or(0)
+                .max(0)
         };
         let surge = part(rolling.and_then(|r| r.max_surge.as_ref()), Round::Up);
         let mut unavailable = part(
@@ -41,7 +43,7 @@ impl Limits {
             Round::Down,
         );
         if surge == 0 && unavailable == 0 {
-            unavailable = 1; // or nothing would ever move
+            unavailable = 1; // Otherwise the rollout could never progress.
         }
         Self {
             replicas,
@@ -51,13 +53,13 @@ impl Limits {
         }
     }
 
-    /// The most pods at any time.
-    pub(crate) fn most(&self) -> i32 {
+    /// Returns the maximum number of pods at any time.
+    pub(crate) fn max_replicas(&self) -> i32 {
         self.replicas.saturating_add(self.surge)
     }
 
-    /// The fewest available pods.
-    pub(crate) fn fewest(&self) -> i32 {
+    /// Returns the minimum number of available pods.
+    pub(crate) fn min_available(&self) -> i32 {
         self.replicas - self.unavailable
     }
 }
@@ -67,56 +69,62 @@ pub(crate) fn total(numbers: impl IntoIterator<Item = i32>) -> i32 {
     numbers.into_iter().fold(0, i32::saturating_add)
 }
 
-/// A ReplicaSet, as far as its size goes.
+/// The fields of a ReplicaSet that determine its next size.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Set {
-    /// Pods asked for.
+pub(crate) struct SetSize {
+    /// The desired number of pods (`spec.replicas`).
     pub(crate) replicas: i32,
     pub(crate) available: i32,
-    /// [`Limits::most`] when `replicas` was chosen, if noted.
-    pub(crate) most: Option<i32>,
+    /// The value of [`Limits::max_replicas`] when `replicas` was set, if it was recorded.
+    pub(crate) max_replicas: Option<i32>,
     pub(crate) created: Option<Timestamp>,
 }
 
-/// How large the set of the present template should be while it rolls; `others` is the size of all others together.
-pub(crate) fn grow(limits: Limits, new: i32, others: i32) -> i32 {
+/// Returns the next size of the new ReplicaSet during a rollout. `new` is its current size, and
+/// `others` the total size of all other ReplicaSets.
+pub(crate) fn scale_up_new(limits: Limits, new: i32, others: i32) -> i32 {
     if limits.recreate || new > limits.replicas {
         return limits.replicas;
     }
-    let room = (limits.most() - new).saturating_sub(others).max(0);
-    new + room.min(limits.replicas - new)
+    let headroom = (limits.max_replicas() - new).saturating_sub(others).max(0);
+    new + headroom.min(limits.replicas - new)
 }
 
-/// Shrinks old sets, oldest first: pods that do not work at once, others as new ones become available.
-/// `sizes` are those of `old`, and are changed.
-pub(crate) fn shrink(limits: Limits, new: &Set, old: &[Set], sizes: &mut [i32]) {
+/// Scales old ReplicaSets down, oldest first: unavailable pods at once, the others as new pods
+/// become available. `sizes` holds the sizes of `old` and is updated in place.
+pub(crate) fn scale_down_old(limits: Limits, new: &SetSize, old: &[SetSize], sizes: &mut [i32]) {
     let usable = total(old.iter().map(|s| s.replicas)).saturating_add(new.available);
-    let mut most = usable - limits.fewest();
-    if most <= 0 {
+    let mut max_removed = usable - limits.min_available();
+    if max_removed <= 0 {
         return;
     }
     let mut oldest_first: Vec<usize> = (0..old.len()).collect();
     oldest_first.sort_by_key(|i| (old[*i].created, *i));
     for i in &oldest_first {
-        let broken = (sizes[*i] - old[*i].available).clamp(0, most);
-        sizes[*i] -= broken;
-        most -= broken;
+        let unavailable = (sizes[*i] - old[*i].available).clamp(0, max_removed);
+        sizes[*i] -= unavailable;
+        max_removed -= unavailable;
     }
     let available = total(old.iter().chain([new]).map(|s| s.available));
-    let mut spare = (available - limits.fewest()).max(0);
+    let mut spare = (available - limits.min_available()).max(0);
     for i in oldest_first {
-        let go = sizes[i].min(spare);
-        sizes[i] -= go;
-        spare -= go;
+        let removed = sizes[i].min(spare);
+        sizes[i] -= removed;
+        spare -= removed;
     }
 }
 
-/// Shares a change of the Deployment's size among its sets in the midst of a rollout, in proportion to their sizes, and
-/// the remainder to the largest. `known` is how many pods the Deployment had, for sets without a note.
-pub(crate) fn spread(limits: Limits, sets: &[Set], known: i32) -> Vec<i32> {
+/// Distributes a scaling of the Deployment during a rollout over its ReplicaSets, in proportion to
+/// their sizes. The largest gets the remainder. `previous_total` is the Deployment's previous
+/// number of pods, used for ReplicaSets without the `max-replicas` annotation.
+pub(crate) fn scale_proportionally(
+    limits: Limits,
+    sets: &[SetSize],
+    previous_total: i32,
+) -> Vec<i32> {
     let total = total(sets.iter().map(|s| s.replicas));
     let allowed = if limits.replicas > 0 {
-        limits.most()
+        limits.max_replicas()
     } else {
         0
     };
@@ -137,13 +145,16 @@ pub(crate) fn spread(limits: Limits, sets: &[Set], known: i32) -> Vec<i32> {
         let left = change.saturating_sub(done);
         let part = match (
             limits.replicas,
-            set.most.filter(|m| *m > 0).unwrap_or(known),
+            set.max_replicas
+                .filter(|m| *m > 0)
+                .unwrap_or(previous_total),
         ) {
             (0, _) => -set.replicas,
             (_, 0) => 0,
             (_, was) => {
-                let fair = f64::from(set.replicas) * f64::from(limits.most()) / f64::from(was);
-                fair.round() as i32 - set.replicas
+                let proportional =
+                    f64::from(set.replicas) * f64::from(limits.max_replicas()) / f64::from(was);
+                proportional.round() as i32 - set.replicas
             }
         };
         let part = if change > 0 {
@@ -177,49 +188,49 @@ mod tests {
         }
     }
 
-    fn set(replicas: i32, available: i32, created: i64) -> Set {
-        Set {
+    fn set(replicas: i32, available: i32, created: i64) -> SetSize {
+        SetSize {
             replicas,
             available,
-            most: None,
+            max_replicas: None,
             created: Some(at(created)),
         }
     }
 
     #[test]
-    fn new_pods_come_as_far_as_the_surge_allows() {
-        assert_eq!(grow(limits(10, 3, 2), 0, 10), 3);
-        assert_eq!(grow(limits(10, 3, 2), 3, 10), 3);
-        assert_eq!(grow(limits(10, 3, 2), 8, 0), 10);
-        assert_eq!(grow(limits(10, 3, 2), 12, 0), 10);
+    fn new_replica_set_scales_up_within_max_surge() {
+        assert_eq!(scale_up_new(limits(10, 3, 2), 0, 10), 3);
+        assert_eq!(scale_up_new(limits(10, 3, 2), 3, 10), 3);
+        assert_eq!(scale_up_new(limits(10, 3, 2), 8, 0), 10);
+        assert_eq!(scale_up_new(limits(10, 3, 2), 12, 0), 10);
     }
 
     #[test]
-    fn old_pods_that_do_not_work_go_first() {
+    fn unavailable_old_pods_are_scaled_down_first() {
         let (new, old) = (set(3, 0, 9), [set(4, 4, 1), set(6, 2, 2)]);
         let mut sizes = [4, 6];
-        shrink(limits(10, 3, 2), &new, &old, &mut sizes);
+        scale_down_old(limits(10, 3, 2), &new, &old, &mut sizes);
         assert_eq!(sizes, [4, 4]);
     }
 
     #[test]
-    fn a_change_of_size_is_shared_in_proportion() {
+    fn scaling_during_a_rollout_is_proportional() {
         let mut sets = [set(5, 5, 1), set(8, 8, 2)];
         for s in &mut sets {
-            s.most = Some(13);
+            s.max_replicas = Some(13);
         }
-        assert_eq!(spread(limits(20, 6, 5), &sets, 13), [10, 16]);
-        assert_eq!(spread(limits(0, 0, 0), &sets, 13), [0, 0]);
+        assert_eq!(scale_proportionally(limits(20, 6, 5), &sets, 13), [10, 16]);
+        assert_eq!(scale_proportionally(limits(0, 0, 0), &sets, 13), [0, 0]);
     }
 
     #[test]
     fn largest_sizes_do_not_overflow() {
         let limits = limits(i32::MAX, i32::MAX, 0);
         let sets = [set(i32::MAX, 0, 1), set(i32::MAX, 0, 2)];
-        assert_eq!(grow(limits, 0, i32::MAX), 0);
-        shrink(limits, &sets[0], &sets, &mut [i32::MAX; 2]);
+        assert_eq!(scale_up_new(limits, 0, i32::MAX), 0);
+        scale_down_old(limits, &sets[0], &sets, &mut [i32::MAX; 2]);
         assert!(
-            spread(
+            scale_proportionally(
                 Limits {
                     replicas: 1,
                     ..limits
@@ -233,10 +244,10 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the sets report, a rollout asks for no more than the most, never takes available pods below the
-        /// fewest, and comes to its end when all pods it asks for become available.
+        /// A rollout never exceeds the maximum number of pods, never drops below the minimum of
+        /// available pods, and finishes if all requested pods become available.
         #[test]
-        fn a_rollout_keeps_its_limits_and_ends(
+        fn rollout_respects_its_limits_and_finishes(
             replicas in 0..40i32, surge in 0..10i32, unavailable in 0..10i32, share in 0..=100i32,
         ) {
             prop_assume!(surge + unavailable > 0);
@@ -245,15 +256,15 @@ mod tests {
             let first = replicas * share / 100;
             let mut old = [set(first, first, 1), set(replicas - first, replicas - first, 2)];
             let mut new = set(0, 0, 3);
-            let mut turns = 0;
+            let mut steps = 0;
             while new.available != replicas || old.iter().any(|s| s.replicas > 0) {
-                turns += 1;
-                prop_assert!(turns < 200, "it does not end: {new:?} {old:?}");
+                steps += 1;
+                prop_assert!(steps < 200, "the rollout does not finish: {new:?} {old:?}");
                 let others = old.iter().map(|s| s.replicas).sum();
-                let size = grow(l, new.replicas, others);
+                let size = scale_up_new(l, new.replicas, others);
                 if size == new.replicas {
                     let mut sizes = [old[0].replicas, old[1].replicas];
-                    shrink(l, &new, &old, &mut sizes);
+                    scale_down_old(l, &new, &old, &mut sizes);
                     for (s, n) in old.iter_mut().zip(sizes) {
                         (s.replicas, s.available) = (n, s.available.min(n));
                     }
@@ -262,17 +273,17 @@ mod tests {
                 }
                 let total = new.replicas + old[0].replicas + old[1].replicas;
                 let available = new.available + old[0].available + old[1].available;
-                prop_assert!(total <= l.most() && available >= l.fewest());
+                prop_assert!(total <= l.max_replicas() && available >= l.min_available());
                 new.available = (new.available + 1).min(new.replicas);
             }
         }
 
         #[test]
-        fn a_spread_gives_exactly_what_is_allowed(a in 1..50i32, b in 1..50i32, replicas in 0..120i32, surge in 0..20i32) {
-            let sets = [Set { most: Some(a + b), ..set(a, a, 1) }, Set { most: Some(a + b), ..set(b, b, 2) }];
+        fn proportional_sizes_add_up_to_the_allowed_total(a in 1..50i32, b in 1..50i32, replicas in 0..120i32, surge in 0..20i32) {
+            let sets = [SetSize { max_replicas: Some(a + b), ..set(a, a, 1) }, SetSize { max_replicas: Some(a + b), ..set(b, b, 2) }];
             let l = limits(replicas, surge, 1);
-            let sizes = spread(l, &sets, a + b);
-            let want = if replicas == 0 { 0 } else { l.most() };
+            let sizes = scale_proportionally(l, &sets, a + b);
+            let want = if replicas == 0 { 0 } else { l.max_replicas() };
             prop_assert_eq!(sizes.iter().sum::<i32>(), want);
             prop_assert!(sizes.iter().all(|s| *s >= 0));
         }

@@ -1,9 +1,9 @@
-//! What a Deployment says about itself, and whether it gets on.
+//! The status of a Deployment: replica counts and conditions.
 
 use super::rollout::{Limits, total};
 use crate::{
     conditions,
-    time::{plus, stamp},
+    time::{add_seconds, api_time},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
@@ -13,7 +13,7 @@ pub(crate) const PROGRESSING: &str = "Progressing";
 const AVAILABLE: &str = "Available";
 const FAILURE: &str = "ReplicaFailure";
 
-/// A condition that begins now.
+/// Returns a condition whose update and transition times are `at`.
 pub(crate) fn condition(
     kind: &str,
     status: &str,
@@ -26,24 +26,25 @@ pub(crate) fn condition(
         status: status.into(),
         reason: Some(reason.into()),
         message: Some(message.into()),
-        last_update_time: Some(stamp(at)),
-        last_transition_time: Some(stamp(at)),
+        last_update_time: Some(api_time(at)),
+        last_transition_time: Some(api_time(at)),
     }
 }
 
-/// The deadline by which something must move, in seconds, if there is one.
+/// Returns `progressDeadlineSeconds`, or `None` if the deadline is disabled.
 fn deadline(d: &Deployment) -> Option<i32> {
     let seconds = d.spec.as_ref()?.progress_deadline_seconds;
     seconds.filter(|s| *s != i32::MAX)
 }
 
-/// Counts the pods of all sets. `asked` is how many pods they are asked for together, those planned now included.
+/// Returns the status with replica counts and the `Available` condition. `desired` is the total
+/// size of all ReplicaSets, including the changes planned in this reconcile.
 pub(crate) fn count(
     d: &Deployment,
     limits: Limits,
     new: Option<&ReplicaSet>,
     all: &[Arc<ReplicaSet>],
-    asked: i32,
+    desired: i32,
     at: Timestamp,
 ) -> DeploymentStatus {
     let old = d.status.clone().unwrap_or_default();
@@ -66,7 +67,7 @@ pub(crate) fn count(
                 .unwrap_or(0)
         })),
         available_replicas: some(available),
-        unavailable_replicas: some((asked - available).max(0)),
+        unavailable_replicas: some((desired - available).max(0)),
         terminating_replicas: all
             .iter()
             .map(|s| match &s.status {
@@ -77,8 +78,8 @@ pub(crate) fn count(
         collision_count: old.collision_count,
         conditions: old.conditions,
     };
-    let known = status.conditions.get_or_insert_default();
-    let minimum = if available >= limits.fewest() {
+    let existing = status.conditions.get_or_insert_default();
+    let minimum = if available >= limits.min_available() {
         condition(
             AVAILABLE,
             "True",
@@ -95,7 +96,7 @@ pub(crate) fn count(
             at,
         )
     };
-    conditions::set(known, minimum);
+    conditions::set(existing, minimum);
     status
 }
 
@@ -103,7 +104,8 @@ fn replicas(s: &ReplicaSet) -> i32 {
     s.status.as_ref().map_or(0, |s| s.replicas)
 }
 
-/// Whether every pod is of the present template and available, and no other is left.
+/// Returns whether the rollout is complete: every pod is updated and available, and no old pod is
+/// left.
 pub(crate) fn is_complete(d: &Deployment, limits: Limits, s: &DeploymentStatus) -> bool {
     let is = |n: Option<i32>| n.unwrap_or(0) == limits.replicas;
     is(s.updated_replicas)
@@ -112,9 +114,9 @@ pub(crate) fn is_complete(d: &Deployment, limits: Limits, s: &DeploymentStatus) 
         && s.observed_generation >= d.metadata.generation
 }
 
-/// Says in `status` whether the rollout gets on, and why pods could not be made.
-/// Returns when to look again, if nothing happens before.
-pub(crate) fn judge(
+/// Sets the `Progressing` and `ReplicaFailure` conditions in `status`. Returns the time at which to
+/// check the progress deadline if no event arrives.
+pub(crate) fn update_progress(
     d: &Deployment,
     limits: Limits,
     new: Option<&ReplicaSet>,
@@ -124,72 +126,79 @@ pub(crate) fn judge(
 ) -> Option<Timestamp> {
     let complete = is_complete(d, limits, status);
     let before = d.status.clone().unwrap_or_default();
-    let moved = moves(&before, status);
+    let progressed = has_progressed(&before, status);
     let settled = status.replicas == status.updated_replicas;
-    let known = status.conditions.get_or_insert_default();
-    let mut again = None;
+    let existing = status.conditions.get_or_insert_default();
+    let mut requeue_at = None;
     match deadline(d) {
-        None => conditions::remove(known, PROGRESSING),
+        None => conditions::remove(existing, PROGRESSING),
         Some(seconds) => {
-            let what = match new {
+            let subject = match new {
                 Some(s) => format!("ReplicaSet {:?}", s.metadata.name.as_deref().unwrap_or("")),
                 None => format!("Deployment {:?}", d.metadata.name.as_deref().unwrap_or("")),
             };
-            let current = conditions::find(known, PROGRESSING).cloned();
+            let current = conditions::find(existing, PROGRESSING).cloned();
             let reason = current
                 .as_ref()
                 .and_then(|c| c.reason.as_deref())
                 .unwrap_or("");
             if settled && reason == "NewReplicaSetAvailable" {
-                // it was done before, and pods that come and go since are no rollout
+                // The rollout completed earlier. Pods replaced since then do not start a new one.
             } else if complete {
-                let done = format!("{what} has successfully progressed.");
+                let done = format!("{subject} has successfully progressed.");
                 conditions::set(
-                    known,
+                    existing,
                     condition(PROGRESSING, "True", "NewReplicaSetAvailable", done, at),
                 );
-            } else if moved {
-                let mut on = condition(
+            } else if progressed {
+                let mut progressing = condition(
                     PROGRESSING,
                     "True",
                     "ReplicaSetUpdated",
-                    format!("{what} is progressing."),
+                    format!("{subject} is progressing."),
                     at,
                 );
                 if let Some(c) = current.as_ref().filter(|c| c.status == "True") {
-                    on.last_transition_time = c.last_transition_time.clone();
+                    progressing.last_transition_time = c.last_transition_time.clone();
                 }
-                conditions::remove(known, PROGRESSING); // its time of update is new even if nothing else is
-                conditions::set(known, on);
+                // Remove it first, so that `lastUpdateTime` changes even if the reason does not.
+                conditions::remove(existing, PROGRESSING);
+                conditions::set(existing, progressing);
             } else if let Some(c) = &current {
-                let by = c
+                let expiry = c
                     .last_update_time
                     .as_ref()
-                    .map(|t| plus(t.0, seconds.into()));
-                if reason == "ProgressDeadlineExceeded" || by.is_some_and(|t| t < at) {
-                    let late = format!("{what} has timed out progressing.");
+                    .map(|t| add_seconds(t.0, seconds.into()));
+                if reason == "ProgressDeadlineExceeded" || expiry.is_some_and(|t| t < at) {
+                    let message = format!("{subject} has timed out progressing.");
                     conditions::set(
-                        known,
-                        condition(PROGRESSING, "False", "ProgressDeadlineExceeded", late, at),
+                        existing,
+                        condition(
+                            PROGRESSING,
+                            "False",
+                            "ProgressDeadlineExceeded",
+                            message,
+                            at,
+                        ),
                     );
                 }
             }
-            again = conditions::find(known, PROGRESSING)
+            requeue_at = conditions::find(existing, PROGRESSING)
                 .filter(|c| !complete && c.reason.as_deref() != Some("ProgressDeadlineExceeded"))
                 .and_then(|c| c.last_update_time.as_ref())
-                .map(|t| plus(t.0, i64::from(seconds) + 1));
+                .map(|t| add_seconds(t.0, i64::from(seconds) + 1));
         }
     }
-    let trouble = |s: &ReplicaSet| {
+    let replica_failure = |s: &ReplicaSet| {
         let of = s.status.as_ref()?.conditions.as_ref()?;
         of.iter().find(|c| c.type_ == FAILURE).cloned()
     };
     match new
-        .and_then(trouble)
-        .or_else(|| all.iter().find_map(|s| trouble(s)))
+        .and_then(replica_failure)
+        .or_else(|| all.iter().find_map(|s| replica_failure(s)))
     {
         Some(c) => conditions::set(
-            known,
+            existing,
             DeploymentCondition {
                 type_: c.type_,
                 status: c.status,
@@ -199,13 +208,13 @@ pub(crate) fn judge(
                 last_transition_time: c.last_transition_time,
             },
         ),
-        None => conditions::remove(known, FAILURE),
+        None => conditions::remove(existing, FAILURE),
     }
-    again
+    requeue_at
 }
 
-/// Whether anything got better since `before`.
-fn moves(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
+/// Returns whether the rollout has made progress since `before`.
+fn has_progressed(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
     let n = |v: Option<i32>| v.unwrap_or(0);
     let old = |s: &DeploymentStatus| n(s.replicas) - n(s.updated_replicas);
     n(now.updated_replicas) > n(before.updated_replicas)
@@ -214,20 +223,20 @@ fn moves(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
         || n(now.available_replicas) > n(before.available_replicas)
 }
 
-/// Says that the Deployment was paused or goes on, if that is news.
-pub(crate) fn pause(d: &Deployment, status: &mut DeploymentStatus, at: Timestamp) {
+/// Sets the `Progressing` condition if the Deployment has just been paused or resumed.
+pub(crate) fn update_pause_condition(d: &Deployment, status: &mut DeploymentStatus, at: Timestamp) {
     if deadline(d).is_none() {
         return;
     }
-    let known = status.conditions.get_or_insert_default();
-    let reason = conditions::find(known, PROGRESSING)
+    let existing = status.conditions.get_or_insert_default();
+    let reason = conditions::find(existing, PROGRESSING)
         .and_then(|c| c.reason.as_deref())
         .unwrap_or("");
     let paused = d.spec.as_ref().and_then(|s| s.paused) == Some(true);
     match (paused, reason) {
         (_, "ProgressDeadlineExceeded") | (true, "DeploymentPaused") => {}
         (true, _) => conditions::set(
-            known,
+            existing,
             condition(
                 PROGRESSING,
                 "Unknown",
@@ -237,7 +246,7 @@ pub(crate) fn pause(d: &Deployment, status: &mut DeploymentStatus, at: Timestamp
             ),
         ),
         (false, "DeploymentPaused") => conditions::set(
-            known,
+            existing,
             condition(
                 PROGRESSING,
                 "Unknown",

@@ -1,11 +1,11 @@
 //! The `DisruptionTarget` condition of a pod that was marked and then not deleted.
 //!
-//! Left in place, it would let a Job's failure policy take a later failure for a disruption.
+//! If it stayed, a Job's pod failure policy would mistake a later failure for a disruption.
 
 use crate::{
     error::Result,
-    pod_facts::{condition, is_active},
-    time::{plus, stamp, until},
+    pod_status::{condition, is_active},
+    time::{add_seconds, api_time, until},
     writer::Writer,
 };
 use jiff::Timestamp;
@@ -21,7 +21,7 @@ pub(super) fn expires(pod: &Pod) -> Option<Timestamp> {
         c.status == "True" && c.reason.as_deref() != Some("TerminationByKubelet") && is_active(pod)
     })?;
     let since = marked.last_transition_time.as_ref();
-    Some(since.map_or(Timestamp::MIN, |t| plus(t.0, TIMEOUT_SECONDS)))
+    Some(since.map_or(Timestamp::MIN, |t| add_seconds(t.0, TIMEOUT_SECONDS)))
 }
 
 /// Sets the condition to `False` once it is stale.
@@ -43,15 +43,15 @@ pub(super) async fn clear(writer: &Writer, pod: &Pod, now: Timestamp) -> Result<
             *condition = PodCondition {
                 type_: DISRUPTION_TARGET.into(),
                 status: "False".into(),
-                last_transition_time: Some(stamp(now)),
+                last_transition_time: Some(api_time(now)),
                 observed_generation,
                 ..Default::default()
             };
         }
         still_stale
     };
-    match writer.amend_status_if(pod, reset).await {
-        Err(e) if !e.has_code(404) && !e.is_gone() => Err(e),
+    match writer.update_status_if(pod, reset).await {
+        Err(e) if !e.has_code(404) && !e.is_obsolete() => Err(e),
         _ => Ok(Next::Done),
     }
 }

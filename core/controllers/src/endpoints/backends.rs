@@ -1,6 +1,6 @@
-//! Which pods serve a Service, and at which ports and addresses.
+//! The pods that back a Service, with their ports and addresses.
 
-use crate::pod_facts::is_over;
+use crate::pod_status::is_terminal;
 use k8s_openapi::{
     api::core::v1::{Pod, Service, ServicePort},
     apimachinery::pkg::util::intstr::IntOrString,
@@ -9,40 +9,44 @@ use kube::ResourceExt;
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{net::IpAddr, sync::Arc};
 
-/// Whether the cluster finds the pods of this Service, and not someone else its endpoints.
-pub(crate) fn selects(service: &Service) -> bool {
+/// Returns whether the controllers manage a Service's endpoints: it has a selector and is not of
+/// type `ExternalName`.
+pub(crate) fn has_managed_endpoints(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     has_selector(service) && spec.is_some_and(|s| s.type_.as_deref() != Some("ExternalName"))
 }
 
-/// An empty selector counts as none: Kubernetes stores the two alike.
+/// Returns whether a Service has a selector. Kubernetes does not distinguish an empty one from
+/// none.
 pub(crate) fn has_selector(service: &Service) -> bool {
     let selector = service.spec.as_ref().and_then(|s| s.selector.as_ref());
     selector.is_some_and(|selector| !selector.is_empty())
 }
 
-/// Whether `service` selects `pod` by its labels.
+/// Returns whether the selector of `service` matches `pod`.
 fn matches(service: &Service, pod: &Pod) -> bool {
     let wanted = service.spec.as_ref().and_then(|s| s.selector.as_ref());
     let has = |(k, v)| pod.metadata.labels.as_ref().and_then(|l| l.get(k)) == Some(v);
     wanted.is_some_and(|w| w.iter().all(has))
 }
 
-/// The pods of a Service that have an address and are not over.
+/// Returns the pods that a Service selects, except terminal pods and those without an IP address.
 pub(crate) fn pods(service: &Service, pods: &Objects<Pod>) -> Vec<Arc<Pod>> {
     let mut all = pods.by_index("namespace", &service.namespace().unwrap_or_default());
-    all.retain(|p| matches(service, p) && !is_over(p) && addresses(p).next().is_some());
+    all.retain(|p| matches(service, p) && !is_terminal(p) && addresses(p).next().is_some());
     all
 }
 
-/// The Services that a pod may serve.
+/// Returns the Services that select a pod.
 pub(crate) fn services(pod: &Pod, services: &Objects<Service>) -> Vec<ObjectKey> {
-    let near = services.by_index("namespace", &pod.namespace().unwrap_or_default());
-    let of = near.iter().filter(|s| selects(s) && matches(s, pod));
+    let in_namespace = services.by_index("namespace", &pod.namespace().unwrap_or_default());
+    let of = in_namespace
+        .iter()
+        .filter(|s| has_managed_endpoints(s) && matches(s, pod));
     of.map(|s| key_of(&**s)).collect()
 }
 
-/// All addresses of a pod.
+/// Returns all IP addresses of a pod.
 pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
     let status = pod.status.as_ref();
     let many = status
@@ -56,7 +60,7 @@ pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
         .filter_map(|i| i.parse().ok())
 }
 
-/// The port of `pod` that a Service's port leads to. A name may be another number in each pod.
+/// Resolves a Service port's `targetPort` for `pod`. A named port can differ from pod to pod.
 pub(crate) fn port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let name = match &port.target_port {
         None | Some(IntOrString::Int(0)) => return Some(port.port),
@@ -77,13 +81,13 @@ pub(crate) fn port(pod: &Pod, port: &ServicePort) -> Option<i32> {
         .map(|p| p.container_port)
 }
 
-/// Whether a Service has no address of its own.
+/// Returns whether a Service has no cluster IP.
 pub(crate) fn is_headless(service: &Service) -> bool {
     let ip = service.spec.as_ref().and_then(|s| s.cluster_ip.as_deref());
     matches!(ip, None | Some("" | "None"))
 }
 
-/// The families of a Service, as EndpointSlices name them.
+/// Returns the IP families of a Service, as EndpointSlice address types.
 pub(crate) fn families(service: &Service) -> Vec<&'static str> {
     let spec = service.spec.as_ref();
     let named = spec
@@ -94,8 +98,8 @@ pub(crate) fn families(service: &Service) -> Vec<&'static str> {
         .map(|f| if f == "IPv6" { "IPv6" } else { "IPv4" })
         .collect();
     if families.is_empty() {
-        let own = spec.and_then(|s| s.cluster_ip.as_ref()?.parse().ok());
-        families = match own {
+        let cluster_ip = spec.and_then(|s| s.cluster_ip.as_ref()?.parse().ok());
+        families = match cluster_ip {
             Some(IpAddr::V6(_)) => vec!["IPv6"],
             Some(IpAddr::V4(_)) => vec!["IPv4"],
             None => vec!["IPv4", "IPv6"],
@@ -104,26 +108,28 @@ pub(crate) fn families(service: &Service) -> Vec<&'static str> {
     families
 }
 
-/// The family of an address.
+/// Returns the EndpointSlice address type of an address.
 pub(crate) fn family(address: IpAddr) -> &'static str {
     if address.is_ipv6() { "IPv6" } else { "IPv4" }
 }
 
-/// The pod's host name under this Service's name in DNS, if it has one.
+/// Returns the pod's hostname if its subdomain is this Service, which gives it a DNS record.
 pub(crate) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let here = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
-    spec.hostname.clone().filter(|h| here && !h.is_empty())
+    let in_subdomain = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
+    spec.hostname
+        .clone()
+        .filter(|h| in_subdomain && !h.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::{Container, ContainerPort};
 
     #[test]
-    fn a_named_port_is_looked_up_in_each_pod() {
+    fn named_target_port_is_resolved_from_the_pod() {
         let mut p = pod("a", "n", None);
         p.spec.as_mut().unwrap().containers = vec![Container {
             ports: Some(vec![ContainerPort {

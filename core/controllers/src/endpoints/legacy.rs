@@ -1,14 +1,18 @@
-//! Endpoints, the older form of EndpointSlices, for those who still read them.
+//! The Endpoints controller. Endpoints is the predecessor of EndpointSlice, which some clients
+//! still read.
 
 use super::{
     HEADLESS,
-    backends::{addresses, families, family, hostname, is_headless, pods, port, selects, services},
+    backends::{
+        addresses, families, family, has_managed_endpoints, hostname, is_headless, pods, port,
+        services,
+    },
 };
 use crate::{
     error::{Error, Result},
-    pod_facts::{is_ready, node},
-    time::lull,
-    writer::{Delete, Writer},
+    pod_status::{is_ready, node},
+    time::debounce,
+    writer::{DeleteOptions, Writer},
 };
 use async_trait::async_trait;
 use k8s_openapi::{
@@ -25,29 +29,29 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 pub(super) const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// The most addresses in one object.
-const MOST: usize = 1000;
-/// The wait for an object that exists but is not in the cache yet.
-const CACHE_LAG: Duration = Duration::from_millis(100);
-/// The wait for a Service that the API has and the cache has not.
+/// The maximum number of addresses in one Endpoints object.
+const MAX_ADDRESSES: usize = 1000;
+/// The retry delay for an Endpoints object that exists but is not cached yet.
+const CACHE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The retry delay for a Service that exists but is not cached yet.
 const STALE_CACHE_WAIT: Duration = Duration::from_secs(5);
 
-/// Keeps an Endpoints for each Service that selects pods.
+/// The controller that maintains an Endpoints object for each Service with a selector.
 #[derive(Debug)]
-pub(crate) struct LegacyEndpoints {
+pub(crate) struct EndpointsController {
     pub(crate) services: Objects<Service>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) endpoints: Objects<Endpoints>,
     pub(crate) writer: Writer,
 }
 
-/// Whether this loop made it, and not a user.
-fn is_ours(e: &Endpoints) -> bool {
+/// Returns whether this controller created the object, as opposed to a user.
+fn is_managed(e: &Endpoints) -> bool {
     e.labels().get(MANAGED_BY).is_some_and(|m| m == MANAGER)
 }
 
 #[async_trait]
-impl ControlLoop for LegacyEndpoints {
+impl ControlLoop for EndpointsController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -60,7 +64,7 @@ impl ControlLoop for LegacyEndpoints {
         s.objects(&self.services)
             .watch(&*self.pods, move |p: &Pod| services(p, &all))
             .watch(&*self.endpoints, |e: &Endpoints| {
-                is_ours(e).then(|| key_of(e)).into_iter().collect()
+                is_managed(e).then(|| key_of(e)).into_iter().collect()
             });
     }
 
@@ -68,20 +72,20 @@ impl ControlLoop for LegacyEndpoints {
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
             if let Some(e) = existing {
-                // A new Service of the name may be missing from the cache.
+                // The cache may be missing a new Service with the same name.
                 let live = self.writer.get::<Service>(Some(&key.namespace), &key.name);
                 if live.await?.is_some() {
                     return Ok(Next::After(STALE_CACHE_WAIT));
                 }
-                self.writer.delete(&*e, Delete::default()).await?;
+                self.writer.delete(&*e, DeleteOptions::default()).await?;
             }
             return Ok(Next::Done);
         };
-        if !selects(&service) {
+        if !has_managed_endpoints(&service) {
             return Ok(Next::Done);
         }
         let mut subsets = subsets(&service, &pods(&service, &self.pods));
-        let cut = truncate(&mut subsets, MOST);
+        let truncated = truncate(&mut subsets, MAX_ADDRESSES);
         let mut labels = service.metadata.labels.clone().unwrap_or_default();
         if is_headless(&service) {
             labels.insert(HEADLESS.into(), String::new());
@@ -96,7 +100,7 @@ impl ControlLoop for LegacyEndpoints {
                     name: Some(key.name.clone()),
                     namespace: Some(key.namespace.clone()),
                     labels: Some(labels),
-                    annotations: cut
+                    annotations: truncated
                         .then(|| [(OVER_CAPACITY.to_owned(), "truncated".to_owned())].into()),
                     ..Default::default()
                 },
@@ -104,33 +108,38 @@ impl ControlLoop for LegacyEndpoints {
             };
             return match self.writer.create(&new).await {
                 Ok(created) => self.observe(&created).await,
-                // Someone else created it, and only this loop's own objects queue the key.
-                Err(e) if e.has_code(409) => Ok(Next::After(CACHE_LAG)),
-                failed => crate::root_certificate::made(failed),
+                // Another client created it, and only this controller's own objects enqueue the
+                // key.
+                Err(e) if e.has_code(409) => Ok(Next::After(CACHE_RETRY_DELAY)),
+                failed => crate::root_ca_publisher::ignore_create_race(failed),
             };
         };
-        let noted = old.annotations().contains_key(OVER_CAPACITY);
-        if old.subsets != subsets || old.metadata.labels.as_ref() != Some(&labels) || noted != cut {
-            let put = self.writer.amend(&*old, |e| {
+        let marked_truncated = old.annotations().contains_key(OVER_CAPACITY);
+        if old.subsets != subsets
+            || old.metadata.labels.as_ref() != Some(&labels)
+            || marked_truncated != truncated
+        {
+            let put = self.writer.update(&*old, |e| {
                 e.subsets.clone_from(&subsets);
                 e.metadata.labels = Some(labels.clone());
-                let notes = e.annotations_mut();
-                notes.remove(OVER_CAPACITY);
-                if cut {
-                    notes.insert(OVER_CAPACITY.into(), "truncated".into());
+                let annotations = e.annotations_mut();
+                annotations.remove(OVER_CAPACITY);
+                if truncated {
+                    annotations.insert(OVER_CAPACITY.into(), "truncated".into());
                 }
                 true
             });
             let written = put.await?;
-            // After the write: one change goes out at once, and the rest of a burst together.
-            lull(cx).await;
+            // Wait after the write, so that a single change is published at once and the rest of a
+            // burst is batched.
+            debounce(cx).await;
             return self.observe(&written).await;
         }
         Ok(Next::Done)
     }
 }
 
-impl LegacyEndpoints {
+impl EndpointsController {
     /// Waits until the cache has a write, so that the next reconcile does not conflict with it.
     async fn observe(&self, written: &Endpoints) -> Result<Next> {
         self.endpoints.observed(version_of(written)).await;
@@ -138,23 +147,23 @@ impl LegacyEndpoints {
     }
 }
 
-/// Addresses with the same ports together; in one order, whatever that of the pods.
+/// Groups the pods' addresses by their ports. The result does not depend on the order of `pods`.
 fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
     let spec = service.spec.as_ref();
     let ports = spec.and_then(|s| s.ports.as_deref()).unwrap_or(&[]);
-    let open = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);
+    let publish_not_ready = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);
     let wanted = families(service)[0];
     type Addresses = BTreeMap<(IpAddr, Option<String>), EndpointAddress>;
     let mut sets: BTreeMap<Vec<(String, i32, String)>, (Vec<EndpointPort>, Addresses, Addresses)> =
         BTreeMap::new();
     for pod in pods {
-        if pod.metadata.deletion_timestamp.is_some() && !open {
+        if pod.metadata.deletion_timestamp.is_some() && !publish_not_ready {
             continue;
         }
         let Some(ip) = addresses(pod).find(|a| family(*a) == wanted) else {
             continue;
         };
-        let mut own: Vec<EndpointPort> = ports
+        let mut pod_ports: Vec<EndpointPort> = ports
             .iter()
             .filter_map(|p| {
                 Some(EndpointPort {
@@ -165,7 +174,7 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
                 })
             })
             .collect();
-        if own.is_empty() && !(ports.is_empty() && is_headless(service)) {
+        if pod_ports.is_empty() && !(ports.is_empty() && is_headless(service)) {
             continue;
         }
         let sort = |p: &EndpointPort| {
@@ -175,7 +184,7 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
                 p.protocol.clone().unwrap_or_default(),
             )
         };
-        own.sort_by_key(sort);
+        pod_ports.sort_by_key(sort);
         let address = EndpointAddress {
             ip: ip.to_string(),
             hostname: hostname(pod, service),
@@ -188,11 +197,11 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
                 ..Default::default()
             }),
         };
-        let key = own.iter().map(sort).collect();
+        let key = pod_ports.iter().map(sort).collect();
         let (_, ready, unready) = sets
             .entry(key)
-            .or_insert_with(|| (own, Addresses::new(), Addresses::new()));
-        let side = if open || is_ready(pod) {
+            .or_insert_with(|| (pod_ports, Addresses::new(), Addresses::new()));
+        let side = if publish_not_ready || is_ready(pod) {
             ready
         } else {
             unready
@@ -209,15 +218,15 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
         .collect()
 }
 
-/// Drops addresses beyond `most`, those that are not ready first. Returns whether there were any.
-fn truncate(subsets: &mut Vec<EndpointSubset>, most: usize) -> bool {
-    let mut room = most;
-    let mut cut = false;
+/// Drops the addresses beyond `limit`, unready ones first. Returns whether any were dropped.
+fn truncate(subsets: &mut Vec<EndpointSubset>, limit: usize) -> bool {
+    let mut remaining = limit;
+    let mut truncated = false;
     let mut take = |a: &mut Option<Vec<EndpointAddress>>| {
         if let Some(all) = a {
-            cut |= all.len() > room;
-            all.truncate(room);
-            room -= all.len();
+            truncated |= all.len() > remaining;
+            all.truncate(remaining);
+            remaining -= all.len();
         }
         if a.as_ref().is_some_and(Vec::is_empty) {
             *a = None;
@@ -228,17 +237,17 @@ fn truncate(subsets: &mut Vec<EndpointSubset>, most: usize) -> bool {
         .iter_mut()
         .for_each(|s| take(&mut s.not_ready_addresses));
     subsets.retain(|s| s.addresses.is_some() || s.not_ready_addresses.is_some());
-    cut
+    truncated
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 
     #[test]
-    fn ready_and_unready_pods_share_a_subset_and_the_ready_stay_when_room_is_short() {
+    fn truncation_drops_unready_addresses_first() {
         let service = Service {
             spec: Some(ServiceSpec {
                 cluster_ip: Some("10.43.0.9".into()),

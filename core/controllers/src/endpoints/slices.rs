@@ -1,14 +1,17 @@
-//! EndpointSlices for Services that select pods.
+//! The EndpointSlice controller, for Services with a selector.
 
 use super::{
-    backends::{addresses, families, family, hostname, is_headless, pods, port, selects, services},
+    backends::{
+        addresses, families, family, has_managed_endpoints, hostname, is_headless, pods, port,
+        services,
+    },
     packing::{Group, Groups, pack, port_key},
-    writing::Slices,
+    slice_control::SliceControl,
 };
 use crate::{
     error::{Error, Result},
-    pod_facts::{is_ready, node},
-    time::lull,
+    pod_status::{is_ready, node},
+    time::debounce,
 };
 use async_trait::async_trait;
 use k8s_openapi::{
@@ -26,21 +29,21 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, controller_of, owned_by};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The most endpoints in a slice.
-const MOST: usize = 100;
+/// The maximum number of endpoints in one slice.
+const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
-/// Says where the pods of Services are.
+/// The controller that publishes the pods of each Service in EndpointSlices.
 #[derive(Debug)]
-pub(crate) struct EndpointSlices {
+pub(crate) struct EndpointSliceController {
     pub(crate) services: Objects<Service>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) nodes: Objects<Node>,
-    pub(crate) slices: Slices,
+    pub(crate) slices: SliceControl,
 }
 
 #[async_trait]
-impl ControlLoop for EndpointSlices {
+impl ControlLoop for EndpointSliceController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -57,8 +60,8 @@ impl ControlLoop for EndpointSlices {
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let existing = self.slices.of(key, MANAGER).await;
-        let Some(service) = self.services.get(key).filter(|s| selects(s)) else {
-            // Without a Service its slices go by their owner; here only those of one that selects no longer.
+        let Some(service) = self.services.get(key).filter(|s| has_managed_endpoints(s)) else {
+            // The Service was deleted or no longer selects pods.
             return self.slices.clear(key, existing).await;
         };
         self.nodes.ready().await;
@@ -69,14 +72,14 @@ impl ControlLoop for EndpointSlices {
             let zone = node.labels().get("topology.kubernetes.io/zone");
             Some(zone.filter(|zone| !zone.is_empty()).cloned())
         };
-        let open = service
+        let publish_not_ready = service
             .spec
             .as_ref()
             .and_then(|s| s.publish_not_ready_addresses)
             == Some(true);
         let placed: Vec<_> = pods
             .iter()
-            .filter_map(|p| Some((p, zone(p).or(open.then_some(None))?)))
+            .filter_map(|p| Some((p, zone(p).or(publish_not_ready.then_some(None))?)))
             .collect();
         let families = families(&service);
         // The slices of an earlier Service of this name are not reused: they are garbage.
@@ -92,22 +95,24 @@ impl ControlLoop for EndpointSlices {
                 .cloned()
                 .collect();
             out.push(pack(
-                &blank(&service, wanted),
+                &slice_template(&service, wanted),
                 group(&service, &placed, wanted),
                 &old,
-                MOST,
+                MAX_ENDPOINTS_PER_SLICE,
             ));
         }
-        let updated = out.iter().any(|packing| !packing.update.is_empty());
-        for packing in out {
-            self.slices.write(key, &*service, packing).await?;
+        let updated = out.iter().any(|changes| !changes.update.is_empty());
+        for changes in out {
+            self.slices.write(key, &*service, changes).await?;
         }
         self.slices.delete(key, other).await?;
         if updated {
-            // After the write: one change goes out at once, and the rest of a burst together.
-            lull(cx).await;
+            // Wait after the write, so that a single change is published at once and the rest of a
+            // burst is batched.
+            debounce(cx).await;
         }
-        // A pod whose node nobody has seen: the cache of nodes lags, or the node is gone and the pod will follow.
+        // Retry if a pod's node is not cached: the node cache lags, or the node was deleted and the
+        // pod will be too.
         let all_placed = placed.len() == pods.len();
         Ok(if all_placed {
             Next::Done
@@ -117,7 +122,7 @@ impl ControlLoop for EndpointSlices {
     }
 }
 
-fn blank(service: &Service, family: &str) -> EndpointSlice {
+fn slice_template(service: &Service, family: &str) -> EndpointSlice {
     let reserved = [super::SERVICE, super::MANAGED_BY, super::HEADLESS];
     let own = service.metadata.labels.iter().flatten();
     let mut labels: BTreeMap<_, _> = own
@@ -143,7 +148,7 @@ fn blank(service: &Service, family: &str) -> EndpointSlice {
     }
 }
 
-/// The endpoints of one family, apart for pods whose ports differ.
+/// Returns the endpoints of one IP family, grouped by their resolved ports.
 fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], wanted: &str) -> Groups {
     let mut groups = Groups::new();
     for (pod, zone) in pods {
@@ -187,14 +192,14 @@ fn endpoint(
     addresses: Vec<String>,
 ) -> Endpoint {
     let spec = service.spec.as_ref();
-    let (serving, ends) = (is_ready(pod), pod.metadata.deletion_timestamp.is_some());
-    let open = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);
-    let ready = open || (serving && !ends);
-    let near = spec.and_then(|s| s.traffic_distribution.as_deref());
-    let near =
-        near.filter(|d| ready && matches!(*d, "PreferClose" | "PreferSameZone" | "PreferSameNode"));
+    let (serving, terminating) = (is_ready(pod), pod.metadata.deletion_timestamp.is_some());
+    let publish_not_ready = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);
+    let ready = publish_not_ready || (serving && !terminating);
+    let distribution = spec.and_then(|s| s.traffic_distribution.as_deref());
+    let distribution = distribution
+        .filter(|d| ready && matches!(*d, "PreferClose" | "PreferSameZone" | "PreferSameNode"));
     let node = node(pod).map(ToOwned::to_owned);
-    let hints = near.map(|d| EndpointHints {
+    let hints = distribution.map(|d| EndpointHints {
         for_zones: zone.clone().map(|name| vec![ForZone { name }]),
         for_nodes: node
             .clone()
@@ -206,7 +211,7 @@ fn endpoint(
         conditions: Some(EndpointConditions {
             ready: Some(ready),
             serving: Some(serving),
-            terminating: Some(ends),
+            terminating: Some(terminating),
         }),
         hints: hints.filter(|h| h.for_zones.is_some() || h.for_nodes.is_some()),
         hostname: hostname(pod, service),
@@ -226,7 +231,7 @@ fn endpoint(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::ServiceSpec;
 
     fn at(name: &str, ip: &str, ready: bool) -> Arc<Pod> {
@@ -236,22 +241,22 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_say_whether_a_pod_serves_or_ends() {
-        let mut ends = (*at("c", "10.0.0.3", true)).clone();
-        ends.metadata.deletion_timestamp = Some(
+    fn endpoint_conditions_reflect_readiness_and_termination() {
+        let mut terminating = (*at("c", "10.0.0.3", true)).clone();
+        terminating.metadata.deletion_timestamp = Some(
             k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(crate::time::at(3)),
         );
         let pods = [
             at("a", "10.0.0.1", true),
             at("b", "10.0.0.2", false),
-            Arc::new(ends),
+            Arc::new(terminating),
         ];
         let pods: Vec<_> = pods.iter().map(|p| (p, None)).collect();
         let mut service = Service {
             spec: Some(ServiceSpec::default()),
             ..Default::default()
         };
-        let says = |s: &Service| -> Vec<_> {
+        let conditions_of = |s: &Service| -> Vec<_> {
             let all = group(s, &pods, "IPv4");
             let each = all.values().flat_map(|g| g.endpoints.values());
             each.map(|e| e.conditions.clone().unwrap())
@@ -259,7 +264,7 @@ mod tests {
                 .collect()
         };
         assert_eq!(
-            says(&service),
+            conditions_of(&service),
             [
                 (true, true, false),
                 (false, false, false),
@@ -267,7 +272,7 @@ mod tests {
             ]
         );
         service.spec.as_mut().unwrap().publish_not_ready_addresses = Some(true);
-        assert!(says(&service).iter().all(|s| s.0));
+        assert!(conditions_of(&service).iter().all(|s| s.0));
         assert!(group(&service, &pods, "IPv6").is_empty());
     }
 }

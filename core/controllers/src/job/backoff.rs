@@ -1,6 +1,6 @@
 //! The delay before a failed pod is replaced.
 
-use crate::time::plus;
+use crate::time::add_seconds;
 use jiff::Timestamp;
 
 const FIRST_DELAY_SECONDS: i64 = 10;
@@ -12,7 +12,7 @@ const MAX_FAILURES: usize = 7;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backoff {
     last_success: Option<Timestamp>,
-    /// End time and uid, oldest first.
+    /// Each failed pod's finish time and UID, oldest first.
     failures: Vec<(Timestamp, String)>,
 }
 
@@ -41,7 +41,7 @@ impl Backoff {
 /// Returns when the delay ends after `failures` in a row, the last of them at `last`.
 pub(crate) fn delay_end(last: Timestamp, failures: usize) -> Timestamp {
     let doublings = failures.clamp(1, MAX_FAILURES) - 1;
-    plus(
+    add_seconds(
         last,
         (FIRST_DELAY_SECONDS << doublings).min(MAX_DELAY_SECONDS),
     )

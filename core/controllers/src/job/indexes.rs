@@ -1,4 +1,4 @@
-//! Sets of completion indexes, as a Job's status writes them: `0,2-5,7`.
+//! Sets of completion indexes, in the text format of a Job's status: `0,2-5,7`.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt, ops::Range};
 pub(crate) struct Indexes(BTreeMap<usize, usize>);
 
 impl Indexes {
-    /// Reads them; what is no index below `completions` is passed over.
+    /// Parses a set. Malformed parts and indexes from `completions` upwards are ignored.
     pub(crate) fn parse(text: &str, completions: usize) -> Self {
         let mut all = Self::default();
         for part in text.split(',') {
@@ -88,7 +88,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn runs_are_written_short() {
+    fn consecutive_indexes_are_formatted_as_ranges() {
         let text = "0,2,3,5-9";
         assert_eq!(Indexes::parse(text, 100).to_string(), text);
         assert_eq!(Indexes::parse(text, 7).to_string(), "0,2,3,5,6");

@@ -1,39 +1,42 @@
-//! Which pods a running Job creates or drops.
+//! The pods that a running Job creates or discards.
 
 use super::{
     backoff::{Backoff, delay_end},
-    plan::{Plan, Tally},
+    plan::{Plan, PodSummary},
     pods::{failures, finished_at, ignored_failures, index},
-    policy::{Failure, judge},
+    policy::{FailureAction, match_failure_policy},
 };
 use crate::{
-    pod_control::BURST,
-    pod_facts::{is_active, is_ready, is_terminating},
-    replica_set::ranking::least_missed,
+    pod_control::BURST_REPLICAS,
+    pod_status::{is_active, is_ready, is_terminating},
+    replica_set::ranking::pods_to_delete,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A pod to be made.
+/// A pod to create.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct PodRequest {
     pub(crate) index: Option<usize>,
-    /// Pods that failed at this index before, and counted.
+    /// The number of earlier failures at this index that count against its backoff limit.
     pub(crate) failures: i32,
-    /// Those that the failure policy ignored.
+    /// The number of earlier failures at this index that the pod failure policy ignored.
     pub(crate) ignored_failures: i32,
 }
 
-/// Returns the last failed pod of each index that has a backoff limit of its own and is to be tried
-/// again.
-pub(super) fn awaiting_replacement<'a>(t: &Tally<'a>) -> BTreeMap<usize, &'a Pod> {
-    let (Some(done), Some(lost)) = (&t.done, &t.lost) else {
+/// Returns the last failed pod of each index that will be retried under `backoffLimitPerIndex`.
+pub(super) fn awaiting_replacement<'a>(t: &PodSummary<'a>) -> BTreeMap<usize, &'a Pod> {
+    let (Some(succeeded_indexes), Some(failed_indexes)) = (&t.succeeded_indexes, &t.failed_indexes)
+    else {
         return BTreeMap::new();
     };
     let active: BTreeSet<usize> = t.active.iter().filter_map(|p| index(p)).collect();
     let open = |i: &usize| {
-        Some(*i) < t.completions && !active.contains(i) && !done.contains(*i) && !lost.contains(*i)
+        Some(*i) < t.completions
+            && !active.contains(i)
+            && !succeeded_indexes.contains(*i)
+            && !failed_indexes.contains(*i)
     };
     let failed = t.pods.iter().filter(|p| t.failed_by_itself(p));
     let mut failed: Vec<_> = failed
@@ -45,15 +48,15 @@ pub(super) fn awaiting_replacement<'a>(t: &Tally<'a>) -> BTreeMap<usize, &'a Pod
     last
 }
 
-/// Returns the number of a pod among those of its index, from 1.
+/// Returns a pod's attempt number at its index, starting at 1.
 fn attempt(pod: &Pod) -> usize {
     let before = failures(pod).saturating_add(ignored_failures(pod));
     usize::try_from(before).unwrap_or(0) + 1
 }
 
-/// Makes or drops pods until as many run as should.
+/// Plans the creations and deletions that bring the active pods to the desired number.
 pub(super) fn manage(
-    t: &Tally<'_>,
+    t: &PodSummary<'_>,
     backoff: &Backoff,
     awaiting: &BTreeMap<usize, &Pod>,
     out: &mut Plan,
@@ -66,8 +69,8 @@ pub(super) fn manage(
         None => parallelism,
     };
     let mut left = t.active.clone();
-    if t.done.is_some() {
-        // Two pods of one index, or one of an index that is too high, are one too many.
+    if t.succeeded_indexes.is_some() {
+        // Discard pods whose index is a duplicate or out of range.
         let mut seen = BTreeSet::new();
         left.sort_by_key(|p| {
             (
@@ -76,50 +79,62 @@ pub(super) fn manage(
                 p.metadata.name.clone(),
             )
         });
-        (left, out.drop) = left
+        (left, out.discard) = left
             .into_iter()
             .partition(|p| index(p).is_some_and(|i| Some(i) < t.completions && seen.insert(i)));
     }
-    let surplus = left.len().saturating_sub(want).min(BURST);
-    out.drop.extend(least_missed(&left, &[], surplus, at));
-    let busy = left.len() + if t.waits() { t.terminating } else { 0 };
-    let missing = want.saturating_sub(busy).min(BURST);
-    if !out.drop.is_empty() || missing == 0 {
+    let surplus = left.len().saturating_sub(want).min(BURST_REPLICAS);
+    out.discard.extend(pods_to_delete(&left, &[], surplus, at));
+    let busy = left.len()
+        + if t.waits_for_terminal() {
+            t.terminating
+        } else {
+            0
+        };
+    let missing = want.saturating_sub(busy).min(BURST_REPLICAS);
+    if !out.discard.is_empty() || missing == 0 {
         return;
     }
-    out.again = backoff.ends().filter(|end| t.lost.is_none() && *end > at);
-    if out.again.is_some() {
+    out.requeue_at = backoff
+        .ends()
+        .filter(|end| t.failed_indexes.is_none() && *end > at);
+    if out.requeue_at.is_some() {
         return;
     }
-    let Some(done) = &t.done else {
-        out.create = vec![Place::default(); missing];
+    let Some(succeeded_indexes) = &t.succeeded_indexes else {
+        out.create = vec![PodRequest::default(); missing];
         return;
     };
-    let mut taken = t.lost.clone().unwrap_or_default().union(done);
+    let mut taken = t
+        .failed_indexes
+        .clone()
+        .unwrap_or_default()
+        .union(succeeded_indexes);
     let occupying = t
         .pods
         .iter()
-        .filter(|p| is_active(p) || (t.waits() && is_terminating(p)));
+        .filter(|p| is_active(p) || (t.waits_for_terminal() && is_terminating(p)));
     let occupied = occupying
         .filter_map(|p| index(p))
         .filter(|i| Some(*i) < t.completions);
     occupied.for_each(|i| taken.insert(i));
-    // An index that waits for its delay keeps its share of the parallelism.
+    // An index in backoff still counts against the parallelism.
     for i in taken.missing(t.completions.unwrap_or(0)).take(missing) {
-        let mut place = Place {
+        let mut request = PodRequest {
             index: Some(i),
             ..Default::default()
         };
         if let Some(last) = awaiting.get(&i) {
             let end = delay_end(finished_at(last), attempt(last));
             if end > at {
-                out.again = Some(out.again.map_or(end, |other| other.min(end)));
+                out.requeue_at = Some(out.requeue_at.map_or(end, |other| other.min(end)));
                 continue;
             }
-            let ignored = judge(t.spec.pod_failure_policy.as_ref(), last) == Failure::Ignored;
-            place.failures = failures(last).saturating_add((!ignored).into());
-            place.ignored_failures = ignored_failures(last).saturating_add(ignored.into());
+            let ignored = match_failure_policy(t.spec.pod_failure_policy.as_ref(), last)
+                == FailureAction::Ignored;
+            request.failures = failures(last).saturating_add((!ignored).into());
+            request.ignored_failures = ignored_failures(last).saturating_add(ignored.into());
         }
-        out.create.push(place);
+        out.create.push(request);
     }
 }

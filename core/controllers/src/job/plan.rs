@@ -1,20 +1,21 @@
-//! What a Job's turn comes to, from its pods: no clock, no client.
+//! The decisions of a Job reconcile, as pure functions.
 //!
-//! No pod is forgotten, and none counts twice: a finalizer keeps each pod that is over until the status names it as
-//! uncounted; then the finalizer goes, and once it is gone the pod moves from the uncounted into the numbers.
+//! Every pod is counted exactly once. The tracking finalizer keeps a finished pod until the status
+//! lists it in `uncountedTerminatedPods`. Then the finalizer is removed, and after that the pod
+//! moves from the list to the counters.
 
 use super::{
     backoff::Backoff,
     indexes::Indexes,
-    manage::{Place, awaiting_replacement, manage},
+    manage::{PodRequest, awaiting_replacement, manage},
     pods::{failures, finished_at, index, is_tracked, restarts},
-    policy::{Failure, enough, judge},
+    policy::{FailureAction, match_failure_policy, match_success_policy},
 };
 use crate::{
     conditions,
-    pod_control::BURST,
-    pod_facts::{is_active, is_ready, is_terminating, phase},
-    time::{plus, stamp},
+    pod_control::BURST_REPLICAS,
+    pod_status::{is_active, is_ready, is_terminating, phase},
+    time::{add_seconds, api_time},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -26,30 +27,30 @@ use std::{
     sync::Arc,
 };
 
-/// What to do, in this order.
+/// The actions of one reconcile, in the order in which they are applied.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// Pods that are not needed, and are not to count: their finalizers go first.
-    pub(crate) drop: Vec<Arc<Pod>>,
-    /// Pods that end with the Job.
+    /// Excess pods to delete without counting them. Their finalizers are removed first.
+    pub(crate) discard: Vec<Arc<Pod>>,
+    /// Active pods to delete because the Job is finishing.
     pub(crate) delete: Vec<Arc<Pod>>,
-    pub(crate) create: Vec<Place>,
+    pub(crate) create: Vec<PodRequest>,
     pub(crate) status: JobStatus,
-    /// Pods whose finalizers may go once the status is written.
-    pub(crate) let_go: Vec<Arc<Pod>>,
-    /// When to look again if nothing happens.
-    pub(crate) again: Option<Timestamp>,
+    /// Pods whose finalizers are removed after the status is written.
+    pub(crate) remove_finalizers: Vec<Arc<Pod>>,
+    /// The time at which to requeue if no event arrives.
+    pub(crate) requeue_at: Option<Timestamp>,
 }
 
-/// How a Job ends.
+/// The outcome of a Job.
 #[derive(Clone, Debug)]
-struct End {
+struct Outcome {
     succeeds: bool,
     reason: String,
     message: String,
 }
 
-impl End {
+impl Outcome {
     fn fails(reason: &str, message: impl Into<String>) -> Self {
         Self {
             succeeds: false,
@@ -63,7 +64,7 @@ impl End {
             ..Self::fails(reason, message)
         }
     }
-    /// The condition that says it will end, and the one that says it has.
+    /// Returns the types of the interim condition and of the terminal condition.
     fn conditions(&self) -> (&'static str, &'static str) {
         if self.succeeds {
             ("SuccessCriteriaMet", "Complete")
@@ -82,19 +83,19 @@ fn condition(kind: &str, status: &str, reason: &str, message: &str, at: Timestam
         status: status.into(),
         reason: Some(reason.into()),
         message: Some(message.into()),
-        last_probe_time: Some(stamp(at)),
-        last_transition_time: Some(stamp(at)),
+        last_probe_time: Some(api_time(at)),
+        last_transition_time: Some(api_time(at)),
     }
 }
 
-/// Whether a Job has ended.
+/// Returns whether a Job is complete or has failed.
 pub(crate) fn is_finished(job: &Job) -> bool {
-    let known = job
+    let existing = job
         .status
         .as_ref()
         .and_then(|s| s.conditions.as_deref())
         .unwrap_or(&[]);
-    conditions::is_true(known, "Complete") || conditions::is_true(known, "Failed")
+    conditions::is_true(existing, "Complete") || conditions::is_true(existing, "Failed")
 }
 
 fn number(n: usize) -> i32 {
@@ -105,152 +106,162 @@ fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or("")
 }
 
-/// What the pods of a Job come to.
-pub(super) struct Tally<'a> {
+/// A summary of a Job's pods.
+pub(super) struct PodSummary<'a> {
     pub(super) spec: &'a JobSpec,
     pub(super) pods: &'a [Arc<Pod>],
     pub(super) active: Vec<Arc<Pod>>,
     pub(super) terminating: usize,
     pub(super) completions: Option<usize>,
-    /// Succeeded indexes, if the Job has indexes.
-    pub(super) done: Option<Indexes>,
-    /// Failed indexes, if each has a limit of its own.
-    pub(super) lost: Option<Indexes>,
+    /// The succeeded indexes, for an Indexed Job.
+    pub(super) succeeded_indexes: Option<Indexes>,
+    /// The failed indexes, for a Job with `backoffLimitPerIndex`.
+    pub(super) failed_indexes: Option<Indexes>,
     pub(super) succeeded: usize,
     failed: i32,
-    /// What the policy says to each pod that failed and is not counted yet.
-    verdicts: BTreeMap<&'a str, Failure>,
+    /// The pod failure policy's action for each failed pod that is not counted yet, by UID.
+    failure_actions: BTreeMap<&'a str, FailureAction>,
 }
 
-impl Tally<'_> {
-    /// Whether a terminating pod is replaced only once it has ended.
-    pub(super) fn waits(&self) -> bool {
+impl PodSummary<'_> {
+    /// Returns whether a terminating pod is replaced only after it has reached a terminal phase.
+    pub(super) fn waits_for_terminal(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
     }
 
-    /// Whether a pod has failed, or will: one that is being deleted counts at once unless the Job waits for its end.
+    /// Returns whether a pod counts as failed. A terminating pod does at once, unless the Job waits
+    /// for its terminal phase.
     fn has_failed(&self, pod: &Pod) -> bool {
         phase(pod) == "Failed"
-            || (!self.waits()
+            || (!self.waits_for_terminal()
                 && pod.metadata.deletion_timestamp.is_some()
                 && phase(pod) != "Succeeded")
     }
 
-    /// Like `has_failed`, but not for a pod that this controller dropped, for instance on suspension.
+    /// Like `has_failed`, but excludes pods that this controller discarded, for example on
+    /// suspension.
     pub(super) fn failed_by_itself(&self, pod: &Pod) -> bool {
         self.has_failed(pod) && (is_tracked(pod) || pod.metadata.deletion_timestamp.is_none())
     }
 
     fn counts(&self, pod: &Pod) -> bool {
-        self.done.is_none() || index(pod).is_some_and(|i| Some(i) < self.completions)
+        self.succeeded_indexes.is_none() || index(pod).is_some_and(|i| Some(i) < self.completions)
     }
 }
 
-/// Decides for a Job that has not ended. `pods` are all it controls. Those that ended are recorded in
-/// `backoff`.
+/// Computes the plan for an unfinished Job. `pods` are all the pods that it controls. Finished pods
+/// are recorded in `backoff`.
 pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Timestamp) -> Plan {
     let Some(spec) = &job.spec else {
         return Plan::default();
     };
     let mut status = job.status.clone().unwrap_or_default();
     let uncounted = status.uncounted_terminated_pods.take().unwrap_or_default();
-    let held: BTreeSet<&str> = pods
+    let tracked: BTreeSet<&str> = pods
         .iter()
         .filter(|p| is_tracked(p))
         .map(|p| uid(p))
         .collect();
     let count = |uids: Option<Vec<String>>, total: &mut Option<i32>| -> BTreeSet<String> {
-        let (still, gone): (BTreeSet<_>, BTreeSet<_>) = uids
+        let (still_tracked, gone): (BTreeSet<_>, BTreeSet<_>) = uids
             .into_iter()
             .flatten()
-            .partition(|u| held.contains(u.as_str()));
+            .partition(|u| tracked.contains(u.as_str()));
         if !gone.is_empty() {
             *total = Some(total.unwrap_or(0).saturating_add(number(gone.len())));
         }
-        still
+        still_tracked
     };
     let mut succeeded = count(uncounted.succeeded, &mut status.succeeded);
     let mut failed = count(uncounted.failed, &mut status.failed);
-    let tally = tally(spec, &status, pods, &succeeded, &failed);
+    let summary = summarize(spec, &status, pods, &succeeded, &failed);
     for pod in pods {
         if phase(pod) == "Succeeded" {
             backoff.succeeded(finished_at(pod));
-        } else if tally.failed_by_itself(pod) {
+        } else if summary.failed_by_itself(pod) {
             backoff.failed(uid(pod), finished_at(pod));
         }
     }
-    // Only such a pod records how often its index failed, so it stays until it is replaced.
-    let awaiting = awaiting_replacement(&tally);
+    // A failed pod is the only record of its index's failure count, so it stays until it is
+    // replaced.
+    let awaiting = awaiting_replacement(&summary);
 
     let suspended = spec.suspend == Some(true);
-    let ending = job.metadata.deletion_timestamp.is_some();
+    let deleting = job.metadata.deletion_timestamp.is_some();
     if status.start_time.is_none() && !suspended {
-        status.start_time = Some(stamp(at));
+        status.start_time = Some(api_time(at));
     }
     let mut out = Plan::default();
-    let end = decided(&status).or_else(|| end(&tally, &status, suspended, at));
-    if let Some(end) = &end {
-        out.delete.clone_from(&tally.active);
-        let known = status.conditions.get_or_insert_default();
-        if !conditions::is_true(known, end.conditions().0) {
-            conditions::set(known, end.condition(end.conditions().0, at));
+    let outcome =
+        recorded_outcome(&status).or_else(|| evaluate_outcome(&summary, &status, suspended, at));
+    if let Some(outcome) = &outcome {
+        out.delete.clone_from(&summary.active);
+        let existing = status.conditions.get_or_insert_default();
+        if !conditions::is_true(existing, outcome.conditions().0) {
+            conditions::set(existing, outcome.condition(outcome.conditions().0, at));
         }
-    } else if !ending {
+    } else if !deleting {
         if suspended {
-            out.drop.clone_from(&tally.active);
+            out.discard.clone_from(&summary.active);
         } else {
-            manage(&tally, backoff, &awaiting, &mut out, at);
+            manage(&summary, backoff, &awaiting, &mut out, at);
             let deadline = spec.active_deadline_seconds.zip(status.start_time.as_ref());
-            let deadline = deadline.map(|(s, t)| plus(t.0, s));
-            out.again = out.again.into_iter().chain(deadline).min();
+            let deadline = deadline.map(|(s, t)| add_seconds(t.0, s));
+            out.requeue_at = out.requeue_at.into_iter().chain(deadline).min();
         }
-        suspend(&mut status, suspended, at);
+        update_suspended(&mut status, suspended, at);
     }
 
     for pod in pods.iter().filter(|p| is_tracked(p)) {
-        let (well, ill) = (phase(pod) == "Succeeded", tally.has_failed(pod));
+        let (has_succeeded, has_failed) = (phase(pod) == "Succeeded", summary.has_failed(pod));
         let kept = index(pod)
             .and_then(|i| awaiting.get(&i))
             .is_some_and(|p| uid(p) == uid(pod));
-        if !(ending || end.is_some() || well || (ill && !kept)) {
+        if !(deleting || outcome.is_some() || has_succeeded || (has_failed && !kept)) {
             continue;
         }
-        if succeeded.len() + failed.len() >= BURST {
-            break; // the rest at the next turn, which comes when these are let go
+        if succeeded.len() + failed.len() >= BURST_REPLICAS {
+            // Removing these finalizers triggers the reconcile that handles the rest.
+            break;
         }
-        let known = failed.contains(uid(pod));
-        if well && !known {
-            if tally.done.is_none() {
+        let already_listed = failed.contains(uid(pod));
+        if has_succeeded && !already_listed {
+            if summary.succeeded_indexes.is_none() {
                 succeeded.insert(uid(pod).to_owned());
             }
-        } else if (ill || end.as_ref().is_some_and(|e| !e.succeeds))
-            && !known
-            && tally.counts(pod)
-            && tally.verdicts.get(uid(pod)) != Some(&Failure::Ignored)
+        } else if (has_failed || outcome.as_ref().is_some_and(|e| !e.succeeds))
+            && !already_listed
+            && summary.counts(pod)
+            && summary.failure_actions.get(uid(pod)) != Some(&FailureAction::Ignored)
         {
             failed.insert(uid(pod).to_owned());
         }
-        out.let_go.push(pod.clone());
+        out.remove_finalizers.push(pod.clone());
     }
 
-    let gone: BTreeSet<&str> = out.drop.iter().chain(&out.delete).map(|p| uid(p)).collect();
-    let stay = tally.active.iter().filter(|p| !gone.contains(uid(p)));
+    let gone: BTreeSet<&str> = out
+        .discard
+        .iter()
+        .chain(&out.delete)
+        .map(|p| uid(p))
+        .collect();
+    let still_active = summary.active.iter().filter(|p| !gone.contains(uid(p)));
     let some = |n: i32| (n != 0).then_some(n);
-    status.active = some(number(stay.clone().count() + out.create.len()));
-    status.ready = Some(number(stay.filter(|p| is_ready(p)).count()));
-    status.terminating = Some(number(tally.terminating + gone.len()));
-    if let Some(done) = &tally.done {
-        status.succeeded = some(number(done.len()));
-        status.completed_indexes = Some(done.to_string()).filter(|t| !t.is_empty());
+    status.active = some(number(still_active.clone().count() + out.create.len()));
+    status.ready = Some(number(still_active.filter(|p| is_ready(p)).count()));
+    status.terminating = Some(number(summary.terminating + gone.len()));
+    if let Some(succeeded_indexes) = &summary.succeeded_indexes {
+        status.succeeded = some(number(succeeded_indexes.len()));
+        status.completed_indexes = Some(succeeded_indexes.to_string()).filter(|t| !t.is_empty());
     }
-    status.failed_indexes = tally.lost.as_ref().map(ToString::to_string);
-    let all_counted = succeeded.is_empty() && failed.is_empty() && out.let_go.is_empty();
-    if let Some(end) =
-        end.filter(|_| all_counted && tally.active.is_empty() && tally.terminating == 0)
+    status.failed_indexes = summary.failed_indexes.as_ref().map(ToString::to_string);
+    let all_counted = succeeded.is_empty() && failed.is_empty() && out.remove_finalizers.is_empty();
+    if let Some(outcome) =
+        outcome.filter(|_| all_counted && summary.active.is_empty() && summary.terminating == 0)
     {
-        let last = end.condition(end.conditions().1, at);
-        if end.succeeds {
+        let last = outcome.condition(outcome.conditions().1, at);
+        if outcome.succeeds {
             status
                 .completion_time
                 .clone_from(&last.last_transition_time);
@@ -266,25 +277,25 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Time
     out
 }
 
-fn tally<'a>(
+fn summarize<'a>(
     spec: &'a JobSpec,
     status: &JobStatus,
     pods: &'a [Arc<Pod>],
     succeeded: &BTreeSet<String>,
     failed: &BTreeSet<String>,
-) -> Tally<'a> {
+) -> PodSummary<'a> {
     let completions = spec.completions.and_then(|n| usize::try_from(n).ok());
-    let most = completions.unwrap_or(0);
+    let max_count = completions.unwrap_or(0);
     let indexed = spec.completion_mode.as_deref() == Some("Indexed");
-    let parse = |t: &Option<String>| Indexes::parse(t.as_deref().unwrap_or(""), most);
-    let mut t = Tally {
+    let parse = |t: &Option<String>| Indexes::parse(t.as_deref().unwrap_or(""), max_count);
+    let mut t = PodSummary {
         spec,
         pods,
         active: pods.iter().filter(|p| is_active(p)).cloned().collect(),
         terminating: pods.iter().filter(|p| is_terminating(p)).count(),
         completions,
-        done: indexed.then(|| parse(&status.completed_indexes)),
-        lost: spec
+        succeeded_indexes: indexed.then(|| parse(&status.completed_indexes)),
+        failed_indexes: spec
             .backoff_limit_per_index
             .filter(|_| indexed)
             .map(|_| parse(&status.failed_indexes)),
@@ -293,7 +304,7 @@ fn tally<'a>(
             .failed
             .unwrap_or(0)
             .saturating_add(number(failed.len())),
-        verdicts: BTreeMap::new(),
+        failure_actions: BTreeMap::new(),
     };
     for pod in pods
         .iter()
@@ -302,53 +313,60 @@ fn tally<'a>(
     {
         if phase(pod) == "Succeeded" && !succeeded.contains(uid(pod)) {
             t.succeeded += 1;
-            if let (Some(done), Some(i)) = (&mut t.done, index(pod)) {
-                done.insert(i);
+            if let (Some(succeeded_indexes), Some(i)) = (&mut t.succeeded_indexes, index(pod)) {
+                succeeded_indexes.insert(i);
             }
         } else if t.has_failed(pod) && !failed.contains(uid(pod)) {
-            let verdict = judge(spec.pod_failure_policy.as_ref(), pod);
+            let action = match_failure_policy(spec.pod_failure_policy.as_ref(), pod);
             t.failed = t
                 .failed
-                .saturating_add(i32::from(verdict != Failure::Ignored));
-            if let (Some(lost), Some(i), Some(limit)) =
-                (&mut t.lost, index(pod), spec.backoff_limit_per_index)
-                && (verdict == Failure::Index
-                    || (verdict != Failure::Ignored && failures(pod) >= limit))
+                .saturating_add(i32::from(action != FailureAction::Ignored));
+            if let (Some(failed_indexes), Some(i), Some(limit)) = (
+                &mut t.failed_indexes,
+                index(pod),
+                spec.backoff_limit_per_index,
+            ) && (action == FailureAction::Index
+                || (action != FailureAction::Ignored && failures(pod) >= limit))
             {
-                lost.insert(i);
+                failed_indexes.insert(i);
             }
-            t.verdicts.insert(uid(pod), verdict);
+            t.failure_actions.insert(uid(pod), action);
         }
     }
-    if let Some(done) = &t.done {
-        t.succeeded = done.len();
+    if let Some(succeeded_indexes) = &t.succeeded_indexes {
+        t.succeeded = succeeded_indexes.len();
     }
     t
 }
 
-/// The end that the status has announced.
-fn decided(status: &JobStatus) -> Option<End> {
-    let known = status.conditions.as_deref().unwrap_or(&[]);
-    let announced = |kind| conditions::find(known, kind).filter(|c| c.status == "True");
+/// Returns the outcome that an interim condition in the status has already fixed.
+fn recorded_outcome(status: &JobStatus) -> Option<Outcome> {
+    let existing = status.conditions.as_deref().unwrap_or(&[]);
+    let announced = |kind| conditions::find(existing, kind).filter(|c| c.status == "True");
     let text = |t: &Option<String>| t.clone().unwrap_or_default();
     let (c, succeeds) = announced("SuccessCriteriaMet")
         .map(|c| (c, true))
         .or_else(|| announced("FailureTarget").map(|c| (c, false)))?;
-    Some(End {
+    Some(Outcome {
         succeeds,
         reason: text(&c.reason),
         message: text(&c.message),
     })
 }
 
-/// Whether the Job ends now.
-fn end(t: &Tally<'_>, status: &JobStatus, suspended: bool, at: Timestamp) -> Option<End> {
+/// Returns the Job's outcome if it meets a success or failure criterion now.
+fn evaluate_outcome(
+    t: &PodSummary<'_>,
+    status: &JobStatus,
+    suspended: bool,
+    at: Timestamp,
+) -> Option<Outcome> {
     let spec = t.spec;
-    if let Some(why) = t.verdicts.values().find_map(|v| match v {
-        Failure::Job(why) => Some(why),
+    if let Some(message) = t.failure_actions.values().find_map(|v| match v {
+        FailureAction::Job(message) => Some(message),
         _ => None,
     }) {
-        return Some(End::fails("PodFailurePolicy", why));
+        return Some(Outcome::fails("PodFailurePolicy", message));
     }
     let limit = spec.backoff_limit.unwrap_or(6);
     let on_failure = spec
@@ -363,61 +381,69 @@ fn end(t: &Tally<'_>, status: &JobStatus, suspended: bool, at: Timestamp) -> Opt
         .filter(|p| matches!(phase(p), "Running" | "Pending"));
     let restarted: i64 = running.map(|p| restarts(p)).sum();
     if t.failed > limit || (on_failure && restarted > 0 && restarted >= limit.into()) {
-        return Some(End::fails(
+        return Some(Outcome::fails(
             "BackoffLimitExceeded",
             "Job has reached the specified backoff limit",
         ));
     }
     let deadline = spec.active_deadline_seconds.zip(status.start_time.as_ref());
-    if !suspended && deadline.is_some_and(|(s, t)| plus(t.0, s) <= at) {
-        return Some(End::fails(
+    if !suspended && deadline.is_some_and(|(s, t)| add_seconds(t.0, s) <= at) {
+        return Some(Outcome::fails(
             "DeadlineExceeded",
             "Job was active longer than specified deadline",
         ));
     }
     let wanted = t.completions;
-    if let (Some(lost), Some(done)) = (&t.lost, &t.done) {
-        let most = spec
+    if let (Some(failed_indexes), Some(succeeded_indexes)) =
+        (&t.failed_indexes, &t.succeeded_indexes)
+    {
+        let max_count = spec
             .max_failed_indexes
             .and_then(|n| usize::try_from(n).ok());
-        if most.is_some_and(|m| lost.len() > m) {
-            let why = "Job has exceeded the specified maximal number of failed indexes";
-            return Some(End::fails("MaxFailedIndexesExceeded", why));
+        if max_count.is_some_and(|m| failed_indexes.len() > m) {
+            let message = "Job has exceeded the specified maximal number of failed indexes";
+            return Some(Outcome::fails("MaxFailedIndexesExceeded", message));
         }
-        if lost.len() > 0 && Some(lost.len() + done.len()) >= wanted {
-            return Some(End::fails("FailedIndexes", "Job has failed indexes"));
+        if failed_indexes.len() > 0
+            && Some(failed_indexes.len() + succeeded_indexes.len()) >= wanted
+        {
+            return Some(Outcome::fails("FailedIndexes", "Job has failed indexes"));
         }
     }
-    if let Some(done) = &t.done
-        && let Some(why) = enough(spec.success_policy.as_ref(), done, wanted.unwrap_or(0))
+    if let Some(succeeded_indexes) = &t.succeeded_indexes
+        && let Some(message) = match_success_policy(
+            spec.success_policy.as_ref(),
+            succeeded_indexes,
+            wanted.unwrap_or(0),
+        )
     {
-        return Some(End::succeeds("SuccessPolicy", why));
+        return Some(Outcome::succeeds("SuccessPolicy", message));
     }
     let reached = wanted.map_or(t.succeeded > 0, |n| t.succeeded >= n);
     (reached && t.active.is_empty()).then(|| {
-        End::succeeds(
+        Outcome::succeeds(
             "CompletionsReached",
             "Reached expected number of succeeded pods",
         )
     })
 }
 
-/// Says whether the Job is suspended, if that is news.
-fn suspend(status: &mut JobStatus, suspended: bool, at: Timestamp) {
-    let known = status.conditions.get_or_insert_default();
-    let was = conditions::find(known, "Suspended").map(|c| c.status == "True");
+/// Sets the `Suspended` condition and the start time if the Job was just suspended or resumed.
+fn update_suspended(status: &mut JobStatus, suspended: bool, at: Timestamp) {
+    let existing = status.conditions.get_or_insert_default();
+    let was = conditions::find(existing, "Suspended").map(|c| c.status == "True");
     if suspended && was != Some(true) {
         conditions::set(
-            known,
+            existing,
             condition("Suspended", "True", "JobSuspended", "Job suspended", at),
         );
         status.start_time = None;
     } else if !suspended && was == Some(true) {
         conditions::set(
-            known,
+            existing,
             condition("Suspended", "False", "JobResumed", "Job resumed", at),
         );
-        status.start_time = Some(stamp(at));
+        status.start_time = Some(api_time(at));
     }
     if status.conditions.as_ref().is_some_and(Vec::is_empty) {
         status.conditions = None;

@@ -1,11 +1,11 @@
-//! The pods of a Job: what marks them, and how they are made.
+//! The pods of a Job: their finalizer and annotations, and their construction.
 
-use super::manage::Place;
+use super::manage::PodRequest;
 use crate::{
     pod_control::MAX_PREFIX_BYTES,
-    pod_facts::{condition, phase},
+    pod_status::{condition, phase},
     template,
-    time::plus,
+    time::add_seconds,
 };
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -18,36 +18,36 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 /// The finalizer that keeps a pod until it is counted.
-pub(crate) const TRACKING: &str = "batch.kubernetes.io/job-tracking";
+pub(crate) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
 pub(crate) fn is_tracked(pod: &Pod) -> bool {
-    pod.finalizers().iter().any(|f| f == TRACKING)
+    pod.finalizers().iter().any(|f| f == TRACKING_FINALIZER)
 }
 
-/// The completion index of a pod, if it has one.
+/// Returns a pod's completion index, if it has one.
 pub(crate) fn index(pod: &Pod) -> Option<usize> {
     pod.annotations().get(INDEX)?.parse().ok()
 }
 
-/// How many pods failed at its index before this one, and counted.
+/// Returns the number of earlier failures at the pod's index that count against the limit.
 pub(crate) fn failures(pod: &Pod) -> i32 {
     count(pod, FAILURES)
 }
 
-/// How many pods failed at its index before this one, and were ignored by the failure policy.
+/// Returns the number of earlier failures at the pod's index that the failure policy ignored.
 pub(crate) fn ignored_failures(pod: &Pod) -> i32 {
     count(pod, IGNORED_FAILURES)
 }
 
 fn count(pod: &Pod, annotation: &str) -> i32 {
-    let noted = pod.annotations().get(annotation);
-    noted.and_then(|n| n.parse().ok()).unwrap_or(0).max(0)
+    let value = pod.annotations().get(annotation);
+    value.and_then(|n| n.parse().ok()).unwrap_or(0).max(0)
 }
 
-/// The restarts of all containers together, init containers included.
+/// Returns the total restart count of all containers, including init containers.
 pub(crate) fn restarts(pod: &Pod) -> i64 {
     let lists = pod
         .status
@@ -60,7 +60,7 @@ pub(crate) fn restarts(pod: &Pod) -> i64 {
         .sum()
 }
 
-/// When a pod ended, as well as can be told.
+/// Returns the best available estimate of the time at which a pod finished.
 pub(crate) fn finished_at(pod: &Pod) -> Timestamp {
     let init = pod
         .spec
@@ -91,29 +91,30 @@ pub(crate) fn finished_at(pod: &Pod) -> Timestamp {
         .map(|t| t.0);
     let meta = &pod.metadata;
     let deleted = meta.deletion_timestamp.as_ref();
-    let deleted = deleted.map(|t| plus(t.0, -meta.deletion_grace_period_seconds.unwrap_or(0)));
-    let made = meta.creation_timestamp.as_ref().map(|t| t.0);
+    let deleted =
+        deleted.map(|t| add_seconds(t.0, -meta.deletion_grace_period_seconds.unwrap_or(0)));
+    let created = meta.creation_timestamp.as_ref().map(|t| t.0);
     last.filter(|_| !matches!(phase(pod), "Pending"))
         .or(unready)
         .or(deleted)
-        .or(made)
+        .or(created)
         .unwrap_or(Timestamp::MIN)
 }
 
-/// The pod for a place.
-pub(crate) fn pod(job: &Job, place: Place, owner: OwnerReference) -> Pod {
+/// Builds the pod that `request` describes.
+pub(crate) fn pod(job: &Job, request: PodRequest, owner: OwnerReference) -> Pod {
     let name = job.name_any();
     let spec = job
         .spec
         .as_ref()
-        .expect("a Job without a spec has no places");
+        .expect("pods are requested only for a Job with a spec");
     let namespace = job.namespace().unwrap_or_default();
     let mut pod = template::pod(&spec.template, &namespace, &name, owner);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
-    if !finalizers.iter().any(|f| f == TRACKING) {
-        finalizers.push(TRACKING.into());
+    if !finalizers.iter().any(|f| f == TRACKING_FINALIZER) {
+        finalizers.push(TRACKING_FINALIZER.into());
     }
-    let Some(index) = place.index else {
+    let Some(index) = request.index else {
         return pod;
     };
     let suffix = format!("-{index}-");
@@ -124,9 +125,9 @@ pub(crate) fn pod(job: &Job, place: Place, owner: OwnerReference) -> Pod {
     pod.labels_mut().insert(INDEX.into(), index.to_string());
     if spec.backoff_limit_per_index.is_some() {
         pod.annotations_mut()
-            .insert(FAILURES.into(), place.failures.to_string());
-        if place.ignored_failures > 0 {
-            let ignored = place.ignored_failures.to_string();
+            .insert(FAILURES.into(), request.failures.to_string());
+        if request.ignored_failures > 0 {
+            let ignored = request.ignored_failures.to_string();
             pod.annotations_mut()
                 .insert(IGNORED_FAILURES.into(), ignored);
         }
@@ -138,13 +139,13 @@ pub(crate) fn pod(job: &Job, place: Place, owner: OwnerReference) -> Pod {
             .iter_mut()
             .flatten()
             .chain(&mut spec.containers);
-        all.for_each(tell_index);
+        all.for_each(add_index_env);
     }
     pod
 }
 
-/// Gives a container its index as JOB_COMPLETION_INDEX, unless it has a variable of this name.
-fn tell_index(container: &mut Container) {
+/// Adds the `JOB_COMPLETION_INDEX` variable to a container, unless it already defines it.
+fn add_index_env(container: &mut Container) {
     const NAME: &str = "JOB_COMPLETION_INDEX";
     let env = container.env.get_or_insert_default();
     if env.iter().any(|e| e.name == NAME) {

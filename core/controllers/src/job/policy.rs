@@ -1,4 +1,4 @@
-//! What a Job makes of pods that failed, and when it is content before all succeeded.
+//! The evaluation of a Job's pod failure policy and success policy.
 
 use super::indexes::Indexes;
 use k8s_openapi::api::{
@@ -7,51 +7,53 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 
-/// What a failed pod means.
+/// The effect of a failed pod on its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// It counts.
+pub(crate) enum FailureAction {
+    /// The failure counts against the backoff limit.
     Counts,
-    /// It does not.
+    /// The failure does not count.
     Ignored,
-    /// Its index has failed.
+    /// The pod's index fails.
     Index,
-    /// The whole Job has failed, with this message.
+    /// The whole Job fails, with this message.
     Job(String),
 }
 
-/// Judges a failed pod by the first rule that fits it.
-pub(crate) fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Failure {
+/// Returns the action of the first rule that matches a failed pod.
+pub(crate) fn match_failure_policy(policy: Option<&PodFailurePolicy>, pod: &Pod) -> FailureAction {
     let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
     for (i, rule) in policy.iter().flat_map(|p| &p.rules).enumerate() {
-        let why = if let Some(codes) = &rule.on_exit_codes {
-            exited(pod, codes).map(|(container, code)| {
+        let message = if let Some(codes) = &rule.on_exit_codes {
+            match_exit_code(pod, codes).map(|(container, code)| {
                 format!("Container {container} for pod {name} failed with exit code {code}")
             })
         } else {
             let has = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
             let wanted = rule.on_pod_conditions.iter().flatten();
-            let fits = |c: &&k8s_openapi::api::core::v1::PodCondition| {
+            let matches_pattern = |c: &&k8s_openapi::api::core::v1::PodCondition| {
                 wanted.clone().any(|w| {
                     w.type_ == c.type_ && w.status.as_deref().unwrap_or("True") == c.status
                 })
             };
-            let found = has.into_iter().flatten().find(fits);
+            let found = has.into_iter().flatten().find(matches_pattern);
             found.map(|c| format!("Pod {name} has condition {}", c.type_))
         };
-        let Some(why) = why else { continue };
+        let Some(message) = message else { continue };
         return match rule.action.as_str() {
-            "Ignore" => Failure::Ignored,
-            "FailIndex" => Failure::Index,
-            "FailJob" => Failure::Job(format!("{why} matching FailJob rule at index {i}")),
-            _ => Failure::Counts,
+            "Ignore" => FailureAction::Ignored,
+            "FailIndex" => FailureAction::Index,
+            "FailJob" => {
+                FailureAction::Job(format!("{message} matching FailJob rule at index {i}"))
+            }
+            _ => FailureAction::Counts,
         };
     }
-    Failure::Counts
+    FailureAction::Counts
 }
 
-/// The first container that ended with a code that `wanted` names.
-fn exited<'a>(
+/// Returns the name and exit code of the first failed container that matches `requirement`.
+fn match_exit_code<'a>(
     pod: &'a Pod,
     wanted: &PodFailurePolicyOnExitCodesRequirement,
 ) -> Option<(&'a str, i32)> {
@@ -67,8 +69,8 @@ fn exited<'a>(
         .find(|(_, code)| *code != 0 && wanted.values.contains(code) == (wanted.operator == "In"))
 }
 
-/// The rule by which these succeeded indexes are enough, if there is one.
-pub(crate) fn enough(
+/// Returns a message that names the first success policy rule that the succeeded indexes meet.
+pub(crate) fn match_success_policy(
     policy: Option<&SuccessPolicy>,
     done: &Indexes,
     completions: usize,
@@ -95,14 +97,14 @@ pub(crate) fn enough(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::{
         batch::v1::{PodFailurePolicyRule, SuccessPolicyRule},
         core::v1::{ContainerState, ContainerStateTerminated},
     };
 
     #[test]
-    fn the_first_rule_that_fits_decides() {
+    fn first_matching_failure_rule_decides() {
         let mut p = pod("a", "n", None);
         p.status.as_mut().unwrap().container_statuses = Some(vec![ContainerStatus {
             name: "main".into(),
@@ -125,28 +127,30 @@ mod tests {
             on_pod_conditions: None,
         };
         let policy = |rules| PodFailurePolicy { rules };
-        assert_eq!(judge(None, &p), Failure::Counts);
+        assert_eq!(match_failure_policy(None, &p), FailureAction::Counts);
         assert_eq!(
-            judge(
+            match_failure_policy(
                 Some(&policy(vec![
                     rule("Ignore", &[1]),
                     rule("FailIndex", &[42])
                 ])),
                 &p
             ),
-            Failure::Index
+            FailureAction::Index
         );
-        let Failure::Job(why) = judge(Some(&policy(vec![rule("FailJob", &[42])])), &p) else {
+        let FailureAction::Job(message) =
+            match_failure_policy(Some(&policy(vec![rule("FailJob", &[42])])), &p)
+        else {
             panic!("the Job should fail");
         };
         assert_eq!(
-            why,
+            message,
             "Container main for pod default/a failed with exit code 42 matching FailJob rule at index 0"
         );
     }
 
     #[test]
-    fn some_indexes_may_be_enough() {
+    fn success_policy_is_met_by_enough_listed_indexes() {
         let policy = SuccessPolicy {
             rules: vec![SuccessPolicyRule {
                 succeeded_indexes: Some("0,2-3".into()),
@@ -154,7 +158,7 @@ mod tests {
             }],
         };
         let done = |t| Indexes::parse(t, 9);
-        assert_eq!(enough(Some(&policy), &done("0,5"), 9), None);
-        assert!(enough(Some(&policy), &done("0,3"), 9).is_some());
+        assert_eq!(match_success_policy(Some(&policy), &done("0,5"), 9), None);
+        assert!(match_success_policy(Some(&policy), &done("0,3"), 9).is_some());
     }
 }

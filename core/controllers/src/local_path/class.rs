@@ -1,6 +1,6 @@
-//! The StorageClass `local-path`, created once in a cluster's life.
+//! The `local-path` StorageClass, which is created once per cluster.
 
-use super::{LOOP_NAME, PROVISIONER};
+use super::{CONTROLLER_NAME, PROVISIONER};
 use crate::{
     error::{Error, Result},
     volumes::{DEFAULT_CLASS, is_default},
@@ -18,18 +18,18 @@ const CLASS_NAME: &str = "local-path";
 const MARKER_NAME: &str = "local-path-installed";
 
 #[derive(Debug)]
-pub(crate) struct DefaultClass {
+pub(crate) struct StorageClassInstaller {
     pub(crate) classes: Objects<StorageClass>,
     pub(crate) writer: Writer,
 }
 
 #[async_trait]
-impl ControlLoop for DefaultClass {
+impl ControlLoop for StorageClassInstaller {
     type Key = ();
     type Error = Error;
 
     fn name(&self) -> &'static str {
-        LOOP_NAME
+        CONTROLLER_NAME
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
@@ -73,9 +73,9 @@ impl ControlLoop for DefaultClass {
     }
 }
 
-impl DefaultClass {
+impl StorageClassInstaller {
     async fn create(&self, object: &impl Kind) -> Result<()> {
-        match self.writer.create_plain(object).await {
+        match self.writer.create_returning_metadata(object).await {
             Err(error) if !error.has_code(409) => Err(error),
             _ => Ok(()),
         }

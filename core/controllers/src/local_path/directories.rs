@@ -1,4 +1,4 @@
-//! The node's part: the directory work that its Node object asks for.
+//! The node's side of the provisioner: performs the tasks in its Node's annotations.
 
 use super::{
     disk,
@@ -21,32 +21,57 @@ use std::{
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A control loop for each node that creates and removes the directories of `local-path` volumes.
+/// A per-node controller that creates and removes the directories of `local-path` volumes.
 ///
 /// It is the counterpart of [`Options::with_local_storage`](crate::Options::with_local_storage).
 ///
 /// # Guarantees
-/// - It reads and updates its own Node object and nothing else, so a node's credentials suffice.
+/// - It reads and updates only its own Node object, so a node's credentials suffice.
 /// - It touches only direct children of its root directory that are named after their volume. It
-///   follows no symbolic link, and refuses to remove a directory that has a mount in it.
-/// - It reads its Node from the API again before each removal.
+///   follows no symbolic link, and refuses to remove a directory that contains a mount point.
+/// - It reads its Node from the API server again before each removal.
 ///
 /// # Errors
-/// A failure becomes an event of the claim or the volume, and is retried every 15 seconds.
+/// A failure is recorded as an event on the claim or the volume, and is retried every 15 seconds.
+///
+/// # Examples
+/// ```
+/// use luthier_apiserver::{ApiServer, Identity};
+/// use luthier_controllers::LocalDirectories;
+/// use luthier_core::{ControlLoop, Runner};
+/// use luthier_env::Env;
+/// use luthier_kube::Informers;
+/// use luthier_store::MemoryStore;
+/// use std::sync::Arc;
+///
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() {
+/// let env = Env::simulated(1);
+/// let store = Arc::new(MemoryStore::new(&env));
+/// let server = ApiServer::builder(env.clone(), store).build().await.unwrap();
+/// let node = Identity::new("system:node:n0").group("system:nodes");
+/// let informers = Informers::new(env.clone(), server.client(node));
+///
+/// let directories = LocalDirectories::new(&informers, "n0", "/var/lib/volumes");
+/// assert_eq!(directories.name(), "local-path-directories");
+/// Runner::new(env).add(directories, luthier_core::Options::default());
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct LocalDirectories {
     node: ObjectKey,
     nodes: Objects<Node>,
     root: Arc<PathBuf>,
     writer: Writer,
-    /// Finished work that the Node does not show yet, by volume.
+    /// Finished tasks that are not yet written to the Node, by volume name.
     finished: Arc<Mutex<BTreeMap<String, Task>>>,
     /// Keeps the watch running.
     _informers: Informers,
 }
 
 impl LocalDirectories {
-    /// Serves the node `node` from the directory `root`, which is created for the first volume.
+    /// Creates the controller for the node named `node`. Volumes are stored under `root`, which is
+    /// created with the first volume.
     pub fn new(informers: &Informers, node: &str, root: impl Into<PathBuf>) -> Self {
         Self {
             node: ObjectKey::new("", node),
@@ -82,7 +107,7 @@ impl ControlLoop for LocalDirectories {
         let Some(cached) = self.nodes.get(&self.node).filter(|n| open(n).is_some()) else {
             return Ok(Next::Done);
         };
-        let node = self.writer.fresh(&*cached).await?;
+        let node = self.writer.get_live(&*cached).await?;
         let Some((task, node)) = node.and_then(|node| Some((open(&node)?, node))) else {
             return Ok(Next::Done);
         };
@@ -90,7 +115,7 @@ impl ControlLoop for LocalDirectories {
             task::replace(&self.writer, &node, volume, Some(finished)).await?;
             return Ok(Next::After(RETRY_INTERVAL));
         }
-        // Removing a large volume takes longer than a reconcile may.
+        // Use a child task, because removing a large volume can exceed the reconcile timeout.
         let (env, root, name) = (cx.env.clone(), self.root.clone(), volume.clone());
         let (finished, volume) = (self.finished.clone(), volume.clone());
         cx.child("disk", async move {

@@ -10,7 +10,7 @@ use std::{
 
 /// Does the work for a volume and returns the directory's path. Each kind of work is idempotent.
 pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, String> {
-    // Only the owner may enter, because the volumes below are writable for everyone.
+    // Only the owner may enter the root, because the volumes in it are world-writable.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(root);
     let resolved = made.and_then(|()| root.canonicalize());
     let root = resolved.map_err(|error| format!("{}: {error}", root.display()))?;
@@ -19,7 +19,8 @@ pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, 
     let path = root.join(given);
     let name = path.file_name().and_then(|name| name.to_str());
     let own = name.is_some_and(|name| name.starts_with(&format!("{volume}_")));
-    // The path is built again from its name, so no trailing `/` or `/.` makes a link resolve.
+    // Rebuild the path from its last component, so that a trailing `/` or `/.` cannot make a
+    // symbolic link resolve.
     let path = match name {
         Some(name) if own && path.parent() == Some(&root) => root.join(name),
         _ => {
@@ -89,7 +90,8 @@ fn mount_within(mountinfo: &str, path: &Path) -> Option<String> {
         .find(|p| Path::new(p).starts_with(path))
 }
 
-/// Without root, a read-only directory that a program left behind cannot be emptied.
+/// Makes every directory under `path` writable. An unprivileged process cannot otherwise empty a
+/// read-only directory that a pod left behind.
 fn make_writable(path: &Path) -> io::Result<()> {
     let mut pending = vec![path.to_owned()];
     while let Some(directory) = pending.pop() {

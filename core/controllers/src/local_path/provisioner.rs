@@ -1,7 +1,8 @@
-//! The master's part: PersistentVolumes for claims, and their deletion once they are released.
+//! The control plane's side of the provisioner: creates PersistentVolumes for claims, and deletes
+//! them once they are released.
 
 use super::{
-    LOOP_NAME, PROVISIONER,
+    CONTROLLER_NAME, PROVISIONER,
     task::{self, Outcome, Task, Work},
     volume::{self, FINALIZER, is_deleted_with_claim, is_due, location, volume_name},
 };
@@ -9,7 +10,7 @@ use crate::{
     error::{Error, Result},
     finalizers::release,
     volumes::{SELECTED_NODE, class_of, volume_named_by},
-    writer::{Delete, Writer},
+    writer::{DeleteOptions, Writer},
 };
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -46,7 +47,7 @@ impl ControlLoop for Provisioner {
     type Error = Error;
 
     fn name(&self) -> &'static str {
-        LOOP_NAME
+        CONTROLLER_NAME
     }
 
     fn sources(&self, sources: &mut Sources<String>) {
@@ -73,9 +74,9 @@ impl ControlLoop for Provisioner {
                 _ => return vec![],
             };
             let (name, volumes) = (node.name_any(), volumes.list());
-            let there = volumes.iter();
-            let there = there.filter(|v| location(v).is_some_and(|(node, _)| node == name));
-            there.map(|v| v.name_any()).chain(waiting()).collect()
+            let on_node = volumes.iter();
+            let on_node = on_node.filter(|v| location(v).is_some_and(|(node, _)| node == name));
+            on_node.map(|v| v.name_any()).chain(waiting()).collect()
         }));
     }
 
@@ -96,7 +97,7 @@ impl ControlLoop for Provisioner {
 }
 
 impl Provisioner {
-    /// Takes the next step towards a volume. Returns the node whose task is still needed.
+    /// Takes the next step in provisioning a volume. Returns the node whose task is still needed.
     async fn provision(&self, name: &str) -> Result<Option<String>> {
         let mut claims = self.claims.list().into_iter();
         let claim = claims.find(|claim| wanted_volume(claim).is_some_and(|v| v == name));
@@ -110,7 +111,7 @@ impl Provisioner {
             );
             self.recorder.warning(&*claim, "ProvisioningFailed", note);
         };
-        if let Some(reason) = volume::refusal(&claim, &class) {
+        if let Some(reason) = volume::unsupported_reason(&claim, &class) {
             fail(reason);
             return Ok(None);
         }
@@ -172,7 +173,7 @@ impl Provisioner {
         let deselect = |claim: &mut PersistentVolumeClaim| {
             claim.annotations_mut().remove(SELECTED_NODE).as_deref() == Some(node)
         };
-        self.writer.amend(claim, deselect).await.map(drop)
+        self.writer.update(claim, deselect).await.map(drop)
     }
 
     /// Takes the next step in deleting a volume. Returns the node whose task is still needed.
@@ -193,7 +194,7 @@ impl Provisioner {
             self.recorder.warning(volume, "VolumeFailedDelete", note);
         };
         let Some(node) = self.nodes.get(&ObjectKey::new("", node_name)) else {
-            // The node may return with the data, so only a user gives the volume up.
+            // The node may return with the data, so the volume stays until a user deletes it.
             if terminating && self.writer.get::<Node>(None, node_name).await?.is_none() {
                 self.unblock(volume).await?;
             } else {
@@ -212,17 +213,17 @@ impl Provisioner {
                 Some(Outcome::Failed(cause)) => fail(&cause),
                 Some(Outcome::Done(_)) if terminating => self.unblock(volume).await?,
                 Some(Outcome::Done(_)) => {
-                    self.writer.delete(volume, Delete::default()).await?;
+                    self.writer.delete(volume, DeleteOptions::default()).await?;
                 }
             },
         }
         Ok(Some(node_name.into()))
     }
 
-    /// Asks the API, not the caches, whether the volume is released and its claim is gone or
-    /// bound to another volume.
+    /// Confirms with the API server that the volume is released and that its claim is gone or bound
+    /// to another volume.
     async fn is_confirmed_due(&self, volume: &PersistentVolume) -> Result<bool> {
-        let Some(volume) = self.writer.fresh(volume).await?.filter(is_due) else {
+        let Some(volume) = self.writer.get_live(volume).await?.filter(is_due) else {
             return Ok(false);
         };
         let volume_name = volume.name_any();

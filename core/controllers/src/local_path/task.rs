@@ -1,11 +1,13 @@
-//! Directory work that the master asks of a node, stored in an annotation of the Node.
+//! Directory operations that the provisioner requests from a node, stored in annotations of the
+//! Node.
 
 use crate::{error::Result, writer::Writer};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use serde::{Deserialize, Serialize};
 
-/// Followed by the volume's name. An annotation exists only while its work is in progress.
+/// The prefix of a task's annotation, followed by the volume's name. The annotation exists only
+/// while the task is in progress.
 const PREFIX: &str = "local-path.luthier.dev/";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,17 +24,17 @@ pub(super) enum Work {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Outcome {
-    /// Holds the directory's path.
+    /// The work succeeded. Holds the directory's path.
     Done(String),
-    /// Holds the cause. The node keeps trying.
+    /// The work failed, and the node retries it. Holds the cause.
     Failed(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Task {
-    /// Written by the master.
+    /// The requested operation, written by the provisioner.
     pub(super) work: Work,
-    /// Written by the node.
+    /// The result, written by the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) outcome: Option<Outcome>,
 }
@@ -43,7 +45,7 @@ impl Task {
         Self { work, outcome }
     }
 
-    /// Returns a node's task for a volume. An annotation that is not one counts as absent.
+    /// Returns a node's task for a volume. A malformed annotation counts as absent.
     pub(super) fn of(node: &Node, volume: &str) -> Option<Self> {
         let text = node.annotations().get(&format!("{PREFIX}{volume}"))?;
         serde_json::from_str(text).ok()
@@ -61,8 +63,8 @@ pub(super) fn volumes(node: &Node) -> Vec<String> {
     names.map(ToOwned::to_owned).collect()
 }
 
-/// Sets or removes a task, unless it is no longer the one in `node`. In that case the change that
-/// came first queues the volume again.
+/// Sets or removes a task, unless it has changed since `node` was read. In that case the other
+/// change enqueues the volume again.
 pub(super) async fn replace(
     writer: &Writer,
     node: &Node,
@@ -73,8 +75,9 @@ pub(super) async fn replace(
     if old == new {
         return Ok(());
     }
-    let text = new.map(|task| serde_json::to_string(&task).expect("a task has only strings"));
-    let written = writer.amend(node, |node| {
+    let text =
+        new.map(|task| serde_json::to_string(&task).expect("a task always serializes to JSON"));
+    let written = writer.update(node, |node| {
         let unchanged = Task::of(node, volume) == old;
         let key = format!("{PREFIX}{volume}");
         match &text {
@@ -84,7 +87,7 @@ pub(super) async fn replace(
         unchanged
     });
     match written.await {
-        Err(error) if error.is_gone() => Ok(()),
+        Err(error) if error.is_obsolete() => Ok(()),
         result => result.map(drop),
     }
 }

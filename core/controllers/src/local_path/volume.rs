@@ -29,8 +29,11 @@ pub(super) fn directory_name(claim: &PersistentVolumeClaim) -> String {
     full.chars().take(MAX_FILE_NAME_BYTES).collect()
 }
 
-/// Returns why a claim cannot be provisioned, if it asks for what a directory cannot give.
-pub(super) fn refusal(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<&'static str> {
+/// Returns the reason why a claim cannot be provisioned, if it requests an unsupported feature.
+pub(super) fn unsupported_reason(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let shared = |mode: &String| !matches!(&**mode, "ReadWriteOnce" | "ReadWriteOncePod");
     let selects = spec.selector.as_ref().is_some_and(|selector| {
@@ -76,8 +79,8 @@ pub(super) fn refusal(claim: &PersistentVolumeClaim, class: &StorageClass) -> Op
 
 /// Returns the volume for a claim whose directory `node` has created at `path`.
 ///
-/// The path comes from the node. It is accepted only with the name that the master chose, so that
-/// a node cannot point a volume at an existing directory.
+/// The path comes from the node. It is accepted only with the name that the provisioner chose, so
+/// that a node cannot point a volume at an existing directory.
 pub(super) fn volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -135,7 +138,7 @@ pub(super) fn volume(
     })
 }
 
-/// Returns the node and the path of a volume that this provisioner made.
+/// Returns the node and the path of a volume that this provisioner created.
 pub(super) fn location(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let annotations = volume.annotations();
     annotations

@@ -1,12 +1,13 @@
-//! The eviction of pods from nodes with `NoExecute` taints that they do not tolerate, or no longer.
+//! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint that they do not
+//! tolerate, or whose toleration has expired.
 
-use super::taints::{of, tolerates};
+use super::taints::{taints_of, tolerates};
 use crate::{
     error::{Error, Result},
-    pod_facts::{is_active, node},
+    pod_status::{is_active, node},
     sync::lock,
-    time::{now, stamp},
-    writer::{Delete, Writer},
+    time::{api_time, now},
+    writer::{DeleteOptions, Writer},
 };
 use async_trait::async_trait;
 use jiff::Timestamp;
@@ -17,22 +18,22 @@ use luthier_env::{HashMap, Mono};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of};
 use std::{sync::Mutex, time::Duration};
 
-/// The wait before another look when the API contradicts the caches.
-const CACHE_LAG: Duration = Duration::from_secs(5);
+/// The retry delay when the API server contradicts the caches.
+const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(crate) struct TaintEviction {
+pub(crate) struct TaintEvictionController {
     pub(crate) pods: Objects<Pod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
-    /// Each pod's uid, and the time at which this controller first saw it under a taint. A taint's
+    /// Each pod's UID, and the time at which this controller first saw it under a taint. A taint's
     /// `timeAdded` is not used: time without a control plane must not count against a toleration.
     pub(crate) since: Mutex<HashMap<ObjectKey, (Option<String>, Mono)>>,
 }
 
 fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
-    of(node).iter().filter(|t| t.effect == "NoExecute")
+    taints_of(node).iter().filter(|t| t.effect == "NoExecute")
 }
 
 fn tolerations(pod: &Pod) -> &[Toleration] {
@@ -53,7 +54,7 @@ fn tolerated_for(tolerations: &[Toleration], node: &Node) -> Option<Duration> {
 }
 
 #[async_trait]
-impl ControlLoop for TaintEviction {
+impl ControlLoop for TaintEvictionController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -73,8 +74,8 @@ impl ControlLoop for TaintEviction {
             if no_execute(n).next().is_none() {
                 return vec![];
             }
-            let there = pods.by_index("node", &n.name_any());
-            there.iter().map(|p| key_of(&**p)).collect()
+            let on_node = pods.by_index("node", &n.name_any());
+            on_node.iter().map(|p| key_of(&**p)).collect()
         });
     }
 
@@ -91,13 +92,13 @@ impl ControlLoop for TaintEviction {
         if elapsed < limit {
             return Ok(Next::After(limit - elapsed));
         }
-        let host = self.writer.fresh(&*host).await?;
+        let host = self.writer.get_live(&*host).await?;
         let limit = host.and_then(|host| tolerated_for(tolerations(&pod), &host));
         if limit.is_none() {
             lock(&self.since).remove(key);
         }
         if limit.is_none_or(|limit| elapsed < limit) {
-            return Ok(Next::After(CACHE_LAG));
+            return Ok(Next::After(CACHE_RETRY_DELAY));
         }
         let message = "Taint manager: deleting due to NoExecute taint";
         if evict(
@@ -116,7 +117,7 @@ impl ControlLoop for TaintEviction {
     }
 }
 
-impl TaintEviction {
+impl TaintEvictionController {
     fn tainted_for(&self, key: &ObjectKey, pod: &Pod, now: Mono) -> Duration {
         let mut all = lock(&self.since);
         let since = all.entry(key.clone()).or_insert_with(|| (pod.uid(), now));
@@ -127,7 +128,7 @@ impl TaintEviction {
     }
 }
 
-/// Marks a pod as disrupted and deletes it. Returns `false` if it has ended meanwhile, or its
+/// Marks a pod as disrupted and deletes it. Returns `false` if the pod is no longer active or its
 /// tolerations have changed.
 pub(crate) async fn evict(
     writer: &Writer,
@@ -136,37 +137,40 @@ pub(crate) async fn evict(
     message: &str,
     at: Timestamp,
 ) -> Result<bool> {
-    let marked = writer.amend_status_if(pod, |p| {
-        disrupt(p, reason, message, at);
+    let marked = writer.update_status_if(pod, |p| {
+        set_disruption_target(p, reason, message, at);
         is_active(p) && tolerations(p) == tolerations(pod)
     });
     match marked.await {
-        Ok(_) => writer.delete(pod, Delete::default()).await.map(|_| true),
-        Err(e) if e.has_code(404) || e.is_gone() => Ok(false),
+        Ok(_) => writer
+            .delete(pod, DeleteOptions::default())
+            .await
+            .map(|_| true),
+        Err(e) if e.has_code(404) || e.is_obsolete() => Ok(false),
         Err(e) => Err(e),
     }
 }
 
 /// Sets the condition `DisruptionTarget`, unless it is true already.
-pub(super) fn disrupt(pod: &mut Pod, reason: &str, message: &str, at: Timestamp) {
-    let known = pod
+pub(super) fn set_disruption_target(pod: &mut Pod, reason: &str, message: &str, at: Timestamp) {
+    let conditions = pod
         .status
         .get_or_insert_default()
         .conditions
         .get_or_insert_default();
-    if known
+    if conditions
         .iter()
         .any(|c| c.type_ == "DisruptionTarget" && c.status == "True")
     {
         return;
     }
-    known.retain(|c| c.type_ != "DisruptionTarget");
-    known.push(PodCondition {
+    conditions.retain(|c| c.type_ != "DisruptionTarget");
+    conditions.push(PodCondition {
         type_: "DisruptionTarget".into(),
         status: "True".into(),
         reason: Some(reason.into()),
         message: Some(message.into()),
-        last_transition_time: Some(stamp(at)),
+        last_transition_time: Some(api_time(at)),
         observed_generation: pod.metadata.generation,
         last_probe_time: None,
     });

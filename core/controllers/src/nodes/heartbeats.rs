@@ -1,4 +1,5 @@
-//! How long each node has been silent, by the controller's monotonic clock alone.
+//! The time since each node's last heartbeat (its silence), measured on the controller's monotonic
+//! clock.
 //!
 //! Timestamps that nodes write are only compared for equality, so a node's clock does not matter.
 
@@ -14,7 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub(super) struct Heartbeats {
     nodes: BTreeMap<String, Record>,
     /// The last time at which the controller was known to run.
-    awake: Mono,
+    last_tick: Mono,
     /// The end of the controller's last pause. Silence before it does not count.
     resumed: Mono,
 }
@@ -25,7 +26,7 @@ struct Record {
     heartbeat: Option<Timestamp>,
     renewed: Option<Timestamp>,
     lease_version: u64,
-    heard: Mono,
+    last_seen: Mono,
 }
 
 /// Returns the time at which a node last posted its status.
@@ -42,14 +43,14 @@ pub(super) fn heartbeat(node: &Node) -> Option<Timestamp> {
 impl Heartbeats {
     /// Records that the controller runs. After a gap of more than `max_gap` it was paused, perhaps
     /// with the API server, and every node gets a new grace period.
-    pub(super) fn wake(&mut self, now: Mono, max_gap: Duration) {
-        if now - self.awake > max_gap {
+    pub(super) fn record_tick(&mut self, now: Mono, max_gap: Duration) {
+        if now - self.last_tick > max_gap {
             self.resumed = now;
         }
-        self.awake = now;
+        self.last_tick = now;
     }
 
-    pub(super) fn knows(&self, name: &str) -> bool {
+    pub(super) fn contains(&self, name: &str) -> bool {
         self.nodes.contains_key(name)
     }
 
@@ -60,28 +61,28 @@ impl Heartbeats {
             heartbeat: None,
             renewed: None,
             lease_version: 0,
-            heard: now,
+            last_seen: now,
         });
         if record.uid != node.metadata.uid || record.heartbeat != heartbeat(node) {
             (record.uid, record.heartbeat) = (node.uid(), heartbeat(node));
-            record.heard = now;
+            record.last_seen = now;
         }
         // A cached lease may be older than one that was read from the API.
         if let Some(lease) = lease.filter(|l| version_of(*l) > record.lease_version) {
             let renewed = lease.spec.as_ref().and_then(|s| s.renew_time.as_ref());
             let renewed = renewed.map(|time| time.0);
             if renewed != record.renewed {
-                record.heard = now;
+                record.last_seen = now;
             }
             (record.renewed, record.lease_version) = (renewed, version_of(lease));
         }
-        now - record.heard.max(self.resumed)
+        now - record.last_seen.max(self.resumed)
     }
 
-    /// Starts a node's grace period again.
-    pub(super) fn excuse(&mut self, name: &str, now: Mono) {
+    /// Restarts a node's grace period.
+    pub(super) fn restart_grace_period(&mut self, name: &str, now: Mono) {
         if let Some(record) = self.nodes.get_mut(name) {
-            record.heard = now;
+            record.last_seen = now;
         }
     }
 
@@ -127,7 +128,7 @@ mod tests {
     fn pause_of_the_controller_does_not_count_as_silence() {
         let (mut all, node) = (Heartbeats::default(), Node::default());
         for (now, silence) in [(0, 0), (5, 5), (10, 10), (100, 0), (105, 5)] {
-            all.wake(second(now), Duration::from_secs(10));
+            all.record_tick(second(now), Duration::from_secs(10));
             assert_eq!(all.observe(&node, None, second(now)).as_secs(), silence);
         }
     }

@@ -1,4 +1,4 @@
-//! Taints and what tolerates them.
+//! Node taints and toleration matching.
 
 use crate::conditions;
 use k8s_openapi::{
@@ -10,7 +10,7 @@ pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The taints that follow from a node's conditions: type, status, key.
+/// The taints derived from a node's conditions: condition type, status and taint key.
 const BY_CONDITION: [(&str, &str, &str); 6] = [
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
@@ -29,7 +29,7 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
-pub(crate) fn of(node: &Node) -> &[Taint] {
+pub(crate) fn taints_of(node: &Node) -> &[Taint] {
     node.spec
         .as_ref()
         .and_then(|s| s.taints.as_deref())
@@ -43,7 +43,7 @@ fn conditions_of(node: &Node) -> &[NodeCondition] {
         .unwrap_or(&[])
 }
 
-/// `True`, `False` or `Unknown`; nothing if the node never said.
+/// Returns the status of the `Ready` condition, or `None` if the node has never reported it.
 pub(crate) fn readiness(node: &Node) -> Option<&str> {
     conditions::find(conditions_of(node), "Ready").map(|c| c.status.as_str())
 }
@@ -51,26 +51,32 @@ pub(crate) fn readiness(node: &Node) -> Option<&str> {
 /// Returns whether a node has a `NoExecute` taint for being unready.
 pub(crate) fn is_evicting(node: &Node) -> bool {
     let for_readiness = |t: &Taint| t.key == NOT_READY || t.key == UNREACHABLE;
-    of(node)
+    taints_of(node)
         .iter()
         .any(|t| t.effect == "NoExecute" && for_readiness(t))
 }
 
-/// The taints a node should have: those that others gave it, and those that follow from its state. `evict` says whether
-/// pods are to leave a node that is not ready.
-pub(crate) fn wanted(node: &Node, evict: bool, at: &Time) -> Vec<Taint> {
+/// Returns the taints that a node should have: those derived from its state, and any that others
+/// added. With `evict`, an unready node also gets a `NoExecute` taint.
+pub(crate) fn desired_taints(node: &Node, evict: bool, at: &Time) -> Vec<Taint> {
     let derived =
         |key: &str| key == UNSCHEDULABLE || BY_CONDITION.iter().any(|(_, _, k)| *k == key);
-    let executes = |key: &str| key == NOT_READY || key == UNREACHABLE;
-    let follows = |t: &Taint| match t.effect.as_str() {
+    let is_readiness_key = |key: &str| key == NOT_READY || key == UNREACHABLE;
+    let is_managed = |t: &Taint| match t.effect.as_str() {
         "NoSchedule" => derived(&t.key),
-        "NoExecute" => executes(&t.key),
+        "NoExecute" => is_readiness_key(&t.key),
         _ => false,
     };
-    let mut all: Vec<Taint> = of(node).iter().filter(|t| !follows(t)).cloned().collect();
+    let mut all: Vec<Taint> = taints_of(node)
+        .iter()
+        .filter(|t| !is_managed(t))
+        .cloned()
+        .collect();
     let mut add = |key: &str, effect: &str| {
-        let known = of(node).iter().find(|t| t.key == key && t.effect == effect);
-        all.push(known.cloned().unwrap_or_else(|| Taint {
+        let existing = taints_of(node)
+            .iter()
+            .find(|t| t.key == key && t.effect == effect);
+        all.push(existing.cloned().unwrap_or_else(|| Taint {
             key: key.into(),
             effect: effect.into(),
             time_added: Some(at.clone()),
@@ -83,7 +89,7 @@ pub(crate) fn wanted(node: &Node, evict: bool, at: &Time) -> Vec<Taint> {
     for (kind, status, key) in BY_CONDITION {
         if conditions::find(conditions_of(node), kind).is_some_and(|c| c.status == status) {
             add(key, "NoSchedule");
-            if evict && executes(key) {
+            if evict && is_readiness_key(key) {
                 add(key, "NoExecute");
             }
         }
@@ -91,7 +97,7 @@ pub(crate) fn wanted(node: &Node, evict: bool, at: &Time) -> Vec<Taint> {
     all
 }
 
-/// Whether a toleration covers a taint.
+/// Returns whether a toleration matches a taint.
 pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let empty = |t: &Option<String>| t.as_ref().is_none_or(String::is_empty);
     let value = |t: &Option<String>| t.clone().unwrap_or_default();
@@ -99,7 +105,7 @@ pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = empty(&toleration.effect) || toleration.effect.as_ref() == Some(&taint.effect);
     let operator = toleration.operator.as_deref().unwrap_or("");
     let number = |t: &Option<String>| value(t).parse::<i64>().ok();
-    let fits = match operator {
+    let value_matches = match operator {
         "Exists" => true,
         "Lt" | "Gt" => match (number(&taint.value), number(&toleration.value)) {
             (Some(has), Some(limit)) if operator == "Lt" => has < limit,
@@ -108,7 +114,7 @@ pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
         },
         _ => !empty(&toleration.key) && value(&toleration.value) == value(&taint.value),
     };
-    key && effect && fits
+    key && effect && value_matches
 }
 
 #[cfg(test)]
@@ -142,10 +148,10 @@ mod tests {
     }
 
     #[test]
-    fn taints_follow_the_conditions_and_others_stay() {
-        let mine = ("example.com/gpu", "NoSchedule");
-        let says = |n: &Node, evict| -> Vec<(String, String)> {
-            wanted(n, evict, &Time(at(9)))
+    fn taints_follow_conditions_and_custom_taints_are_kept() {
+        let custom = ("example.com/gpu", "NoSchedule");
+        let taints_for = |n: &Node, evict| -> Vec<(String, String)> {
+            desired_taints(n, evict, &Time(at(9)))
                 .into_iter()
                 .map(|t| (t.key, t.effect))
                 .collect()
@@ -155,30 +161,30 @@ mod tests {
                 .map(|(a, b)| ((*a).to_owned(), (*b).to_owned()))
                 .collect::<Vec<_>>()
         };
-        let gone = node("Unknown", &[mine, (NOT_READY, "NoExecute")]);
+        let gone = node("Unknown", &[custom, (NOT_READY, "NoExecute")]);
         assert_eq!(
-            says(&gone, true),
+            taints_for(&gone, true),
             text(&[
-                mine,
+                custom,
                 (UNREACHABLE, "NoSchedule"),
                 (UNREACHABLE, "NoExecute")
             ])
         );
         assert_eq!(
-            says(&gone, false),
-            text(&[mine, (UNREACHABLE, "NoSchedule")])
+            taints_for(&gone, false),
+            text(&[custom, (UNREACHABLE, "NoSchedule")])
         );
         let back = node(
             "True",
             &[
-                mine,
+                custom,
                 (UNREACHABLE, "NoExecute"),
                 (UNREACHABLE, "NoSchedule"),
             ],
         );
-        assert_eq!(says(&back, true), text(&[mine]));
+        assert_eq!(taints_for(&back, true), text(&[custom]));
         let still = node("Unknown", &[(UNREACHABLE, "NoExecute")]);
-        let taint = wanted(&still, true, &Time(at(9))).pop().unwrap();
+        let taint = desired_taints(&still, true, &Time(at(9))).pop().unwrap();
         assert_eq!(
             taint.time_added,
             Some(Time(at(1))),

@@ -1,4 +1,5 @@
-//! The annotation that tells kubelets how long they may cache ConfigMaps and Secrets.
+//! The TTL controller: annotates nodes with the time for which kubelets may cache ConfigMaps and
+//! Secrets.
 
 use crate::{
     error::{Error, Result},
@@ -15,8 +16,8 @@ use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
-/// The fewest and the most nodes for each time in seconds. The ranges overlap, so that a cluster
-/// at a boundary does not rewrite all its nodes whenever one comes or goes.
+/// The minimum and maximum cluster size for each TTL in seconds. The ranges overlap, so that a
+/// cluster at a boundary does not rewrite all its nodes whenever one joins or leaves.
 const STEPS: [(usize, usize, &str); 5] = [
     (0, 100, "0"),
     (90, 500, "15"),
@@ -26,7 +27,7 @@ const STEPS: [(usize, usize, &str); 5] = [
 ];
 
 #[derive(Debug)]
-pub(crate) struct NodeTtl {
+pub(crate) struct TtlController {
     pub(crate) nodes: Objects<Node>,
     pub(crate) writer: Writer,
     /// The current index into [`STEPS`].
@@ -48,7 +49,7 @@ fn ttl(node: &Node) -> Option<&str> {
 }
 
 #[async_trait]
-impl ControlLoop for NodeTtl {
+impl ControlLoop for TtlController {
     type Key = ();
     type Error = Error;
 

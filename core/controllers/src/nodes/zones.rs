@@ -1,8 +1,8 @@
 //! The rate at which unready nodes get their `NoExecute` taint.
 //!
 //! When many nodes fail together, the fault is more likely in the network or the control plane than
-//! in the nodes, and evicting their pods would do harm. The thresholds and rates are the defaults of
-//! kube-controller-manager.
+//! in the nodes, and evicting their pods would do harm. The thresholds and rates are the defaults
+//! of kube-controller-manager.
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
@@ -10,14 +10,14 @@ use luthier_env::Mono;
 use std::{collections::BTreeMap, time::Duration};
 
 const TAINT_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval in a large zone that is partially disrupted. A small one taints no node.
+/// The interval in a large zone that is partially disrupted. In a small one, no node is tainted.
 const DISRUPTED_TAINT_INTERVAL: Duration = Duration::from_secs(100);
 const MAX_SMALL_ZONE_NODES: usize = 50;
 const MIN_DISRUPTED_NODES: usize = 3;
 const MIN_DISRUPTED_PERCENT: usize = 55;
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 
-/// Region and zone. Nodes without these labels form one zone.
+/// A region and a zone. Nodes without these labels form one zone.
 pub(super) type Zone = (String, String);
 
 pub(super) fn zone_of(node: &Node) -> Zone {
@@ -32,9 +32,9 @@ pub(super) fn zone_of(node: &Node) -> Zone {
 
 /// The numbers of ready and unready nodes in each zone.
 #[derive(Debug, Default)]
-pub(super) struct Census(BTreeMap<Zone, (usize, usize)>);
+pub(super) struct ZoneCounts(BTreeMap<Zone, (usize, usize)>);
 
-impl Census {
+impl ZoneCounts {
     pub(super) fn count(&mut self, node: &Node, ready: bool) {
         if !node.labels().contains_key(EXCLUDE_LABEL) {
             let counts = self.0.entry(zone_of(node)).or_default();
@@ -62,14 +62,14 @@ impl Census {
     }
 }
 
-/// The recent history of a zone.
+/// The state that limits the rate of tainting in one zone.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct ZoneRateLimiter {
     /// The last time at which a node was tainted.
     pub(super) tainted: Option<Mono>,
     /// The last time at which no node could be tainted.
     pub(super) halted: Option<Mono>,
-    /// Whether the present halt has been logged.
+    /// Whether the current halt has been logged.
     pub(super) warned: bool,
 }
 
@@ -77,15 +77,15 @@ pub(super) struct Pace {
 mod tests {
     use super::*;
 
-    fn census(zones: &[(&str, usize, usize)]) -> Census {
-        let mut census = Census::default();
+    fn zone_counts(zones: &[(&str, usize, usize)]) -> ZoneCounts {
+        let mut zone_counts = ZoneCounts::default();
         for (zone, ready, unready) in zones {
             let mut node = Node::default();
             let label = "topology.kubernetes.io/zone".to_owned();
             node.labels_mut().insert(label, (*zone).to_owned());
-            (0..ready + unready).for_each(|n| census.count(&node, n < *ready));
+            (0..ready + unready).for_each(|n| zone_counts.count(&node, n < *ready));
         }
-        census
+        zone_counts
     }
 
     #[test]
@@ -102,19 +102,19 @@ mod tests {
             (&[("a", 0, 5), ("b", 1, 0)], Some(10)),
             (&[("a", 1, 3), ("b", 20, 0)], None),
         ] {
-            let interval = census(zones).interval(&(String::new(), "a".into()));
+            let interval = zone_counts(zones).interval(&(String::new(), "a".into()));
             assert_eq!(interval.map(|i| i.as_secs()), seconds, "{zones:?}");
         }
     }
 
     #[test]
     fn excluded_node_does_not_hide_that_all_others_are_down() {
-        let mut census = census(&[("a", 0, 2)]);
+        let mut zone_counts = zone_counts(&[("a", 0, 2)]);
         let mut master = Node::default();
         master
             .labels_mut()
             .insert(EXCLUDE_LABEL.into(), String::new());
-        census.count(&master, true);
-        assert!(census.is_all_down());
+        zone_counts.count(&master, true);
+        assert!(zone_counts.is_all_down());
     }
 }

@@ -1,4 +1,4 @@
-//! What PersistentVolumeClaims and ResourceClaims use of a quota.
+//! The quota usage of PersistentVolumeClaims and ResourceClaims.
 
 use super::usage::{scopes, selects};
 use crate::volumes::class_of;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 /// The charge for a request for all matching devices: the most that one allocation can hold.
 const MAX_DEVICES: i64 = 32;
 
-/// Returns what claims use of the resource `name`, or `None` if it is not one of claims.
-pub(super) fn of_volume_claims(
+/// Returns the claims' usage of the resource `name`, or `None` if it is not a claim resource.
+pub(super) fn volume_claim_usage(
     quota: &ResourceQuotaSpec,
     name: &str,
     claims: &[Arc<PersistentVolumeClaim>],

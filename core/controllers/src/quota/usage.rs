@@ -1,6 +1,6 @@
-//! What the pods of a namespace use, in the words of a ResourceQuota.
+//! The quota usage of pods, and the matching of quota scopes.
 
-use crate::pod_facts::is_over;
+use crate::pod_status::is_terminal;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{
@@ -13,9 +13,10 @@ use std::collections::BTreeMap;
 
 type Quantities = Option<BTreeMap<String, Quantity>>;
 
-/// Whether a pod still uses what it asked for.
-pub(crate) fn counts(pod: &Pod, at: Timestamp) -> bool {
-    !is_over(pod)
+/// Returns whether a pod counts against quota: it is not terminal or past its deletion grace
+/// period.
+pub(crate) fn is_charged(pod: &Pod, at: Timestamp) -> bool {
+    !is_terminal(pod)
         && pod
             .metadata
             .deletion_timestamp
@@ -23,8 +24,9 @@ pub(crate) fn counts(pod: &Pod, at: Timestamp) -> bool {
             .is_none_or(|t| t.0 >= at)
 }
 
-/// How much of `name` (`cpu`, `limits.memory`, `requests.example.com/gpu`) a pod uses; nothing if a quota counts no such thing of pods.
-pub(crate) fn of_pod(pod: &Pod, name: &str) -> Option<Amount> {
+/// Returns a pod's usage of `name`, such as `cpu`, `limits.memory` or `requests.example.com/gpu`.
+/// Returns `None` if `name` is not a compute resource of pods.
+pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<Amount> {
     let (limits, resource) = match name.split_once('.') {
         Some(("requests", r)) => (false, r),
         Some(("limits", r)) => (true, r),
@@ -49,7 +51,7 @@ pub(crate) fn of_pod(pod: &Pod, name: &str) -> Option<Amount> {
         .as_ref()
         .and_then(|r| pick(if limits { &r.limits } else { &r.requests }));
     let of = |c: &Container| {
-        // During a resize a container holds the larger of what it has and what it asks for.
+        // During a resize, a container uses the larger of its actual and its desired resources.
         let statuses = pod.status.iter().flat_map(|s| {
             s.container_statuses
                 .iter()
@@ -63,11 +65,15 @@ pub(crate) fn of_pod(pod: &Pod, name: &str) -> Option<Amount> {
         let amounts = amounts.filter_map(|r| pick(if limits { &r.limits } else { &r.requests }));
         amounts.max().unwrap_or_default()
     };
-    Some(whole.unwrap_or_else(|| together(spec, of)) + pick(&spec.overhead).unwrap_or_default())
+    Some(
+        whole.unwrap_or_else(|| effective_total(spec, of))
+            + pick(&spec.overhead).unwrap_or_default(),
+    )
 }
 
-/// All containers and sidecars together, or the largest step of the start (KEP-753).
-fn together(spec: &PodSpec, of: impl Fn(&Container) -> Amount) -> Amount {
+/// Returns the larger of the sum over containers and sidecars and the peak during initialization
+/// (KEP-753).
+fn effective_total(spec: &PodSpec, of: impl Fn(&Container) -> Amount) -> Amount {
     let (mut sidecars, mut start) = (Amount::default(), Amount::default());
     for c in spec.init_containers.iter().flatten() {
         if c.restart_policy.as_deref() == Some("Always") {
@@ -80,8 +86,8 @@ fn together(spec: &PodSpec, of: impl Fn(&Container) -> Amount) -> Amount {
     start.max(sidecars + spec.containers.iter().map(of).sum())
 }
 
-/// Whether a quota's scopes take in a pod.
-pub(crate) fn covers(quota: &ResourceQuotaSpec, pod: &Pod) -> bool {
+/// Returns whether a pod matches all scopes of a quota.
+pub(crate) fn matches_scopes(quota: &ResourceQuotaSpec, pod: &Pod) -> bool {
     scopes(quota).all(|(scope, term)| in_scope(pod, scope, term))
 }
 
@@ -115,12 +121,12 @@ pub(super) fn selects(
 
 fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequirement>) -> bool {
     let spec = pod.spec.as_ref();
-    let ends = spec.is_some_and(|s| s.active_deadline_seconds.is_some());
+    let has_deadline = spec.is_some_and(|s| s.active_deadline_seconds.is_some());
     let best_effort = || {
         if let Some(class) = pod.status.as_ref().and_then(|s| s.qos_class.as_ref()) {
             return class == "BestEffort";
         }
-        let asks = |c: &Container| {
+        let requesting = |c: &Container| {
             let r = c.resources.as_ref();
             r.is_some_and(|r| {
                 r.requests
@@ -133,60 +139,64 @@ fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequiremen
             !s.containers
                 .iter()
                 .chain(s.init_containers.iter().flatten())
-                .any(asks)
+                .any(requesting)
         })
     };
     match scope {
-        "Terminating" => ends,
-        "NotTerminating" => !ends,
+        "Terminating" => has_deadline,
+        "NotTerminating" => !has_deadline,
         "BestEffort" => best_effort(),
         "NotBestEffort" => !best_effort(),
         "PriorityClass" => selects(by, spec.and_then(|s| s.priority_class_name.as_ref())),
-        "CrossNamespacePodAffinity" => crosses(spec),
+        "CrossNamespacePodAffinity" => has_cross_namespace_affinity(spec),
         _ => false,
     }
 }
 
-fn crosses(spec: Option<&PodSpec>) -> bool {
+fn has_cross_namespace_affinity(spec: Option<&PodSpec>) -> bool {
     let Some(affinity) = spec.and_then(|s| s.affinity.as_ref()) else {
         return false;
     };
-    let (with, apart) = (
+    let (pod_affinity, anti_affinity) = (
         affinity.pod_affinity.as_ref(),
         affinity.pod_anti_affinity.as_ref(),
     );
     let required = [
-        with.and_then(|a| {
+        pod_affinity.and_then(|a| {
             a.required_during_scheduling_ignored_during_execution
                 .as_ref()
         }),
-        apart.and_then(|a| {
+        anti_affinity.and_then(|a| {
             a.required_during_scheduling_ignored_during_execution
                 .as_ref()
         }),
     ];
     let preferred = [
-        with.and_then(|a| {
+        pod_affinity.and_then(|a| {
             a.preferred_during_scheduling_ignored_during_execution
                 .as_ref()
         }),
-        apart.and_then(|a| {
+        anti_affinity.and_then(|a| {
             a.preferred_during_scheduling_ignored_during_execution
                 .as_ref()
         }),
     ];
-    let wished = preferred
+    let preferred_terms = preferred
         .into_iter()
         .flatten()
         .flatten()
         .map(|w| &w.pod_affinity_term);
-    let mut all = required.into_iter().flatten().flatten().chain(wished);
+    let mut all = required
+        .into_iter()
+        .flatten()
+        .flatten()
+        .chain(preferred_terms);
     all.any(|t| {
         t.namespaces.as_ref().is_some_and(|n| !n.is_empty()) || t.namespace_selector.is_some()
     })
 }
 
-/// An amount in the shortest words: `1500m`, `2Gi`, `7`.
+/// Formats an amount of the resource `name` compactly: `1500m`, `2Gi`, `7`.
 pub(crate) fn quantity(amount: Amount, name: &str) -> Quantity {
     if amount != Amount::whole(amount.to_whole()) {
         return Quantity(format!("{}m", amount.to_milli()));
@@ -208,10 +218,10 @@ pub(crate) fn quantity(amount: Amount, name: &str) -> Quantity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::ResourceRequirements;
 
-    fn asks(cpu: &str, policy: Option<&str>) -> Container {
+    fn requesting(cpu: &str, policy: Option<&str>) -> Container {
         Container {
             restart_policy: policy.map(Into::into),
             resources: Some(ResourceRequirements {
@@ -223,30 +233,39 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_uses_the_larger_of_its_start_and_its_run() {
+    fn pod_usage_is_the_larger_of_init_peak_and_container_sum() {
         let mut p = pod("a", "n", None);
         let spec = p.spec.as_mut().unwrap();
-        spec.containers = vec![asks("200m", None), asks("300m", None)];
-        spec.init_containers = Some(vec![asks("100m", Some("Always")), asks("1", None)]);
-        assert_eq!(of_pod(&p, "requests.cpu"), Some(Amount::milli(1100)));
-        assert_eq!(of_pod(&p, "limits.cpu"), Some(Amount::default()));
-        assert_eq!(of_pod(&p, "services"), None);
+        spec.containers = vec![requesting("200m", None), requesting("300m", None)];
+        spec.init_containers = Some(vec![
+            requesting("100m", Some("Always")),
+            requesting("1", None),
+        ]);
+        assert_eq!(compute_usage(&p, "requests.cpu"), Some(Amount::milli(1100)));
+        assert_eq!(compute_usage(&p, "limits.cpu"), Some(Amount::default()));
+        assert_eq!(compute_usage(&p, "services"), None);
     }
 
     #[test]
-    fn scopes_choose_pods() {
+    fn best_effort_scope_matches_only_pods_without_requests() {
         let scoped = |s: &str| ResourceQuotaSpec {
             scopes: Some(vec![s.into()]),
             ..Default::default()
         };
         let mut p = pod("a", "n", None);
-        assert!(covers(&scoped("BestEffort"), &p) && covers(&scoped("NotTerminating"), &p));
-        p.spec.as_mut().unwrap().containers = vec![asks("1", None)];
-        assert!(!covers(&scoped("BestEffort"), &p) && covers(&scoped("NotBestEffort"), &p));
+        assert!(
+            matches_scopes(&scoped("BestEffort"), &p)
+                && matches_scopes(&scoped("NotTerminating"), &p)
+        );
+        p.spec.as_mut().unwrap().containers = vec![requesting("1", None)];
+        assert!(
+            !matches_scopes(&scoped("BestEffort"), &p)
+                && matches_scopes(&scoped("NotBestEffort"), &p)
+        );
     }
 
     #[test]
-    fn amounts_are_written_short() {
+    fn quantities_are_formatted_compactly() {
         assert_eq!(quantity(Amount::milli(1500), "cpu").0, "1500m");
         assert_eq!(quantity(Amount::whole(2), "cpu").0, "2");
         assert_eq!(

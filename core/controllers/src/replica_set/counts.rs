@@ -1,11 +1,11 @@
-//! What the status of a ReplicaSet or ReplicationController says about its pods.
+//! The pod counts in the status of a ReplicaSet or ReplicationController.
 
-use crate::pod_facts::{available_at, is_ready};
+use crate::pod_status::{available_at, is_ready};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Numbers of pods.
+/// The numbers of a set's pods in each state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) replicas: i32,
@@ -13,11 +13,11 @@ pub(crate) struct Counts {
     pub(crate) ready: i32,
     pub(crate) available: i32,
     pub(crate) terminating: i32,
-    /// When the next ready pod becomes available.
+    /// The time at which the next ready pod becomes available.
     pub(crate) next: Option<Timestamp>,
 }
 
-/// Counts `active` pods. `labels` are the template's.
+/// Counts the `active` pods. `labels` are the labels of the pod template.
 pub(crate) fn count(
     active: &[Arc<Pod>],
     terminating: usize,
@@ -49,10 +49,10 @@ pub(crate) fn count(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{pod_facts::examples::pod, time::at};
+    use crate::{pod_status::test_pods::pod, time::at};
 
     #[test]
-    fn ready_pods_become_available_in_their_time() {
+    fn ready_pods_count_as_available_after_min_ready_seconds() {
         let pods = [
             pod("a", "n", Some(0)),
             pod("b", "n", Some(7)),

@@ -1,16 +1,17 @@
-//! Which pods go first when there are too many.
+//! The order in which pods are deleted on scale-down.
 
-use crate::pod_facts::{is_active, is_ready, node, phase, ready_since};
+use crate::pod_status::{is_active, is_ready, node, phase, ready_since};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-/// Takes the `count` pods out of `pods` whose loss hurts least. `related` are all pods of the same rollout: where many
-/// stand on one node, one of them goes first.
+/// Returns the `count` pods to delete first. `related` are all pods of the same rollout, which
+/// determine how crowded each node is.
 ///
-/// The order is that of Kubernetes: not assigned, pending, unknown, not ready, lower `pod-deletion-cost`, crowded node,
-/// ready for less time, more restarts, younger; times count by their logarithm, so that of equally old pods a random one goes.
-pub(crate) fn least_missed(
+/// The order is that of Kubernetes: unassigned, pending, unknown, not ready, lower
+/// `pod-deletion-cost`, more crowded node, ready for less time, more restarts, newer. Times are
+/// compared by their logarithm, so the UID decides among pods of similar age.
+pub(crate) fn pods_to_delete(
     pods: &[Arc<Pod>],
     related: &[Arc<Pod>],
     count: usize,
@@ -73,14 +74,15 @@ fn rank<'a>(pod: &'a Pod, crowd: &BTreeMap<&str, usize>, now: Timestamp) -> Rank
     )
 }
 
-/// The binary logarithm of how long ago `at` was, in nanoseconds; below all others if it is not known or to come.
+/// Returns the binary logarithm of the nanoseconds since `at`, or -1 if `at` is unknown or not in
+/// the past.
 fn age(at: Option<Timestamp>, now: Timestamp) -> i64 {
     at.and_then(|t| u128::try_from(now.as_nanosecond() - t.as_nanosecond()).ok())
         .and_then(u128::checked_ilog2)
         .map_or(-1, i64::from)
 }
 
-/// The most restarts of a container, and of a sidecar.
+/// Returns the highest restart count among the regular containers, and among the sidecars.
 pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
     let Some(status) = &pod.status else {
         return (0, 0);
@@ -92,9 +94,9 @@ pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
                 .any(|c| c.name == name && c.restart_policy.as_deref() == Some("Always"))
         })
     };
-    let most = |of: Option<i32>| of.unwrap_or(0);
+    let max_or_zero = |of: Option<i32>| of.unwrap_or(0);
     (
-        most(
+        max_or_zero(
             status
                 .container_statuses
                 .iter()
@@ -102,7 +104,7 @@ pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
                 .map(|c| c.restart_count)
                 .max(),
         ),
-        most(
+        max_or_zero(
             status
                 .init_container_statuses
                 .iter()
@@ -117,11 +119,11 @@ pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{pod_facts::examples::pod, time::at};
+    use crate::{pod_status::test_pods::pod, time::at};
 
     fn first(pods: &[Pod]) -> String {
         let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
-        least_missed(&pods, &pods, 1, at(100_000))[0]
+        pods_to_delete(&pods, &pods, 1, at(100_000))[0]
             .metadata
             .name
             .clone()
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_do_no_work_go_first() {
+    fn unscheduled_and_unready_pods_are_deleted_first() {
         assert_eq!(
             first(&[pod("ready", "n", Some(5)), pod("unbound", "", None)]),
             "unbound"
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_low_cost_goes_before_a_crowded_node_before_a_short_life() {
+    fn deletion_order_is_cost_then_crowded_node_then_ready_time() {
         let mut cheap = pod("cheap", "a", Some(5));
         cheap.metadata.annotations = Some(
             [(
@@ -164,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_spared_when_all_go() {
+    fn count_above_the_number_of_pods_selects_all() {
         let pods = [Arc::new(pod("a", "n", None))];
-        assert_eq!(least_missed(&pods, &[], 5, at(0)).len(), 1);
+        assert_eq!(pods_to_delete(&pods, &[], 5, at(0)).len(), 1);
     }
 }

@@ -7,10 +7,10 @@
 use super::tokens::{REQUESTED, account_name, is_for, lists};
 use crate::{
     error::{Error, Result},
-    finalizers::unless_obsolete,
+    finalizers::ignore_obsolete,
     live,
-    time::{now, plus},
-    writer::{Delete, Writer},
+    time::{add_seconds, now},
+    writer::{DeleteOptions, Writer},
 };
 use async_trait::async_trait;
 use jiff::{Timestamp, civil::Date, tz::Offset};
@@ -40,8 +40,8 @@ fn is_before(text: &str, limit: Timestamp) -> bool {
     text.parse::<Date>().is_ok_and(|day| day < date(limit))
 }
 
-/// Returns whether a token was neither created nor used since `limit`. The use of a requested token
-/// is not recorded, so it is never taken to be unused.
+/// Returns whether a token was neither created nor used since `limit`. The use of a token from a
+/// TokenRequest is not recorded, so such a token never counts as unused.
 fn is_unused(secret: &Secret, limit: Timestamp) -> bool {
     secret.metadata.deletion_timestamp.is_none()
         && !secret.annotations().contains_key(REQUESTED)
@@ -67,14 +67,14 @@ impl ControlLoop for LegacyTokenCleaner {
             return Ok(Next::Done);
         };
         let now = now(&cx.env);
-        let limit = plus(now, -UNUSED_SECONDS);
+        let limit = add_seconds(now, -UNUSED_SECONDS);
         if is_unused(&secret, limit) && self.is_abandoned(key, &secret, limit).await? {
             let since = secret.labels().get(INVALID_SINCE);
             match since.filter(|day| day.parse::<Date>().is_ok()) {
                 None => self.invalidate(&secret, now).await?,
                 Some(day) if is_before(day, limit) => {
                     self.writer
-                        .delete_unchanged(&*secret, Delete::default())
+                        .delete_unchanged(&*secret, DeleteOptions::default())
                         .await?;
                 }
                 Some(_) => {}
@@ -119,11 +119,11 @@ impl LegacyTokenCleaner {
     }
 
     async fn invalidate(&self, secret: &Secret, now: Timestamp) -> Result<()> {
-        let written = self.writer.amend(secret, |s| {
+        let written = self.writer.update(secret, |s| {
             s.labels_mut()
                 .insert(INVALID_SINCE.into(), date(now).to_string());
             s.resource_version() == secret.resource_version()
         });
-        unless_obsolete(written.await)
+        ignore_obsolete(written.await)
     }
 }

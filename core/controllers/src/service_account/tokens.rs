@@ -5,8 +5,8 @@
 
 use crate::{
     error::{Error, Result},
-    finalizers::unless_obsolete,
-    writer::{Delete, Writer, subject},
+    finalizers::ignore_obsolete,
+    writer::{DeleteOptions, Writer, subject},
 };
 use async_trait::async_trait;
 use k8s_openapi::{
@@ -24,27 +24,27 @@ use std::time::Duration;
 
 /// The field selector for the Secrets.
 pub(crate) const TOKEN_SECRETS: &str = "type=kubernetes.io/service-account-token";
-/// Marks a Secret whose token this controller requested.
+/// The annotation on a Secret whose token this controller requested.
 pub(super) const REQUESTED: &str = "luthier.dev/token-request";
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 /// The longest lifetime that a TokenRequest accepts: 136 years.
 const LIFETIME_SECONDS: i64 = 1 << 32;
-/// The wait for an account that the API has and the cache has not.
-const CACHE_LAG: Duration = Duration::from_secs(5);
+/// The retry delay for an account that exists but is not cached yet.
+const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     secret: ObjectKey,
-    /// Part of the key because it is needed after the Secret is gone.
+    /// The account's name. It is part of the key because it is needed after the Secret is deleted.
     account: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct AccountTokens {
+pub(crate) struct TokensController {
     pub(crate) secrets: Objects<Secret>,
     pub(crate) accounts: Objects<PartialObjectMeta>,
-    /// PEM.
+    /// The CA certificate in PEM format.
     pub(crate) root_ca: Option<String>,
     pub(crate) writer: Writer,
 }
@@ -56,7 +56,7 @@ pub(super) fn account_name(secret: &Secret) -> &str {
         .map_or("", String::as_str)
 }
 
-/// Returns whether a Secret is for the account with this uid, and not for an earlier one.
+/// Returns whether a Secret is for the account with this UID, and not for an earlier one.
 pub(super) fn is_for(secret: &Secret, uid: Option<&String>) -> bool {
     let named = secret.annotations().get(ACCOUNT_UID);
     named.is_none_or(String::is_empty) || named == uid
@@ -80,7 +80,7 @@ fn field<'a>(secret: &'a Secret, name: &str) -> &'a [u8] {
 }
 
 #[async_trait]
-impl ControlLoop for AccountTokens {
+impl ControlLoop for TokensController {
     type Key = Key;
     type Error = Error;
 
@@ -92,8 +92,9 @@ impl ControlLoop for AccountTokens {
         let secrets = self.secrets.clone();
         s.watch(&*self.secrets, |secret| vec![key(secret)]);
         s.watch(&*self.accounts, move |account: &PartialObjectMeta| {
-            let near = secrets.by_index("namespace", &account.namespace().unwrap_or_default());
-            let keys = near.iter().map(|secret| key(secret));
+            let in_namespace =
+                secrets.by_index("namespace", &account.namespace().unwrap_or_default());
+            let keys = in_namespace.iter().map(|secret| key(secret));
             keys.filter(|key| key.account == account.name_any())
                 .collect()
         });
@@ -127,7 +128,9 @@ impl ControlLoop for AccountTokens {
             return Ok(Next::Done);
         }
         let Some(account) = account.filter(|a| is_for(&secret, a.metadata.uid.as_ref())) else {
-            self.writer.delete(&secret, Delete::default()).await?;
+            self.writer
+                .delete(&secret, DeleteOptions::default())
+                .await?;
             return Ok(Next::Done);
         };
         if !self.is_complete(&secret) {
@@ -135,12 +138,12 @@ impl ControlLoop for AccountTokens {
         }
         Ok(match cached_account {
             Some(_) => Next::Done,
-            None => Next::After(CACHE_LAG),
+            None => Next::After(CACHE_RETRY_DELAY),
         })
     }
 }
 
-impl AccountTokens {
+impl TokensController {
     fn is_complete(&self, secret: &Secret) -> bool {
         !field(secret, "token").is_empty()
             && !field(secret, "namespace").is_empty()
@@ -163,7 +166,7 @@ impl AccountTokens {
         new.annotations_mut()
             .insert(ACCOUNT_UID.into(), account.uid().unwrap_or_default());
         let unchanged = |s: &mut Secret| s.resource_version() == secret.resource_version();
-        unless_obsolete(self.writer.amend(&new, unchanged).await)
+        ignore_obsolete(self.writer.update(&new, unchanged).await)
     }
 
     async fn request_token(&self, secret: &Secret, account: &ServiceAccount) -> Result<String> {
@@ -190,12 +193,12 @@ impl AccountTokens {
     }
 
     async fn unlist(&self, account: &ServiceAccount, secret: &str) -> Result<()> {
-        let written = self.writer.amend(account, |account| {
+        let written = self.writer.update(account, |account| {
             let listed = lists(account, secret);
             let references = account.secrets.get_or_insert_default();
             references.retain(|r| r.name.as_deref() != Some(secret));
             listed
         });
-        unless_obsolete(written.await)
+        ignore_obsolete(written.await)
     }
 }

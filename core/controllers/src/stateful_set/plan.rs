@@ -1,9 +1,9 @@
-//! Which pod of a StatefulSet comes, goes or is waited for next: no clock, no client.
+//! The pods that a StatefulSet reconcile creates, deletes or waits for, computed by pure functions.
 
 use crate::{
-    pod_control::BURST,
-    pod_facts::{available_at, is_available, is_over, is_ready, phase},
-    share::{Round, of},
+    int_or_percent::{Round, scaled_value},
+    pod_control::BURST_REPLICAS,
+    pod_status::{available_at, is_available, is_ready, is_terminal, phase},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 /// The label that names a pod's revision.
 pub(crate) const REVISION: &str = "controller-revision-hash";
 
-/// The number of a pod's name, if it is one of this set.
+/// Returns the ordinal in a pod's name, if the name belongs to `set`.
 pub(crate) fn ordinal(pod: &Pod, set: &str) -> Option<i32> {
     ordinal_after(pod.metadata.name.as_deref()?, set)
 }
@@ -30,40 +30,45 @@ pub(crate) fn ordinal_after(name: &str, prefix: &str) -> Option<i32> {
         .filter(|n: &i32| *n >= 0 && n.to_string() == number)
 }
 
-/// The ordinals of the pods that the set should have.
+/// Returns the ordinals of the pods that the set should have.
 pub(crate) fn ordinals(set: &StatefulSet) -> Range<i32> {
     let spec = set.spec.as_ref();
     let start = spec.and_then(|s| s.ordinals.as_ref()?.start).unwrap_or(0);
     start..start.saturating_add(spec.and_then(|s| s.replicas).unwrap_or(1))
 }
 
-/// A pod to be made.
+/// A pod to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct New {
+pub(crate) struct NewPod {
     pub(crate) ordinal: i32,
-    /// Of the present template, and not of the one before.
+    /// Whether the pod gets the update revision rather than the current one.
     pub(crate) updated: bool,
 }
 
-/// What to do.
+/// The actions of one reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    pub(crate) create: Vec<New>,
+    pub(crate) create: Vec<NewPod>,
     pub(crate) delete: Vec<Arc<Pod>>,
     pub(crate) status: StatefulSetStatus,
-    /// When the next pod becomes available.
-    pub(crate) again: Option<Timestamp>,
+    /// The time at which the next pod becomes available.
+    pub(crate) requeue_at: Option<Timestamp>,
 }
 
-/// The names of the revision before and of the present one.
+/// The names of the current revision (the one being replaced) and of the update revision.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names<'a> {
+pub(crate) struct RevisionNames<'a> {
     pub(crate) current: &'a str,
     pub(crate) update: &'a str,
 }
 
-/// Decides for a set and the pods it controls.
-pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: Timestamp) -> Plan {
+/// Computes the plan for a set and the pods that it controls.
+pub(crate) fn plan(
+    set: &StatefulSet,
+    pods: &[Arc<Pod>],
+    names: RevisionNames<'_>,
+    at: Timestamp,
+) -> Plan {
     let Some(spec) = &set.spec else {
         return Plan::default();
     };
@@ -76,7 +81,7 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
         .collect();
     let mut out = Plan {
         status: status(set, by_ordinal.values().copied(), names, min_ready, at),
-        again: pods
+        requeue_at: pods
             .iter()
             .filter_map(|p| available_at(p, min_ready))
             .filter(|t| *t > at)
@@ -87,9 +92,9 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
         return out;
     }
     let ordered = spec.pod_management_policy.as_deref() != Some("Parallel");
-    let ending = |p: &Pod| p.metadata.deletion_timestamp.is_some();
-    let works = |p: &Pod| {
-        phase(p) == "Running" && is_ready(p) && is_available(p, min_ready, at) && !ending(p)
+    let terminating = |p: &Pod| p.metadata.deletion_timestamp.is_some();
+    let healthy = |p: &Pod| {
+        phase(p) == "Running" && is_ready(p) && is_available(p, min_ready, at) && !terminating(p)
     };
 
     let rolling = spec
@@ -111,69 +116,76 @@ pub(crate) fn plan(set: &StatefulSet, pods: &[Arc<Pod>], names: Names<'_>, at: T
     };
     for ordinal in start..end {
         match by_ordinal.get(&ordinal) {
-            None => out.create.push(New {
+            None => out.create.push(NewPod {
                 ordinal,
                 updated: ordinal >= old_until,
             }),
-            Some(p) if is_over(p) && !ending(p) => out.delete.push((*p).clone()),
-            Some(p) if ordered && !works(p) => return out,
+            Some(p) if is_terminal(p) && !terminating(p) => out.delete.push((*p).clone()),
+            Some(p) if ordered && !healthy(p) => return out,
             Some(_) => continue,
         }
         if ordered {
             return out;
         }
-        if out.create.len() == BURST {
+        if out.create.len() == BURST_REPLICAS {
             break;
         }
     }
 
-    // Those beyond the range go, highest first; in order, one goes only while all others work.
+    // Delete the pods outside the range, highest ordinal first. With `OrderedReady`, delete one at
+    // a time, and an unhealthy one only if no lower pod is unhealthy.
     let beyond: Vec<_> = by_ordinal
         .iter()
         .filter(|(n, _)| !(start..end).contains(n))
         .collect();
     if ordered {
-        let first_broken = by_ordinal.values().find(|p| !works(p));
+        let first_unhealthy = by_ordinal.values().find(|p| !healthy(p));
         if let Some((_, last)) = beyond.last() {
-            let may_go = works(last) || first_broken.is_some_and(|p| Arc::ptr_eq(p, last));
-            if !ending(last) && may_go {
+            let can_delete = healthy(last) || first_unhealthy.is_some_and(|p| Arc::ptr_eq(p, last));
+            if !terminating(last) && can_delete {
                 out.delete.push((**last).clone());
             }
             return out;
         }
     } else {
-        let go = beyond.iter().rev().map(|(_, p)| **p).filter(|p| !ending(p));
-        out.delete.extend(go.cloned());
+        let condemned = beyond
+            .iter()
+            .rev()
+            .map(|(_, p)| **p)
+            .filter(|p| !terminating(p));
+        out.delete.extend(condemned.cloned());
     }
     if !rolling {
         return out;
     }
 
-    let most = rules.and_then(|r| of(r.max_unavailable.as_ref()?, end - start, Round::Down));
-    let outdated = |p: &Pod| revision(p) != names.update && !ending(p) && !is_over(p);
+    let max_unavailable =
+        rules.and_then(|r| scaled_value(r.max_unavailable.as_ref()?, end - start, Round::Down));
+    let outdated = |p: &Pod| revision(p) != names.update && !terminating(p) && !is_terminal(p);
     let updatable = start.saturating_add(partition.unwrap_or(0)).min(end)..end;
-    match most.filter(|n| *n > 1) {
-        // From the top, each pod waits for those above it. Its own health does not matter, or a
-        // broken template could never be replaced.
+    match max_unavailable.filter(|n| *n > 1) {
+        // Update from the highest ordinal down: each pod waits for those above it. Its own health
+        // does not matter, or a broken template could never be replaced.
         None => {
             let mut pods = updatable.rev().map(|n| by_ordinal.get(&n));
-            let next = pods.find(|p| p.is_none_or(|p| outdated(p) || !works(p)));
+            let next = pods.find(|p| p.is_none_or(|p| outdated(p) || !healthy(p)));
             out.delete
                 .extend(next.flatten().filter(|p| outdated(p)).map(|p| (*p).clone()));
         }
-        Some(most) => {
-            let working = by_ordinal
+        Some(max_unavailable) => {
+            let healthy_count = by_ordinal
                 .range(start..end)
-                .filter(|(_, p)| works(p))
+                .filter(|(_, p)| healthy(p))
                 .count();
-            let mut room = i32::try_from(working).unwrap_or(i32::MAX) - (end - start - most);
+            let mut allowance =
+                i32::try_from(healthy_count).unwrap_or(i32::MAX) - (end - start - max_unavailable);
             for (_, pod) in by_ordinal
                 .range(updatable)
                 .rev()
                 .filter(|(_, p)| outdated(p))
             {
-                if !works(pod) || room > 0 {
-                    room -= i32::from(works(pod));
+                if !healthy(pod) || allowance > 0 {
+                    allowance -= i32::from(healthy(pod));
                     out.delete.push((*pod).clone());
                 }
             }
@@ -189,16 +201,16 @@ fn revision(pod: &Pod) -> &str {
 fn status<'a>(
     set: &StatefulSet,
     pods: impl Iterator<Item = &'a Arc<Pod>>,
-    names: Names<'_>,
+    names: RevisionNames<'_>,
     min_ready: i32,
     at: Timestamp,
 ) -> StatefulSetStatus {
     let (mut all, mut ready, mut available, mut current, mut updated) = (0, 0, 0, 0, 0);
     for pod in pods {
         all += 1;
-        let works = phase(pod) == "Running" && is_ready(pod);
-        ready += i32::from(works);
-        available += i32::from(works && is_available(pod, min_ready, at));
+        let healthy = phase(pod) == "Running" && is_ready(pod);
+        ready += i32::from(healthy);
+        available += i32::from(healthy && is_available(pod, min_ready, at));
         if pod.metadata.deletion_timestamp.is_none() {
             current += i32::from(revision(pod) == names.current);
             updated += i32::from(revision(pod) == names.update);
@@ -228,7 +240,7 @@ fn status<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{pod_facts::examples, time::at};
+    use crate::{pod_status::test_pods, time::at};
     use k8s_openapi::{
         api::apps::v1::{
             RollingUpdateStatefulSetStrategy, StatefulSetSpec, StatefulSetUpdateStrategy,
@@ -262,63 +274,90 @@ mod tests {
     }
 
     fn pod(n: i32, revision: &str, ready: bool) -> Arc<Pod> {
-        let mut p = examples::pod(&format!("db-{n}"), "node", ready.then_some(0));
+        let mut p = test_pods::pod(&format!("db-{n}"), "node", ready.then_some(0));
         p.labels_mut().insert(REVISION.into(), revision.into());
         Arc::new(p)
     }
 
-    const NAMES: Names<'_> = Names {
+    const NAMES: RevisionNames<'_> = RevisionNames {
         current: "old",
         update: "new",
     };
 
-    fn does(set: &StatefulSet, pods: &[Arc<Pod>]) -> (Vec<i32>, Vec<i32>) {
+    fn creates_and_deletes(set: &StatefulSet, pods: &[Arc<Pod>]) -> (Vec<i32>, Vec<i32>) {
         let p = plan(set, pods, NAMES, at(100));
         let gone = p.delete.iter().map(|p| ordinal(p, "db").unwrap()).collect();
         (p.create.iter().map(|n| n.ordinal).collect(), gone)
     }
 
     #[test]
-    fn pods_come_one_after_the_other_unless_all_may_come_at_once() {
+    fn pods_are_created_in_order_unless_the_policy_is_parallel() {
         let ordered = set(3, "OrderedReady", 0);
-        assert_eq!(does(&ordered, &[]), (vec![0], vec![]));
-        assert_eq!(does(&ordered, &[pod(0, "new", false)]), (vec![], vec![]));
-        assert_eq!(does(&ordered, &[pod(0, "new", true)]), (vec![1], vec![]));
+        assert_eq!(creates_and_deletes(&ordered, &[]), (vec![0], vec![]));
         assert_eq!(
-            does(&set(3, "Parallel", 0), &[pod(1, "new", false)]),
+            creates_and_deletes(&ordered, &[pod(0, "new", false)]),
+            (vec![], vec![])
+        );
+        assert_eq!(
+            creates_and_deletes(&ordered, &[pod(0, "new", true)]),
+            (vec![1], vec![])
+        );
+        assert_eq!(
+            creates_and_deletes(&set(3, "Parallel", 0), &[pod(1, "new", false)]),
             (vec![0, 2], vec![])
         );
     }
 
     #[test]
-    fn pods_go_from_the_highest_down() {
+    fn scale_down_deletes_the_highest_ordinal_first() {
         let all: Vec<_> = (0..4).map(|n| pod(n, "new", true)).collect();
-        assert_eq!(does(&set(2, "OrderedReady", 0), &all), (vec![], vec![3]));
-        assert_eq!(does(&set(2, "Parallel", 0), &all), (vec![], vec![3, 2]));
+        assert_eq!(
+            creates_and_deletes(&set(2, "OrderedReady", 0), &all),
+            (vec![], vec![3])
+        );
+        assert_eq!(
+            creates_and_deletes(&set(2, "Parallel", 0), &all),
+            (vec![], vec![3, 2])
+        );
         let mut ends = (*all[3]).clone();
         ends.metadata.deletion_timestamp = Some(Time(at(1)));
-        let waits = [
+        let waiting = [
             all[0].clone(),
             all[1].clone(),
             all[2].clone(),
             Arc::new(ends),
         ];
-        assert_eq!(does(&set(2, "OrderedReady", 0), &waits), (vec![], vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(2, "OrderedReady", 0), &waiting),
+            (vec![], vec![])
+        );
     }
 
     #[test]
-    fn an_update_goes_down_to_the_partition_and_waits_for_each_pod() {
+    fn rolling_update_waits_for_each_pod_and_stops_at_the_partition() {
         let old: Vec<_> = (0..3).map(|n| pod(n, "old", true)).collect();
-        assert_eq!(does(&set(3, "OrderedReady", 0), &old), (vec![], vec![2]));
+        assert_eq!(
+            creates_and_deletes(&set(3, "OrderedReady", 0), &old),
+            (vec![], vec![2])
+        );
         let one = [old[0].clone(), old[1].clone(), pod(2, "new", true)];
-        assert_eq!(does(&set(3, "OrderedReady", 0), &one), (vec![], vec![1]));
-        assert_eq!(does(&set(3, "OrderedReady", 2), &one), (vec![], vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(3, "OrderedReady", 0), &one),
+            (vec![], vec![1])
+        );
+        assert_eq!(
+            creates_and_deletes(&set(3, "OrderedReady", 2), &one),
+            (vec![], vec![])
+        );
         let unready = [old[0].clone(), old[1].clone(), pod(2, "new", false)];
-        assert_eq!(does(&set(3, "OrderedReady", 0), &unready), (vec![], vec![]));
+        assert_eq!(
+            creates_and_deletes(&set(3, "OrderedReady", 0), &unready),
+            (vec![], vec![])
+        );
         let missing = plan(&set(3, "OrderedReady", 2), &old[1..], NAMES, at(100));
         assert_eq!(
             missing.create,
-            [New {
+            [NewPod {
                 ordinal: 0,
                 updated: false
             }]
@@ -326,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_present_revision_becomes_the_current_one_when_all_pods_have_it() {
+    fn update_revision_becomes_current_when_all_pods_have_it() {
         let all: Vec<_> = (0..2).map(|n| pod(n, "new", true)).collect();
         let s = plan(&set(2, "OrderedReady", 0), &all, NAMES, at(100)).status;
         assert_eq!(
@@ -339,25 +378,30 @@ mod tests {
     fn parallel_update_replaces_a_broken_outdated_pod_and_waits_for_an_updated_one() {
         let set = set(2, "Parallel", 0);
         let bad_image = [pod(0, "old", true), pod(1, "bad", false)];
-        assert_eq!(does(&set, &bad_image), (vec![], vec![1]));
+        assert_eq!(creates_and_deletes(&set, &bad_image), (vec![], vec![1]));
         let all_broken = [pod(0, "old", false), pod(1, "old", false)];
-        assert_eq!(does(&set, &all_broken), (vec![], vec![1]));
+        assert_eq!(creates_and_deletes(&set, &all_broken), (vec![], vec![1]));
         let starting = [pod(0, "old", true), pod(1, "new", false)];
-        assert_eq!(does(&set, &starting), (vec![], vec![]));
-        assert_eq!(does(&set, &starting[..1]), (vec![1], vec![]));
+        assert_eq!(creates_and_deletes(&set, &starting), (vec![], vec![]));
+        assert_eq!(creates_and_deletes(&set, &starting[..1]), (vec![1], vec![]));
     }
 
     #[test]
-    fn max_unavailable_limits_only_working_pods() {
+    fn max_unavailable_limits_only_healthy_pods() {
         let mut set = set(4, "Parallel", 0);
         let strategy = set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
         strategy.rolling_update.as_mut().unwrap().max_unavailable = Some(IntOrString::Int(2));
         let pods: Vec<_> = (0..4).map(|n| pod(n, "old", n > 0)).collect();
-        assert_eq!(does(&set, &pods), (vec![], vec![3, 0]));
+        assert_eq!(creates_and_deletes(&set, &pods), (vec![], vec![3, 0]));
     }
 
     #[test]
     fn largest_replica_count_creates_one_burst() {
-        assert_eq!(does(&set(i32::MAX, "Parallel", 0), &[]).0.len(), BURST);
+        assert_eq!(
+            creates_and_deletes(&set(i32::MAX, "Parallel", 0), &[])
+                .0
+                .len(),
+            BURST_REPLICAS
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The volumes that a StatefulSet's pods keep over their lives.
+//! The PersistentVolumeClaims of a StatefulSet's pods, and their owners under the retention policy.
 
 use super::plan::{ordinal_after, ordinals};
 use k8s_openapi::{
@@ -18,7 +18,7 @@ fn templates(set: &StatefulSet) -> impl Iterator<Item = &PersistentVolumeClaim> 
         .flatten()
 }
 
-/// The claims of the pod with this number.
+/// Builds the claims of the pod with this ordinal from `volumeClaimTemplates`.
 pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<PersistentVolumeClaim> {
     let selected = set
         .spec
@@ -44,7 +44,7 @@ pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<PersistentVolumeCla
     templates(set).map(claim).collect()
 }
 
-/// Lets a pod's volumes of the templates' names be its claims.
+/// Adds a volume for each of the pod's claims, replacing any volume with the same name.
 pub(crate) fn mount(set: &StatefulSet, pod: &mut Pod, ordinal: i32) {
     let Some(spec) = &mut pod.spec else { return };
     let mut volumes = spec.volumes.take().unwrap_or_default();
@@ -69,19 +69,20 @@ pub(crate) fn claim_ordinal(set: &StatefulSet, claim: &PersistentVolumeClaim) ->
         .find_map(|t| ordinal_after(name, &format!("{}-{}", t.name_any(), set.name_any())))
 }
 
-/// What the retention policy requires of a claim's owner references.
+/// The change that the retention policy requires of a claim's owner references.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Retention {
     UpToDate,
     Update(Vec<OwnerReference>),
-    /// An earlier set or pod of the same name owns it, so the garbage collector will delete it.
+    /// An earlier set or pod of the same name owns the claim, so the garbage collector will delete
+    /// it.
     Stale,
-    /// Another controller owns it, so the policy to delete it does not apply.
+    /// Another controller owns the claim, so a `Delete` policy does not apply.
     Conflict,
 }
 
-/// Decides who should own the claim of `ordinal`: the set, the pod if it is scaled away, or
-/// neither. References to other owners stay.
+/// Decides which object should own the claim of `ordinal`: the set, the pod if a scale-down removes
+/// it, or neither. References to other owners are kept.
 pub(crate) fn retention(
     set: &StatefulSet,
     claim: &PersistentVolumeClaim,
@@ -118,7 +119,7 @@ pub(crate) fn retention(
         Some(pod) => Some(owned_by(pod)),
         None => with_set.then(|| owned_by(set)),
     };
-    // A set that is being deleted may be orphaning its claims, so it only gives them up.
+    // A terminating set may be orphaning its claims, so it only removes references.
     let gains = wanted.is_some() && set.metadata.deletion_timestamp.is_some();
     if ours == wanted.as_slice() || gains {
         return match foreign && (with_set || with_pod) {
@@ -133,7 +134,7 @@ pub(crate) fn retention(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod_facts::examples::pod;
+    use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::apps::v1::{
         StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec,
     };
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_finds_its_own_claim() {
+    fn pod_volume_refers_to_the_claim_of_its_ordinal() {
         let set = set("Retain", "Retain");
         let mut p = pod("db-3", "", None);
         mount(&set, &mut p, 3);
@@ -246,10 +247,10 @@ mod tests {
     }
 
     #[test]
-    fn deleted_set_gives_claims_up_but_takes_none() {
+    fn terminating_set_removes_owner_references_but_adds_none() {
         let deleting = |policy| {
             let mut set = set(policy, "Retain");
-            set.metadata.deletion_timestamp = Some(crate::time::stamp(crate::time::at(0)));
+            set.metadata.deletion_timestamp = Some(crate::time::api_time(crate::time::at(0)));
             set
         };
         let owned = claim(&[owned_by(&deleting("Retain"))]);

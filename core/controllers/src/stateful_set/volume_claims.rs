@@ -8,7 +8,7 @@ use super::{
     plan::ordinals,
     storage::{self, Retention},
 };
-use crate::{claims::dependents, error::Result, pod_facts::phase, writer::Writer};
+use crate::{controller_ref::dependents, error::Result, pod_status::phase, writer::Writer};
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
     core::v1::{PersistentVolumeClaim, Pod},
@@ -27,7 +27,7 @@ pub(super) struct VolumeClaims {
 
 impl VolumeClaims {
     /// Applies the retention policy to the cached claims, and recreates those that a pending pod
-    /// lacks. One claim that fails does not hold up the others.
+    /// lacks. A failure for one claim does not block the others.
     pub(super) async fn sync(&self, set: &StatefulSet, pods: &BTreeMap<i32, &Pod>) -> Result<()> {
         let mut result = Ok(());
         for (&ordinal, &pod) in pods {
@@ -113,12 +113,12 @@ impl VolumeClaims {
             claim.metadata.owner_references = Some(owners);
         }
         let name = claim.name_any();
-        match self.writer.create_plain(&claim).await {
+        match self.writer.create_returning_metadata(&claim).await {
             Ok(_) => {
                 self.recorder
                     .normal(set, "SuccessfulCreate", format!("Created claim: {name}"));
             }
-            Err(e) if e.has_code(409) || e.is_namespace_ending() => {}
+            Err(e) if e.has_code(409) || e.is_namespace_terminating() => {}
             Err(e) => {
                 let note = format!("Error creating claim {name}: {}", e.message());
                 self.recorder.warning(set, "FailedCreate", note);
@@ -146,9 +146,9 @@ impl VolumeClaims {
                 .iter()
                 .any(|o| Some(&o.uid) == p.metadata.uid.as_ref())
         });
-        // A pod that is already gone left its claims under the policy of that time.
+        // If the pod is already gone, its claims stay as the policy at that time left them.
         if let Some(pod) = new_owner
-            && self.writer.fresh(pod).await?.is_none()
+            && self.writer.get_live(pod).await?.is_none()
         {
             return Ok(());
         }
@@ -157,7 +157,7 @@ impl VolumeClaims {
             live.metadata.owner_references = Some(owners.clone());
             current
         };
-        match self.writer.amend(claim, update).await {
+        match self.writer.update(claim, update).await {
             Ok(written) => self.cache.observed(version_of(&written)).await,
             Err(e) if e.has_code(404) => {}
             Err(e) => return Err(e),

@@ -11,7 +11,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by};
 
 #[derive(Debug)]
-pub(crate) struct EphemeralVolumes {
+pub(crate) struct EphemeralVolumeController {
     pub(crate) pods: Objects<Pod>,
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) writer: Writer,
@@ -40,8 +40,8 @@ pub(super) fn is_owner(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
 }
 
 #[async_trait]
-impl ControlLoop for EphemeralVolumes {
-    /// A pod.
+impl ControlLoop for EphemeralVolumeController {
+    /// The key of a pod.
     type Key = ObjectKey;
     type Error = Error;
 
@@ -84,14 +84,14 @@ impl ControlLoop for EphemeralVolumes {
 
     fn on_error(&self, _: &ObjectKey, error: &Error) -> luthier_core::Retry {
         match error.kind() {
-            // The deletion of the claim that has the name queues the pod.
+            // The deletion of the conflicting claim enqueues the pod.
             crate::ErrorKind::Invalid => luthier_core::Retry::Terminal,
             _ => luthier_core::Retry::Backoff,
         }
     }
 }
 
-impl EphemeralVolumes {
+impl EphemeralVolumeController {
     async fn provide(
         &self,
         pod: &Pod,
@@ -128,9 +128,9 @@ impl EphemeralVolumes {
             spec: Some(template.spec.clone()),
             status: None,
         };
-        match self.writer.create_plain(&claim).await {
-            // The event of the claim that exists queues the pod.
-            Err(e) if !e.has_code(409) && !e.is_namespace_ending() => Err(e),
+        match self.writer.create_returning_metadata(&claim).await {
+            // If the claim exists, its watch event enqueues the pod.
+            Err(e) if !e.has_code(409) && !e.is_namespace_terminating() => Err(e),
             _ => Ok(()),
         }
     }

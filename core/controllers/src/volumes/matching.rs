@@ -1,4 +1,4 @@
-//! Which volume a claim gets.
+//! The matching of PersistentVolumes to claims.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::{
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// The storage class that a claim asks for, or "".
+/// Returns the name of the StorageClass that a claim requests, or an empty string.
 pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> String {
     let named = claim.annotations().get(BETA_CLASS);
     let spec = claim
@@ -20,7 +20,7 @@ pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> String {
     named.or(spec).cloned().unwrap_or_default()
 }
 
-/// Whether a claim leaves the choice of its class to the cluster. An empty name is a choice.
+/// Returns whether a claim leaves its class unset. An empty name is an explicit choice of no class.
 pub(crate) fn has_no_class(claim: &PersistentVolumeClaim) -> bool {
     let named = claim.spec.iter().any(|s| s.storage_class_name.is_some());
     !named && !claim.annotations().contains_key(BETA_CLASS)
@@ -35,8 +35,8 @@ fn class_of_volume(volume: &PersistentVolume) -> String {
     named.or(spec).cloned().unwrap_or_default()
 }
 
-/// Whether a volume names this claim as its own, or was made for one of its name.
-pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+/// Returns whether a volume's `claimRef` refers to this claim, by UID or, if it has none, by name.
+pub(crate) fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let of = volume.spec.as_ref().and_then(|s| s.claim_ref.as_ref());
     of.is_some_and(|r| {
         r.name == claim.metadata.name
@@ -45,23 +45,26 @@ pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -
     })
 }
 
-/// Returns why a volume that no claim has cannot serve this one.
+/// Returns the reason why an unbound volume cannot satisfy a claim.
 pub(crate) fn mismatch(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Option<&'static str> {
     let other_class = class_of_volume(volume) != class_of(claim);
-    unfitness(volume, claim).or(other_class.then_some("storageClassName does not match"))
+    incompatibility(volume, claim).or(other_class.then_some("storageClassName does not match"))
 }
 
-/// Returns why a volume cannot serve a claim even if it is reserved for it.
-fn unfitness(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
-    let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else {
+/// Returns the reason why a volume cannot satisfy a claim even if it is pre-bound to it.
+fn incompatibility(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<&'static str> {
+    let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else {
         return Some("the volume or the claim has no spec");
     };
     let block = |m: &Option<String>| m.as_deref() == Some("Block");
     let name = |n: &Option<String>| n.clone().unwrap_or_default();
-    let requested = wants
+    let requested = claim_spec
         .resources
         .as_ref()
         .and_then(|r| r.requests.as_ref()?.get("storage").and_then(Amount::of));
@@ -75,15 +78,16 @@ fn unfitness(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
             "requested PV is too small",
         ),
         (
-            name(&has.volume_attributes_class_name) != name(&wants.volume_attributes_class_name),
+            name(&volume_spec.volume_attributes_class_name)
+                != name(&claim_spec.volume_attributes_class_name),
             "volumeAttributesClassName does not match",
         ),
         (
-            block(&has.volume_mode) != block(&wants.volume_mode),
+            block(&volume_spec.volume_mode) != block(&claim_spec.volume_mode),
             "incompatible volumeMode",
         ),
         (
-            (wants.access_modes.iter().flatten()).any(|m| !access_modes(volume).contains(m)),
+            (claim_spec.access_modes.iter().flatten()).any(|m| !access_modes(volume).contains(m)),
             "incompatible accessMode",
         ),
     ];
@@ -104,17 +108,22 @@ fn size(volume: &PersistentVolume) -> Amount {
     capacity.and_then(Amount::of).unwrap_or_default()
 }
 
-/// Returns the volume reserved for this claim, or else the free one with the fewest access modes
-/// and then the smallest size. With `wait`, the choice among free ones is left to the scheduler.
-pub(crate) fn best<'a>(
+/// Returns the volume that is pre-bound to this claim, or else the available one with the fewest
+/// access modes and then the smallest size. With `delay_binding`, the choice among available
+/// volumes is left to the scheduler.
+pub(crate) fn find_best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: &'a [Arc<PersistentVolume>],
-    wait: bool,
+    delay_binding: bool,
 ) -> Option<&'a Arc<PersistentVolume>> {
     let selector = claim.spec.as_ref().and_then(|s| s.selector.clone());
     // An invalid selector matches no volume.
     let selector = selector.map(Selector::try_from);
-    let suiting = || volumes.iter().filter(|v| unfitness(v, claim).is_none());
+    let compatible = || {
+        volumes
+            .iter()
+            .filter(|v| incompatibility(v, claim).is_none())
+    };
     let free = |v: &&Arc<PersistentVolume>| {
         v.spec.as_ref().is_some_and(|s| s.claim_ref.is_none())
             && v.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Available")
@@ -123,9 +132,9 @@ pub(crate) fn best<'a>(
                 .as_ref()
                 .is_none_or(|s| s.as_ref().is_ok_and(|s| s.matches(v.labels())))
     };
-    suiting().find(|v| is_for(v, claim)).or_else(|| {
-        suiting()
-            .filter(|v| !wait && free(v))
+    compatible().find(|v| is_bound_to(v, claim)).or_else(|| {
+        compatible()
+            .filter(|v| !delay_binding && free(v))
             .min_by_key(|v| (access_modes(v).len(), size(v)))
     })
 }
@@ -168,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_gets_its_own_volume_or_the_smallest_that_suits() {
+    fn claim_matches_its_prebound_volume_or_the_smallest_suitable_one() {
         let mut claim = PersistentVolumeClaim {
             spec: Some(PersistentVolumeClaimSpec {
                 access_modes: Some(vec!["ReadWriteOnce".into()]),
@@ -188,8 +197,9 @@ mod tests {
             volume("fast", "5Gi", "fast", None),
             volume("taken", "5Gi", "", Some("other")),
         ];
-        let name =
-            |all: &[Arc<PersistentVolume>], wait| best(&claim, all, wait).map(|v| v.name_any());
+        let name = |all: &[Arc<PersistentVolume>], delay_binding| {
+            find_best_match(&claim, all, delay_binding).map(|v| v.name_any())
+        };
         assert_eq!(name(&all, false).as_deref(), Some("fits"));
         assert_eq!(name(&all, true), None);
         all.push(volume("made", "30Gi", "", Some("mine")));

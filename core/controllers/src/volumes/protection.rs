@@ -1,11 +1,12 @@
-//! Claims and volumes that are in use stay until they are not, however they are deleted.
+//! The protection controllers: a deleted claim, volume or VolumeAttributesClass stays while it is
+//! in use.
 
 use super::ephemeral::{claim_key, is_owner};
 use crate::{
     error::{Error, Result},
-    finalizers::{protect, release, waits},
+    finalizers::{is_waiting_for, protect, release},
     live,
-    pod_facts::node,
+    pod_status::node,
     writer::Writer,
 };
 use async_trait::async_trait;
@@ -18,11 +19,11 @@ use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
 use std::time::Duration;
 
-/// The interval between looks at a deleted object that is in use. A user that comes and goes
-/// quickly causes no event.
+/// The interval between checks of a terminating object that is in use. A short-lived user of the
+/// object may cause no event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The claims that a pod uses. One that was never bound to a node uses none yet.
+/// Returns the keys of the claims that a pod uses. An unscheduled pod uses none yet.
 fn used(pod: &Pod) -> Vec<ObjectKey> {
     if node(pod).is_none() {
         return vec![];
@@ -55,16 +56,16 @@ fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
         })
 }
 
-/// Lets claims go that no pod uses.
+/// The controller that removes a terminating claim's finalizer once no pod uses the claim.
 #[derive(Debug)]
-pub(crate) struct ProtectedClaims {
+pub(crate) struct PvcProtectionController {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) pods: Objects<Pod>,
     pub(crate) writer: Writer,
 }
 
 #[async_trait]
-impl ControlLoop for ProtectedClaims {
+impl ControlLoop for PvcProtectionController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -82,7 +83,7 @@ impl ControlLoop for ProtectedClaims {
             return Ok(Next::Done);
         };
         protect(&self.writer, &*claim, FINALIZER).await?;
-        if waits(&*claim, FINALIZER) {
+        if is_waiting_for(&*claim, FINALIZER) {
             let holds = |pod: &Pod| holds(pod, &claim);
             let cached = self.pods.by_index("namespace", &key.namespace);
             if cached.iter().any(|pod| holds(pod))
@@ -98,15 +99,15 @@ impl ControlLoop for ProtectedClaims {
     }
 }
 
-/// Lets volumes go that are bound to no claim.
+/// The controller that removes a terminating volume's finalizer once the volume is not bound.
 #[derive(Debug)]
-pub(crate) struct ProtectedVolumes {
+pub(crate) struct PvProtectionController {
     pub(crate) volumes: Objects<PersistentVolume>,
     pub(crate) writer: Writer,
 }
 
 #[async_trait]
-impl ControlLoop for ProtectedVolumes {
+impl ControlLoop for PvProtectionController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -125,7 +126,7 @@ impl ControlLoop for ProtectedVolumes {
         };
         if let Some(volume) = self.volumes.get(key) {
             protect(&self.writer, &*volume, FINALIZER).await?;
-            if waits(&*volume, FINALIZER) && unbound(&volume) {
+            if is_waiting_for(&*volume, FINALIZER) && unbound(&volume) {
                 release(&self.writer, &*volume, FINALIZER, unbound).await?;
             }
         }
@@ -133,9 +134,10 @@ impl ControlLoop for ProtectedVolumes {
     }
 }
 
-/// Lets classes of attributes go that no claim and no volume names.
+/// The controller that removes a terminating VolumeAttributesClass's finalizer once no claim or
+/// volume refers to it.
 #[derive(Debug)]
-pub(crate) struct ProtectedClasses {
+pub(crate) struct VacProtectionController {
     pub(crate) classes: Objects<VolumeAttributesClass>,
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) volumes: Objects<PersistentVolume>,
@@ -169,7 +171,7 @@ fn named_by_volume(volume: &PersistentVolume) -> Vec<ObjectKey> {
 }
 
 #[async_trait]
-impl ControlLoop for ProtectedClasses {
+impl ControlLoop for VacProtectionController {
     type Key = ObjectKey;
     type Error = Error;
 
@@ -189,7 +191,7 @@ impl ControlLoop for ProtectedClasses {
             return Ok(Next::Done);
         };
         protect(&self.writer, &*class, FINALIZER).await?;
-        if waits(&*class, FINALIZER) {
+        if is_waiting_for(&*class, FINALIZER) {
             let by_claim = |c: &PersistentVolumeClaim| named_by_claim(c).contains(key);
             let by_volume = |v: &PersistentVolume| named_by_volume(v).contains(key);
             let client = self.writer.client();

@@ -1,7 +1,7 @@
 //! The volume's side of binding: its phase, and what happens when its claim is gone.
 
-use super::{BY_US, VolumeBinding, claim_of, volume_named_by};
-use crate::{error::Result, finalizers::unless_obsolete};
+use super::{BOUND_BY_CONTROLLER, PersistentVolumeBinder, claim_of, volume_named_by};
+use crate::{error::Result, finalizers::ignore_obsolete};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 use luthier_core::Next;
@@ -10,8 +10,8 @@ use std::{sync::Arc, time::Duration};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
-/// The interval between looks at the claim of a volume. A claim that does not name the volume yet
-/// does not queue it when it is deleted or bound elsewhere.
+/// The interval between checks of a volume's claim. A claim that does not name the volume yet does
+/// not enqueue it when the claim is deleted or bound elsewhere.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
 
 fn phase(volume: &PersistentVolume) -> &str {
@@ -52,7 +52,7 @@ fn reclaim_failure(volume: &PersistentVolume) -> Option<(&'static str, &'static 
     }
 }
 
-impl VolumeBinding {
+impl PersistentVolumeBinder {
     pub(super) async fn sync_volume(&self, volume: &PersistentVolume) -> Result<Next> {
         let reference = claim_of(volume).filter(|r| r.uid.as_ref().is_some_and(|u| !u.is_empty()));
         let Some(reference) = reference else {
@@ -63,12 +63,12 @@ impl VolumeBinding {
             reference.namespace.clone().unwrap_or_default(),
             reference.name.clone().unwrap_or_default(),
         );
-        let is_meant = |claim: &PersistentVolumeClaim| claim.metadata.uid == reference.uid;
-        let mut claim = self.claims.get(&key).filter(|claim| is_meant(claim));
+        let is_referenced = |claim: &PersistentVolumeClaim| claim.metadata.uid == reference.uid;
+        let mut claim = self.claims.get(&key).filter(|claim| is_referenced(claim));
         let released = is_released(volume);
         if claim.is_none() && !released && !key.name.is_empty() {
             let live = self.writer.get(Some(&key.namespace), &key.name).await?;
-            claim = live.filter(is_meant).map(Arc::new);
+            claim = live.filter(is_referenced).map(Arc::new);
         }
         let Some(claim) = claim else {
             self.reclaim(volume).await?;
@@ -79,8 +79,8 @@ impl VolumeBinding {
             // The claim's reconcile completes the binding.
             None => {}
             Some(name) if name == volume.name_any() => {
-                // A stale cache still shows the claim of a volume that is rightly released.
-                let is_stale = released && self.writer.fresh(&*claim).await?.is_none();
+                // A stale cache may still show the claim of a volume that was correctly released.
+                let is_stale = released && self.writer.get_live(&*claim).await?.is_none();
                 if !is_stale {
                     self.set_phase(volume, "Bound", None).await?;
                 }
@@ -105,11 +105,11 @@ impl VolumeBinding {
         }
     }
 
-    /// Frees a volume. A reservation by a user stays, without the claim's uid.
+    /// Unbinds a volume. A `claimRef` that a user set is kept, without the claim's UID.
     async fn unbind(&self, volume: &PersistentVolume) -> Result<()> {
-        let written = self.writer.amend(volume, |v| {
+        let written = self.writer.update(volume, |v| {
             let unchanged = claim_of(v) == claim_of(volume);
-            let bound_by_controller = v.annotations_mut().remove(BY_US).is_some();
+            let bound_by_controller = v.annotations_mut().remove(BOUND_BY_CONTROLLER).is_some();
             let reference = &mut v.spec.get_or_insert_default().claim_ref;
             match reference {
                 Some(reference) if !bound_by_controller => reference.uid = None,
@@ -117,7 +117,7 @@ impl VolumeBinding {
             }
             unchanged
         });
-        unless_obsolete(written.await)
+        ignore_obsolete(written.await)
     }
 
     /// Sets the phase, unless the volume has another claim by now: `Released` on a volume in use
@@ -131,11 +131,11 @@ impl VolumeBinding {
         if phase(volume) == new {
             return Ok(());
         }
-        let written = self.writer.amend_status_if(volume, |v| {
+        let written = self.writer.update_status_if(volume, |v| {
             let status = v.status.get_or_insert_default();
             (status.phase, status.message) = (Some(new.into()), message.map(Into::into));
             claim_of(v) == claim_of(volume) && policy(v) == policy(volume)
         });
-        unless_obsolete(written.await)
+        ignore_obsolete(written.await)
     }
 }

@@ -1,6 +1,6 @@
 //! Endpoints and EndpointSlices.
 
-use crate::world::World;
+use crate::harness::TestCluster;
 use k8s_openapi::api::{
     core::v1::{Endpoints, Pod, Service},
     discovery::v1::EndpointSlice,
@@ -14,7 +14,7 @@ fn service(selector: Value) -> Value {
     json!({ "metadata": { "name": "web" }, "spec": spec })
 }
 
-async fn create_pod(w: &World) {
+async fn create_pod(w: &TestCluster) {
     let spec = json!({
         "hostname": "first", "subdomain": "web", "containers": [{ "name": "c", "image": "i" }],
     });
@@ -23,13 +23,13 @@ async fn create_pod(w: &World) {
         .await;
 }
 
-/// Returns the slices of the Service `web` once the loops are idle.
-async fn slices(w: &World) -> Vec<EndpointSlice> {
+/// Returns the slices of the Service `web` once the controllers are idle.
+async fn slices(w: &TestCluster) -> Vec<EndpointSlice> {
     w.env.sleep(Duration::from_secs(1)).await;
     slices_now(w).await
 }
 
-async fn slices_now(w: &World) -> Vec<EndpointSlice> {
+async fn slices_now(w: &TestCluster) -> Vec<EndpointSlice> {
     let mut all = w.list::<EndpointSlice>().await;
     all.retain(|s| s.labels()["kubernetes.io/service-name"] == "web");
     all
@@ -41,8 +41,8 @@ fn endpoints(slices: &[EndpointSlice]) -> Vec<Value> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn selector_that_matches_nothing_gives_empty_objects_until_the_service_goes() {
-    let w = World::start(1).await;
+async fn service_without_pods_has_empty_endpoints_until_it_is_deleted() {
+    let w = TestCluster::start(1).await;
     w.create::<Service>(service(json!({ "app": "none" }))).await;
     let placeholder = slices(&w).await;
     assert_eq!((placeholder.len(), endpoints(&placeholder).len()), (1, 0));
@@ -58,7 +58,7 @@ async fn selector_that_matches_nothing_gives_empty_objects_until_the_service_goe
 
 #[tokio::test(start_paused = true)]
 async fn terminating_pod_is_published_at_once_even_if_the_service_is_terminating() {
-    let w = World::start(1).await;
+    let w = TestCluster::start(1).await;
     let mut web = service(json!({ "app": "web" }));
     web["metadata"]["finalizers"] = json!(["a.test/b"]);
     w.create::<Service>(web).await;
@@ -77,10 +77,10 @@ async fn terminating_pod_is_published_at_once_even_if_the_service_is_terminating
 
 #[tokio::test(start_paused = true)]
 async fn recreated_service_does_not_reuse_the_slices_of_its_predecessor() {
-    let w = World::with(1, |parts| {
+    let w = TestCluster::with(1, |context| {
         let without_collector = ["*", "-garbage-collector-controller"];
-        let options = parts.options.clone().with_controllers(without_collector);
-        parts.with_options(options)
+        let options = context.options.clone().with_controllers(without_collector);
+        context.with_options(options)
     })
     .await;
     create_pod(&w).await;
@@ -97,7 +97,7 @@ async fn recreated_service_does_not_reuse_the_slices_of_its_predecessor() {
 
 #[tokio::test(start_paused = true)]
 async fn endpoints_of_a_service_with_an_empty_selector_are_mirrored() {
-    let w = World::start(1).await;
+    let w = TestCluster::start(1).await;
     create_pod(&w).await;
     w.create::<Service>(service(json!({}))).await;
     let subsets = |ips: &[&str]| {
@@ -128,7 +128,7 @@ async fn endpoints_of_a_service_with_an_empty_selector_are_mirrored() {
 /// The API server publishes its own addresses in this form.
 #[tokio::test(start_paused = true)]
 async fn endpoints_that_skip_mirroring_and_their_own_slice_are_left_alone() {
-    let w = World::start(0).await;
+    let w = TestCluster::start(0).await;
     w.create::<Service>(service(Value::Null)).await;
     let labels = json!({ "endpointslice.kubernetes.io/skip-mirror": "true" });
     let subsets = json!([{ "addresses": [{ "ip": "10.1.2.3" }], "ports": [{ "port": 6443 }] }]);

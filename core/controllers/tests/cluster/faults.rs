@@ -1,6 +1,6 @@
 //! Controllers behind a connection that delays watches and fails requests.
 
-use crate::world::World;
+use crate::harness::TestCluster;
 use futures::StreamExt;
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use kube::{
@@ -8,7 +8,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, PostParams, PropagationPolicy},
     core::Request,
 };
-use luthier_controllers::{Options, Parts, register};
+use luthier_controllers::{ControllerContext, Options, register};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-/// Each field but `writes` selects requests by the end of their path.
+/// The faults to inject. `stale` and `failing` select requests by the end of their path.
 #[derive(Default)]
 pub struct Faults {
     /// Watches that deliver nothing until this changes.
@@ -32,44 +32,44 @@ pub struct Faults {
 }
 
 /// A cluster whose controllers are started by the test. Objects are JSON, addressed by path.
-pub struct Rig {
-    pub world: World,
+pub struct FaultyCluster {
+    pub inner: TestCluster,
     faults: Arc<Mutex<Faults>>,
 }
 
-impl Rig {
+impl FaultyCluster {
     /// Starts a cluster without controllers.
     pub async fn idle(nodes: usize) -> Self {
         let none = Options::default().with_controllers(Vec::<String>::new());
-        let world = World::with(nodes, |parts| parts.with_options(none)).await;
+        let inner = TestCluster::with(nodes, |context| context.with_options(none)).await;
         let faults = Arc::default();
-        Self { world, faults }
+        Self { inner, faults }
     }
 
     /// Starts a cluster and all controllers.
     pub async fn start(nodes: usize) -> Self {
-        let rig = Self::idle(nodes).await;
-        rig.run(Options::default());
-        rig.sleep(3).await;
-        rig
+        let cluster = Self::idle(nodes).await;
+        cluster.run(Options::default());
+        cluster.sleep(3).await;
+        cluster
     }
 
     /// Runs controllers with empty caches until the result is cancelled.
     pub fn run(&self, options: Options) -> Cancel {
-        self.run_in(self.world.env.clone(), options)
+        self.run_in(self.inner.env.clone(), options)
     }
 
     /// Runs controllers on another clock.
     pub fn run_in(&self, env: Env, options: Options) -> Cancel {
         let (client, cancel) = (self.faulty_client(), Cancel::new());
         let informers = Informers::new(env.clone(), client.clone());
-        let parts = Parts::new(env.clone(), client, informers).with_options(options);
+        let context = ControllerContext::new(env.clone(), client, informers).with_options(options);
         let mut runner = Runner::new(env.clone());
-        register(&mut runner, &parts);
+        register(&mut runner, &context);
         let running = runner.run(cancel.clone());
         let keep_informers = async move {
             running.await;
-            drop(parts);
+            drop(context);
         };
         env.spawn("controllers", keep_informers).detach();
         cancel
@@ -80,7 +80,7 @@ impl Rig {
     }
 
     fn faulty_client(&self) -> Client {
-        let (client, env) = (self.world.client.clone(), self.world.env.clone());
+        let (client, env) = (self.inner.client.clone(), self.inner.env.clone());
         let faults = self.faults.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
             let (client, env, faults) = (client.clone(), env.clone(), faults.clone());
@@ -145,19 +145,19 @@ impl Rig {
     }
 
     pub async fn sleep(&self, seconds: u64) {
-        self.world.env.sleep(Duration::from_secs(seconds)).await;
+        self.inner.env.sleep(Duration::from_secs(seconds)).await;
     }
 
     pub async fn create(&self, collection: &str, object: Value) -> Value {
         let request =
             Request::new(collection).create(&PostParams::default(), object.to_string().into());
-        self.world.client.request(request.unwrap()).await.unwrap()
+        self.inner.client.request(request.unwrap()).await.unwrap()
     }
 
     /// Returns an object, or null if there is none.
     pub async fn get(&self, collection: &str, name: &str) -> Value {
         let request = Request::new(collection).get(name, &Default::default());
-        match self.world.client.request(request.unwrap()).await {
+        match self.inner.client.request(request.unwrap()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Value::Null,
             result => result.unwrap(),
         }
@@ -169,7 +169,7 @@ impl Rig {
 
     pub async fn items(&self, collection: &str) -> Vec<Value> {
         let request = Request::new(collection).list(&Default::default());
-        let list: Value = self.world.client.request(request.unwrap()).await.unwrap();
+        let list: Value = self.inner.client.request(request.unwrap()).await.unwrap();
         list["items"].as_array().unwrap().clone()
     }
 
@@ -184,7 +184,7 @@ impl Rig {
             Some((name, subresource)) => at.patch_subresource(subresource, name, &params, &patch),
             None => at.patch(name, &params, &patch),
         };
-        self.world
+        self.inner
             .client
             .request::<Value>(request.unwrap())
             .await
@@ -202,7 +202,7 @@ impl Rig {
             ..Default::default()
         };
         let request = Request::new(collection).delete(name, &params);
-        self.world
+        self.inner
             .client
             .request::<Value>(request.unwrap())
             .await

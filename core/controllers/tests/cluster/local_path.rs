@@ -1,6 +1,6 @@
 //! The StorageClass `local-path`, with a node that has only a node's credentials.
 
-use crate::world::{World, from};
+use crate::harness::{TestCluster, from};
 use k8s_openapi::api::{
     core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim},
     storage::v1::StorageClass,
@@ -10,7 +10,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams},
 };
 use luthier_apiserver::Identity;
-use luthier_controllers::{LocalDirectories, Options, Parts, register};
+use luthier_controllers::{ControllerContext, LocalDirectories, Options, register};
 use luthier_core::Runner;
 use luthier_env::Cancel;
 use luthier_kube::Informers;
@@ -19,19 +19,19 @@ use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 use tempfile::TempDir;
 
 struct Cluster {
-    w: World,
+    w: TestCluster,
     dir: TempDir,
     volumes: Api<PersistentVolume>,
     nodes: Api<Node>,
 }
 
-fn enabled(parts: Parts) -> Parts {
-    parts.with_options(Options::default().with_local_storage(true))
+fn enabled(context: ControllerContext) -> ControllerContext {
+    context.with_options(Options::default().with_local_storage(true))
 }
 
 impl Cluster {
     async fn start() -> Self {
-        let w = World::with(1, enabled).await;
+        let w = TestCluster::with(1, enabled).await;
         let nodes = Api::all(w.client.clone());
         let labels = json!({ "metadata": { "labels": { "kubernetes.io/hostname": "host0" } } });
         let params = PatchParams::default();
@@ -52,7 +52,7 @@ impl Cluster {
         self.dir.path().canonicalize().unwrap().join("storage")
     }
 
-    /// Runs the node's loop until the result is cancelled.
+    /// Runs the node's controller until the result is cancelled.
     fn start_node(&self) -> Cancel {
         let identity = Identity::new("system:node:n0").group("system:nodes");
         let informers = Informers::new(self.w.env.clone(), self.w.server.client(identity));
@@ -131,7 +131,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn claim_gets_a_writable_directory_that_goes_with_it() {
+async fn claim_gets_a_writable_directory_that_is_deleted_with_it() {
     let c = Cluster::start().await;
     c.start_node();
     let (name, path) = c.used_volume().await;
@@ -147,7 +147,7 @@ async fn claim_gets_a_writable_directory_that_goes_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn volume_deleted_before_its_claim_keeps_its_data_until_the_claim_goes() {
+async fn deleted_volume_keeps_its_data_until_its_claim_is_deleted() {
     let c = Cluster::start().await;
     c.start_node();
     let (name, path) = c.used_volume().await;
@@ -247,13 +247,17 @@ async fn path_from_a_node_that_is_not_the_volumes_directory_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn class_is_created_only_on_request_and_does_not_overrule_the_user() {
-    let w = World::start(0).await;
+    let w = TestCluster::start(0).await;
     let classes = Api::<StorageClass>::all(w.client.clone());
     let run_enabled_loops = async || {
         let informers = Informers::new(w.env.clone(), w.client.clone());
-        let parts = enabled(Parts::new(w.env.clone(), w.client.clone(), informers));
+        let context = enabled(ControllerContext::new(
+            w.env.clone(),
+            w.client.clone(),
+            informers,
+        ));
         let mut runner = Runner::new(w.env.clone());
-        register(&mut runner, &parts);
+        register(&mut runner, &context);
         let running = runner.run(Cancel::new());
         assert!(
             w.env

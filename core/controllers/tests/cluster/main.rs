@@ -1,9 +1,10 @@
-//! The loops together, on an API server, under virtual time.
+//! Integration tests of the controllers against an in-process API server, in virtual time.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "tests")]
 
-mod collection;
+mod cascading_deletion;
 mod endpoints;
 mod faults;
+mod harness;
 mod local_path;
 mod nodes;
 mod outages;
@@ -12,4 +13,3 @@ mod reclaiming;
 mod storage;
 mod workload_faults;
 mod workloads;
-mod world;

@@ -1,8 +1,8 @@
-//! Nodes that come and go.
+//! Nodes that join and fail.
 
 use crate::{
+    harness::{TestCluster, from},
     workloads::{deployment, rolled_out},
-    world::{World, from},
 };
 use k8s_openapi::api::{
     apps::v1::Deployment,
@@ -17,8 +17,8 @@ use serde_json::json;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 #[tokio::test(start_paused = true)]
-async fn pods_of_a_dead_node_move_when_they_tolerate_it_no_longer() {
-    let w = World::start(1).await;
+async fn pods_of_a_failed_node_are_replaced_when_their_toleration_expires() {
+    let w = TestCluster::start(1).await;
     let dies = w.add_node("dies").await;
     let mut d = deployment("web", 4);
     let tolerates = |key: &str| json!({ "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300 });
@@ -49,14 +49,14 @@ async fn pods_of_a_dead_node_move_when_they_tolerate_it_no_longer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_joining_node_gets_its_certificate_and_a_network() {
+async fn joining_node_gets_a_certificate_and_pod_cidrs() {
     let authority = Arc::new(Authority::create(&Env::simulated(2), "test").unwrap());
     let options = Options::default().with_cluster_cidrs([
         "10.42.0.0/16".parse().unwrap(),
         "fd00:42::/48".parse().unwrap(),
     ]);
-    let w = World::with(3, |parts| {
-        parts.with_authority(authority).with_options(options)
+    let w = TestCluster::with(3, |context| {
+        context.with_authority(authority).with_options(options)
     })
     .await;
     let node = Template::client("system:node:new").with_group("system:nodes");
@@ -90,11 +90,11 @@ async fn a_joining_node_gets_its_certificate_and_a_network() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_name_is_that_of_a_loop() {
-    let w = World::start(0).await;
+async fn every_running_controller_is_listed_by_names() {
+    let w = TestCluster::start(0).await;
     w.env.sleep(Duration::from_secs(1)).await;
-    let known: BTreeSet<&str> = names().collect();
-    let ran = w.turns.lock().unwrap().clone();
-    assert!(ran.keys().all(|name| known.contains(name)), "{ran:?}");
+    let existing: BTreeSet<&str> = names().collect();
+    let ran = w.reconciles.lock().unwrap().clone();
+    assert!(ran.keys().all(|name| existing.contains(name)), "{ran:?}");
     assert!(ran.contains_key("garbage-collector-controller"));
 }

@@ -1,31 +1,37 @@
 //! Eviction when nodes or the control plane fail.
 
-use crate::faults::{PODS, Rig, pod};
+use crate::faults::{FaultyCluster, PODS, pod};
 use luthier_controllers::Options;
 use luthier_env::Cancel;
 use serde_json::{Value, json};
 
 const NODES: &str = "/api/v1/nodes";
 
-/// Adds nodes `w0` and on, each with a pod of its name that tolerates the node's loss for a time.
-async fn add_workers(rig: &Rig, count: usize, toleration_seconds: u64) -> Vec<Cancel> {
+/// Adds the nodes `w0`, `w1` and so on. Each gets a pod with the node's name that tolerates
+/// `NoExecute` taints for `toleration_seconds`.
+async fn add_workers(
+    cluster: &FaultyCluster,
+    count: usize,
+    toleration_seconds: u64,
+) -> Vec<Cancel> {
     let mut workers = vec![];
     for name in (0..count).map(|n| format!("w{n}")) {
-        workers.push(rig.world.add_node(&name).await);
+        workers.push(cluster.inner.add_node(&name).await);
         let toleration = json!({ "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": toleration_seconds });
-        rig.create(
-            PODS,
-            pod(&name, &name, json!({ "tolerations": [toleration] })),
-        )
-        .await;
+        cluster
+            .create(
+                PODS,
+                pod(&name, &name, json!({ "tolerations": [toleration] })),
+            )
+            .await;
         // The nodes renew their leases at different moments.
-        rig.sleep(3).await;
+        cluster.sleep(3).await;
     }
     workers
 }
 
-async fn evicted(rig: &Rig, pods: usize) -> usize {
-    let all = rig.items(PODS).await;
+async fn evicted(cluster: &FaultyCluster, pods: usize) -> usize {
+    let all = cluster.items(PODS).await;
     pods - all
         .iter()
         .filter(|p| p["metadata"]["deletionTimestamp"].is_null())
@@ -33,8 +39,8 @@ async fn evicted(rig: &Rig, pods: usize) -> usize {
 }
 
 /// Returns the times at which the nodes got their `NoExecute` taints, in seconds and in order.
-async fn taint_times(rig: &Rig) -> Vec<i64> {
-    let nodes = rig.items(NODES).await;
+async fn taint_times(cluster: &FaultyCluster) -> Vec<i64> {
+    let nodes = cluster.items(NODES).await;
     let taints = nodes
         .iter()
         .filter_map(|n| n["spec"]["taints"].as_array())
@@ -54,120 +60,126 @@ async fn taint_times(rig: &Rig) -> Vec<i64> {
 
 #[tokio::test(start_paused = true)]
 async fn master_cut_off_from_three_workers_evicts_nothing() {
-    let rig = Rig::start(1).await;
-    add_workers(&rig, 3, 5)
+    let cluster = FaultyCluster::start(1).await;
+    add_workers(&cluster, 3, 5)
         .await
         .iter()
         .for_each(Cancel::cancel);
-    rig.sleep(200).await;
-    assert_eq!(taint_times(&rig).await, [0; 0]);
-    assert_eq!(evicted(&rig, 3).await, 0);
+    cluster.sleep(200).await;
+    assert_eq!(taint_times(&cluster).await, [0; 0]);
+    assert_eq!(evicted(&cluster, 3).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn minority_of_lost_nodes_is_tainted_one_in_ten_seconds() {
-    let rig = Rig::start(3).await;
-    add_workers(&rig, 3, 5)
+    let cluster = FaultyCluster::start(3).await;
+    add_workers(&cluster, 3, 5)
         .await
         .iter()
         .for_each(Cancel::cancel);
-    rig.sleep(100).await;
-    let times = taint_times(&rig).await;
+    cluster.sleep(100).await;
+    let times = taint_times(&cluster).await;
     assert!(
         times.len() == 3 && times.is_sorted_by(|a, b| b - a >= 10),
         "{times:?}"
     );
-    assert_eq!(evicted(&rig, 3).await, 3);
+    assert_eq!(evicted(&cluster, 3).await, 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn loss_of_the_last_node_cancels_pending_evictions() {
-    let rig = Rig::start(0).await;
-    let workers = add_workers(&rig, 2, 120).await;
+    let cluster = FaultyCluster::start(0).await;
+    let workers = add_workers(&cluster, 2, 120).await;
     workers[0].cancel();
-    rig.sleep(60).await;
-    assert_eq!(taint_times(&rig).await.len(), 1);
+    cluster.sleep(60).await;
+    assert_eq!(taint_times(&cluster).await.len(), 1);
     workers[1].cancel();
-    rig.sleep(200).await;
-    assert_eq!(evicted(&rig, 2).await, 0);
+    cluster.sleep(200).await;
+    assert_eq!(evicted(&cluster, 2).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn time_without_controllers_does_not_count_against_a_toleration() {
-    let rig = Rig::idle(1).await;
-    let first = rig.run(Options::default());
-    add_workers(&rig, 1, 60).await[0].cancel();
-    rig.sleep(60).await;
-    assert_eq!(taint_times(&rig).await.len(), 1);
+    let cluster = FaultyCluster::idle(1).await;
+    let first = cluster.run(Options::default());
+    add_workers(&cluster, 1, 60).await[0].cancel();
+    cluster.sleep(60).await;
+    assert_eq!(taint_times(&cluster).await.len(), 1);
     first.cancel();
-    rig.sleep(100).await;
-    rig.run(Options::default());
-    rig.sleep(55).await;
-    assert_eq!(evicted(&rig, 1).await, 0);
-    rig.sleep(10).await;
-    assert_eq!(evicted(&rig, 1).await, 1);
+    cluster.sleep(100).await;
+    cluster.run(Options::default());
+    cluster.sleep(55).await;
+    assert_eq!(evicted(&cluster, 1).await, 0);
+    cluster.sleep(10).await;
+    assert_eq!(evicted(&cluster, 1).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_lease_watch_does_not_make_a_living_node_unknown() {
-    let rig = Rig::start(1).await;
-    rig.faults(|f| f.stale = Some("/leases"));
-    rig.sleep(130).await;
-    let node = rig.get(NODES, "n0").await;
+    let cluster = FaultyCluster::start(1).await;
+    cluster.faults(|f| f.stale = Some("/leases"));
+    cluster.sleep(130).await;
+    let node = cluster.get(NODES, "n0").await;
     assert_eq!(node["status"]["conditions"][0]["status"], "True");
 }
 
 #[tokio::test(start_paused = true)]
 async fn taint_removed_behind_a_stale_watch_evicts_nothing() {
-    let rig = Rig::start(0).await;
-    add_workers(&rig, 1, 20).await;
+    let cluster = FaultyCluster::start(0).await;
+    add_workers(&cluster, 1, 20).await;
     let taint = json!({ "key": "example.com/drain", "effect": "NoExecute" });
-    rig.patch(NODES, "w0", json!({ "spec": { "taints": [taint] } }))
+    cluster
+        .patch(NODES, "w0", json!({ "spec": { "taints": [taint] } }))
         .await;
-    rig.sleep(5).await;
-    rig.faults(|f| f.stale = Some("/nodes"));
-    rig.patch(NODES, "w0", json!({ "spec": { "taints": null } }))
+    cluster.sleep(5).await;
+    cluster.faults(|f| f.stale = Some("/nodes"));
+    cluster
+        .patch(NODES, "w0", json!({ "spec": { "taints": null } }))
         .await;
-    rig.sleep(40).await;
-    assert_eq!(evicted(&rig, 1).await, 0);
+    cluster.sleep(40).await;
+    assert_eq!(evicted(&cluster, 1).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn device_taint_evicts_the_consumer_after_its_toleration() {
     const SLICES: &str = "/apis/resource.k8s.io/v1/resourceslices";
     const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
-    let rig = Rig::start(1).await;
+    let cluster = FaultyCluster::start(1).await;
     let pool = json!({ "name": "n0", "generation": 1, "resourceSliceCount": 1 });
     let spec = json!({ "driver": "gpu.example.com", "nodeName": "n0", "pool": pool, "devices": [{ "name": "gpu" }] });
-    rig.create(
-        SLICES,
-        json!({ "metadata": { "name": "n0" }, "spec": spec }),
-    )
-    .await;
+    cluster
+        .create(
+            SLICES,
+            json!({ "metadata": { "name": "n0" }, "spec": spec }),
+        )
+        .await;
     let request = json!({ "name": "gpu", "exactly": { "deviceClassName": "gpu" } });
     let spec = json!({ "devices": { "requests": [request] } });
-    rig.create(
-        CLAIMS,
-        json!({ "metadata": { "name": "gpu" }, "spec": spec }),
-    )
-    .await;
+    cluster
+        .create(
+            CLAIMS,
+            json!({ "metadata": { "name": "gpu" }, "spec": spec }),
+        )
+        .await;
     let toleration =
         json!({ "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30 });
     let result = json!({ "request": "gpu", "driver": "gpu.example.com", "pool": "n0", "device": "gpu", "tolerations": [toleration] });
     let status = json!({ "allocation": { "devices": { "results": [result] } } });
-    rig.patch(CLAIMS, "gpu/status", json!({ "status": status }))
+    cluster
+        .patch(CLAIMS, "gpu/status", json!({ "status": status }))
         .await;
     let claims = json!({ "resourceClaims": [{ "name": "gpu", "resourceClaimName": "gpu" }] });
-    rig.create(PODS, pod("user", "n0", claims)).await;
-    rig.sleep(40).await;
+    cluster.create(PODS, pod("user", "n0", claims)).await;
+    cluster.sleep(40).await;
 
-    let added = luthier_kube::time(rig.world.env.wall());
+    let added = luthier_kube::time(cluster.inner.env.wall());
     let taint = json!({ "key": "example.com/broken", "effect": "NoExecute", "timeAdded": added });
     let devices = json!([{ "name": "gpu", "taints": [taint] }]);
-    rig.patch(SLICES, "n0", json!({ "spec": { "devices": devices } }))
+    cluster
+        .patch(SLICES, "n0", json!({ "spec": { "devices": devices } }))
         .await;
-    rig.sleep(25).await;
-    assert_eq!(evicted(&rig, 1).await, 0);
-    rig.sleep(10).await;
-    assert_eq!(evicted(&rig, 1).await, 1);
+    cluster.sleep(25).await;
+    assert_eq!(evicted(&cluster, 1).await, 0);
+    cluster.sleep(10).await;
+    assert_eq!(evicted(&cluster, 1).await, 1);
 }

@@ -1,6 +1,6 @@
-//! The garbage collector and the namespace controller, with odd references and with faults.
+//! The garbage collector and the namespace controller, with invalid references and with faults.
 
-use crate::faults::{MAPS, NAMESPACES, Rig, SECRETS, named};
+use crate::faults::{FaultyCluster, MAPS, NAMESPACES, SECRETS, named};
 use kube::api::PropagationPolicy::{Foreground, Orphan};
 use luthier_controllers::Options;
 use serde_json::{Value, json};
@@ -26,159 +26,179 @@ fn with(mut reference: Value, field: &str, value: &str) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_reference_to_a_living_owner_does_not_harm_its_real_dependents() {
-    let rig = Rig::start(0).await;
-    rig.create(NAMESPACES, named("team")).await;
-    let owner = reference(&rig.create(MAPS, named("owner")).await);
-    rig.create(TEAM_MAPS, owned("copy", owner.clone())).await;
-    rig.create(MAPS, owned("name", with(owner.clone(), "name", "other")))
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    let owner = reference(&cluster.create(MAPS, named("owner")).await);
+    cluster
+        .create(TEAM_MAPS, owned("copy", owner.clone()))
         .await;
-    rig.create(MAPS, owned("kind", with(owner.clone(), "kind", "Secret")))
+    cluster
+        .create(MAPS, owned("name", with(owner.clone(), "name", "other")))
         .await;
-    rig.create(ROLES, owned("global", owner.clone())).await;
-    rig.sleep(1).await;
-    rig.create(MAPS, owned("real", owner)).await;
-    rig.sleep(70).await;
+    cluster
+        .create(MAPS, owned("kind", with(owner.clone(), "kind", "Secret")))
+        .await;
+    cluster.create(ROLES, owned("global", owner.clone())).await;
+    cluster.sleep(1).await;
+    cluster.create(MAPS, owned("real", owner)).await;
+    cluster.sleep(70).await;
 
-    assert!(!rig.has(TEAM_MAPS, "copy").await);
-    assert!(!rig.has(MAPS, "name").await && !rig.has(MAPS, "kind").await);
-    assert!(rig.has(MAPS, "real").await);
-    let mut events = rig.items("/api/v1/events").await;
+    assert!(!cluster.has(TEAM_MAPS, "copy").await);
+    assert!(!cluster.has(MAPS, "name").await && !cluster.has(MAPS, "kind").await);
+    assert!(cluster.has(MAPS, "real").await);
+    let mut events = cluster.items("/api/v1/events").await;
     events.retain(|event| event["reason"] == "OwnerRefInvalidNamespace");
     let subjects = Vec::from_iter(events.iter().map(|event| &event["involvedObject"]["name"]));
     assert_eq!(subjects, ["global", "copy"]);
 
-    rig.delete_with(MAPS, "owner", Foreground).await;
-    rig.sleep(5).await;
-    assert!(!rig.has(MAPS, "owner").await && !rig.has(MAPS, "real").await);
-    assert!(rig.has(ROLES, "global").await);
+    cluster.delete_with(MAPS, "owner", Foreground).await;
+    cluster.sleep(5).await;
+    assert!(!cluster.has(MAPS, "owner").await && !cluster.has(MAPS, "real").await);
+    assert!(cluster.has(ROLES, "global").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn owner_kind_resolves_in_lower_case_and_only_in_a_served_version() {
-    let rig = Rig::start(0).await;
-    let owner = reference(&rig.create(MAPS, named("owner")).await);
+    let cluster = FaultyCluster::start(0).await;
+    let owner = reference(&cluster.create(MAPS, named("owner")).await);
     for (name, field, value) in [
         ("lower", "kind", "configmap"),
         ("upper", "kind", "CONFIGMAP"),
         ("version", "apiVersion", "v2"),
     ] {
-        rig.create(MAPS, owned(name, with(owner.clone(), field, value)))
+        cluster
+            .create(MAPS, owned(name, with(owner.clone(), field, value)))
             .await;
     }
-    rig.sleep(1).await;
-    assert!(rig.has(MAPS, "lower").await);
-    rig.delete(MAPS, "owner").await;
-    rig.sleep(70).await;
-    assert!(!rig.has(MAPS, "lower").await);
-    assert!(rig.has(MAPS, "upper").await && rig.has(MAPS, "version").await);
+    cluster.sleep(1).await;
+    assert!(cluster.has(MAPS, "lower").await);
+    cluster.delete(MAPS, "owner").await;
+    cluster.sleep(70).await;
+    assert!(!cluster.has(MAPS, "lower").await);
+    assert!(cluster.has(MAPS, "upper").await && cluster.has(MAPS, "version").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn orphaning_keeps_dependents_that_an_unfilled_cache_hides() {
-    let rig = Rig::idle(0).await;
-    let owner = rig.create(MAPS, named("owner")).await;
-    rig.create(SECRETS, owned("kept", reference(&owner))).await;
-    rig.delete_with(MAPS, "owner", Orphan).await;
-    rig.faults(|f| f.stale = Some("/secrets"));
-    rig.run(Options::default());
-    rig.sleep(5).await;
-    assert!(!rig.has(MAPS, "owner").await);
-    rig.faults(|f| f.stale = None);
-    rig.sleep(70).await;
-    let kept = rig.get(SECRETS, "kept").await;
+    let cluster = FaultyCluster::idle(0).await;
+    let owner = cluster.create(MAPS, named("owner")).await;
+    cluster
+        .create(SECRETS, owned("kept", reference(&owner)))
+        .await;
+    cluster.delete_with(MAPS, "owner", Orphan).await;
+    cluster.faults(|f| f.stale = Some("/secrets"));
+    cluster.run(Options::default());
+    cluster.sleep(5).await;
+    assert!(!cluster.has(MAPS, "owner").await);
+    cluster.faults(|f| f.stale = None);
+    cluster.sleep(70).await;
+    let kept = cluster.get(SECRETS, "kept").await;
     assert_eq!(kept["metadata"]["name"], "kept");
     assert_eq!(kept["metadata"]["ownerReferences"][0], Value::Null);
 }
 
 #[tokio::test(start_paused = true)]
 async fn foreground_deletion_waits_for_a_grandchild_that_a_stale_watch_hides() {
-    let rig = Rig::start(0).await;
-    rig.faults(|f| f.stale = Some("/secrets"));
-    let owner = rig.create(MAPS, named("owner")).await;
-    let child = rig.create(MAPS, owned("child", reference(&owner))).await;
+    let cluster = FaultyCluster::start(0).await;
+    cluster.faults(|f| f.stale = Some("/secrets"));
+    let owner = cluster.create(MAPS, named("owner")).await;
+    let child = cluster
+        .create(MAPS, owned("child", reference(&owner)))
+        .await;
     let mut grandchild = owned("grandchild", reference(&child));
     grandchild["metadata"]["finalizers"] = json!(["example.com/hold"]);
-    rig.create(SECRETS, grandchild).await;
-    rig.delete_with(MAPS, "owner", Foreground).await;
-    rig.sleep(10).await;
-    assert!(rig.has(MAPS, "owner").await);
-    rig.patch(
-        SECRETS,
-        "grandchild",
-        json!({ "metadata": { "finalizers": null } }),
-    )
-    .await;
-    rig.sleep(10).await;
-    assert!(!rig.has(SECRETS, "grandchild").await && !rig.has(MAPS, "owner").await);
+    cluster.create(SECRETS, grandchild).await;
+    cluster.delete_with(MAPS, "owner", Foreground).await;
+    cluster.sleep(10).await;
+    assert!(cluster.has(MAPS, "owner").await);
+    cluster
+        .patch(
+            SECRETS,
+            "grandchild",
+            json!({ "metadata": { "finalizers": null } }),
+        )
+        .await;
+    cluster.sleep(10).await;
+    assert!(!cluster.has(SECRETS, "grandchild").await && !cluster.has(MAPS, "owner").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn dependent_that_changed_owner_behind_a_stale_watch_is_kept() {
-    let rig = Rig::start(0).await;
-    let owner = rig.create(MAPS, named("owner")).await;
-    rig.create(SECRETS, owned("kept", reference(&owner))).await;
-    rig.sleep(1).await;
-    rig.faults(|f| f.stale = Some("/secrets"));
-    rig.patch(
-        SECRETS,
-        "kept",
-        json!({ "metadata": { "ownerReferences": null } }),
-    )
-    .await;
-    rig.delete(MAPS, "owner").await;
-    rig.sleep(40).await;
-    assert!(rig.has(SECRETS, "kept").await);
+    let cluster = FaultyCluster::start(0).await;
+    let owner = cluster.create(MAPS, named("owner")).await;
+    cluster
+        .create(SECRETS, owned("kept", reference(&owner)))
+        .await;
+    cluster.sleep(1).await;
+    cluster.faults(|f| f.stale = Some("/secrets"));
+    cluster
+        .patch(
+            SECRETS,
+            "kept",
+            json!({ "metadata": { "ownerReferences": null } }),
+        )
+        .await;
+    cluster.delete(MAPS, "owner").await;
+    cluster.sleep(40).await;
+    assert!(cluster.has(SECRETS, "kept").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn dependent_of_an_owner_that_no_watch_delivered_is_collected() {
-    let rig = Rig::start(0).await;
-    rig.faults(|f| f.stale = Some("/configmaps"));
-    let owner = rig.create(MAPS, named("owner")).await;
-    rig.create(SECRETS, owned("dependent", reference(&owner)))
+    let cluster = FaultyCluster::start(0).await;
+    cluster.faults(|f| f.stale = Some("/configmaps"));
+    let owner = cluster.create(MAPS, named("owner")).await;
+    cluster
+        .create(SECRETS, owned("dependent", reference(&owner)))
         .await;
-    rig.sleep(10).await;
-    assert!(rig.has(SECRETS, "dependent").await);
-    rig.delete(MAPS, "owner").await;
-    rig.sleep(5).await;
-    assert!(!rig.has(SECRETS, "dependent").await);
+    cluster.sleep(10).await;
+    assert!(cluster.has(SECRETS, "dependent").await);
+    cluster.delete(MAPS, "owner").await;
+    cluster.sleep(5).await;
+    assert!(!cluster.has(SECRETS, "dependent").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn kind_that_cannot_be_listed_delays_orphaning_and_nothing_else() {
-    let rig = Rig::idle(0).await;
-    rig.faults(|f| f.failing = Some("/podtemplates"));
-    rig.run(Options::default());
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.faults(|f| f.failing = Some("/podtemplates"));
+    cluster.run(Options::default());
     for name in ["orphans", "cascades"] {
-        let owner = rig.create(MAPS, named(name)).await;
-        rig.create(SECRETS, owned(name, reference(&owner))).await;
+        let owner = cluster.create(MAPS, named(name)).await;
+        cluster
+            .create(SECRETS, owned(name, reference(&owner)))
+            .await;
     }
-    rig.delete_with(MAPS, "orphans", Orphan).await;
-    rig.delete(MAPS, "cascades").await;
-    rig.sleep(20).await;
-    assert!(rig.has(MAPS, "orphans").await && !rig.has(SECRETS, "cascades").await);
-    rig.sleep(20).await;
-    assert!(!rig.has(MAPS, "orphans").await && rig.has(SECRETS, "orphans").await);
+    cluster.delete_with(MAPS, "orphans", Orphan).await;
+    cluster.delete(MAPS, "cascades").await;
+    cluster.sleep(20).await;
+    assert!(cluster.has(MAPS, "orphans").await && !cluster.has(SECRETS, "cascades").await);
+    cluster.sleep(20).await;
+    assert!(!cluster.has(MAPS, "orphans").await && cluster.has(SECRETS, "orphans").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn foreground_deletion_of_a_cycle_ends() {
     for (members, deleted) in [(1, 1), (3, 1), (3, 3)] {
-        let rig = Rig::idle(0).await;
-        let mut last = rig.create(MAPS, named("m0")).await;
+        let cluster = FaultyCluster::idle(0).await;
+        let mut last = cluster.create(MAPS, named("m0")).await;
         for n in 1..members {
-            last = rig
+            last = cluster
                 .create(MAPS, owned(&format!("m{n}"), reference(&last)))
                 .await;
         }
-        rig.patch(MAPS, "m0", owned("m0", reference(&last))).await;
+        cluster
+            .patch(MAPS, "m0", owned("m0", reference(&last)))
+            .await;
         for n in 0..deleted {
-            rig.delete_with(MAPS, &format!("m{n}"), Foreground).await;
+            cluster
+                .delete_with(MAPS, &format!("m{n}"), Foreground)
+                .await;
         }
-        rig.run(Options::default());
-        rig.sleep(10).await;
+        cluster.run(Options::default());
+        cluster.sleep(10).await;
         assert_eq!(
-            rig.items(MAPS).await,
+            cluster.items(MAPS).await,
             [Value::Null; 0],
             "{deleted} of {members}"
         );
@@ -187,47 +207,48 @@ async fn foreground_deletion_of_a_cycle_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn namespace_stays_while_discovery_of_a_group_is_stale() {
-    let rig = Rig::start(0).await;
-    rig.create(NAMESPACES, named("team")).await;
-    rig.create(TEAM_MAPS, named("content")).await;
-    rig.faults(|f| f.stale_group = true);
-    rig.delete(NAMESPACES, "team").await;
-    rig.sleep(30).await;
-    assert!(!rig.has(TEAM_MAPS, "content").await);
-    let condition = &rig.get(NAMESPACES, "team").await["status"]["conditions"][0];
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.create(TEAM_MAPS, named("content")).await;
+    cluster.faults(|f| f.stale_group = true);
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(30).await;
+    assert!(!cluster.has(TEAM_MAPS, "content").await);
+    let condition = &cluster.get(NAMESPACES, "team").await["status"]["conditions"][0];
     assert_eq!(condition["reason"], "DiscoveryFailed");
-    rig.faults(|f| f.stale_group = false);
-    rig.sleep(10).await;
-    assert!(!rig.has(NAMESPACES, "team").await);
+    cluster.faults(|f| f.stale_group = false);
+    cluster.sleep(10).await;
+    assert!(!cluster.has(NAMESPACES, "team").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn empty_namespace_stays_until_other_servers_can_know_of_its_deletion() {
-    let rig = Rig::start(0).await;
-    rig.create(NAMESPACES, named("team")).await;
-    rig.delete(NAMESPACES, "team").await;
-    rig.sleep(4).await;
-    assert!(rig.has(NAMESPACES, "team").await);
-    rig.sleep(2).await;
-    assert!(!rig.has(NAMESPACES, "team").await);
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(4).await;
+    assert!(cluster.has(NAMESPACES, "team").await);
+    cluster.sleep(2).await;
+    assert!(!cluster.has(NAMESPACES, "team").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_namespace_cache_does_not_empty_a_new_namespace_of_the_name() {
-    let rig = Rig::start(0).await;
-    rig.create(NAMESPACES, named("team")).await;
-    rig.delete(NAMESPACES, "team").await;
-    rig.sleep(1).await;
-    rig.faults(|f| f.stale = Some("/namespaces"));
-    rig.sleep(6).await;
-    rig.create(NAMESPACES, named("team")).await;
-    rig.create(TEAM_MAPS, named("content")).await;
-    // A pod queues its namespace, which the cache still shows as terminating.
-    rig.create("/api/v1/namespaces/team/serviceaccounts", named("default"))
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(1).await;
+    cluster.faults(|f| f.stale = Some("/namespaces"));
+    cluster.sleep(6).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.create(TEAM_MAPS, named("content")).await;
+    // A pod enqueues its namespace, which the cache still shows as terminating.
+    cluster
+        .create("/api/v1/namespaces/team/serviceaccounts", named("default"))
         .await;
     let pod = crate::faults::pod("web", "n0", json!({}));
-    rig.create("/api/v1/namespaces/team/pods", pod).await;
-    rig.sleep(10).await;
-    assert!(rig.has("/api/v1/namespaces/team/pods", "web").await);
-    assert!(rig.has(TEAM_MAPS, "content").await);
+    cluster.create("/api/v1/namespaces/team/pods", pod).await;
+    cluster.sleep(10).await;
+    assert!(cluster.has("/api/v1/namespaces/team/pods", "web").await);
+    assert!(cluster.has(TEAM_MAPS, "content").await);
 }

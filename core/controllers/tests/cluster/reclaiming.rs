@@ -1,6 +1,6 @@
-//! Volumes, claims, tokens and address ranges: what fills them, and what keeps them while in use.
+//! The lifecycle of volumes, claims, tokens and ServiceCIDRs, and their protection while in use.
 
-use crate::faults::{PODS, Rig, SECRETS, named, pod};
+use crate::faults::{FaultyCluster, PODS, SECRETS, named, pod};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use kube::api::PropagationPolicy::Foreground;
 use luthier_controllers::Options;
@@ -27,13 +27,13 @@ fn token_secret(name: &str, account: &str) -> Value {
     json!({ "metadata": { "name": name, "annotations": annotations }, "type": "kubernetes.io/service-account-token" })
 }
 
-async fn phase(rig: &Rig, collection: &str, name: &str) -> Value {
-    rig.get(collection, name).await["status"]["phase"].take()
+async fn phase(cluster: &FaultyCluster, collection: &str, name: &str) -> Value {
+    cluster.get(collection, name).await["status"]["phase"].take()
 }
 
 #[tokio::test(start_paused = true)]
 async fn released_volume_fails_if_nothing_can_carry_out_its_policy() {
-    let rig = Rig::start(0).await;
+    let cluster = FaultyCluster::start(0).await;
     for (name, policy, provisioner, expected) in [
         ("retain", "Retain", None, "Released"),
         ("static", "Delete", None, "Failed"),
@@ -44,106 +44,112 @@ async fn released_volume_fails_if_nothing_can_carry_out_its_policy() {
         if let Some(by) = provisioner {
             volume["metadata"]["annotations"] = json!({ "pv.kubernetes.io/provisioned-by": by });
         }
-        rig.create(VOLUMES, volume).await;
-        rig.create(CLAIMS, claim(name)).await;
-        rig.sleep(1).await;
-        assert_eq!(phase(&rig, VOLUMES, name).await, "Bound");
-        rig.delete(CLAIMS, name).await;
-        rig.sleep(1).await;
-        assert_eq!(phase(&rig, VOLUMES, name).await, expected, "{name}");
+        cluster.create(VOLUMES, volume).await;
+        cluster.create(CLAIMS, claim(name)).await;
+        cluster.sleep(1).await;
+        assert_eq!(phase(&cluster, VOLUMES, name).await, "Bound");
+        cluster.delete(CLAIMS, name).await;
+        cluster.sleep(1).await;
+        assert_eq!(phase(&cluster, VOLUMES, name).await, expected, "{name}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn second_volume_for_a_bound_claim_is_freed() {
-    let rig = Rig::start(0).await;
-    rig.create(VOLUMES, volume("first", "Retain")).await;
-    let uid = rig.create(CLAIMS, claim("data")).await["metadata"]["uid"].take();
-    rig.sleep(1).await;
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(VOLUMES, volume("first", "Retain")).await;
+    let uid = cluster.create(CLAIMS, claim("data")).await["metadata"]["uid"].take();
+    cluster.sleep(1).await;
     let mut second = volume("second", "Retain");
     second["spec"]["claimRef"] = json!({ "namespace": "default", "name": "data", "uid": uid });
-    rig.create(VOLUMES, second).await;
-    rig.sleep(1).await;
-    assert_eq!(phase(&rig, VOLUMES, "second").await, "Available");
-    assert_eq!(phase(&rig, VOLUMES, "first").await, "Bound");
+    cluster.create(VOLUMES, second).await;
+    cluster.sleep(1).await;
+    assert_eq!(phase(&cluster, VOLUMES, "second").await, "Available");
+    assert_eq!(phase(&cluster, VOLUMES, "first").await, "Bound");
 }
 
 #[tokio::test(start_paused = true)]
 async fn claim_that_names_a_volume_of_another_class_stays_pending() {
-    let rig = Rig::start(0).await;
-    rig.create(VOLUMES, volume("plain", "Retain")).await;
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(VOLUMES, volume("plain", "Retain")).await;
     let mut claim = claim("data");
     claim["spec"]["volumeName"] = "plain".into();
     claim["spec"]["storageClassName"] = "fast".into();
-    rig.create(CLAIMS, claim).await;
-    rig.sleep(5).await;
-    assert_eq!(phase(&rig, CLAIMS, "data").await, "Pending");
+    cluster.create(CLAIMS, claim).await;
+    cluster.sleep(5).await;
+    assert_eq!(phase(&cluster, CLAIMS, "data").await, "Pending");
 }
 
 #[tokio::test(start_paused = true)]
 async fn claim_deleted_behind_a_stale_watch_takes_no_volume() {
-    let rig = Rig::start(0).await;
-    rig.create(CLAIMS, claim("data")).await;
-    rig.sleep(1).await;
-    rig.faults(|f| f.stale = Some("/persistentvolumeclaims"));
-    rig.patch(
-        CLAIMS,
-        "data",
-        json!({ "metadata": { "finalizers": null } }),
-    )
-    .await;
-    rig.delete(CLAIMS, "data").await;
-    rig.create(VOLUMES, volume("free", "Delete")).await;
-    rig.sleep(20).await;
-    assert_eq!(phase(&rig, VOLUMES, "free").await, "Available");
+    let cluster = FaultyCluster::start(0).await;
+    cluster.create(CLAIMS, claim("data")).await;
+    cluster.sleep(1).await;
+    cluster.faults(|f| f.stale = Some("/persistentvolumeclaims"));
+    cluster
+        .patch(
+            CLAIMS,
+            "data",
+            json!({ "metadata": { "finalizers": null } }),
+        )
+        .await;
+    cluster.delete(CLAIMS, "data").await;
+    cluster.create(VOLUMES, volume("free", "Delete")).await;
+    cluster.sleep(20).await;
+    assert_eq!(phase(&cluster, VOLUMES, "free").await, "Available");
 }
 
 #[tokio::test(start_paused = true)]
 async fn deleted_claim_stays_for_a_pod_that_a_stale_watch_hides() {
-    let rig = Rig::start(1).await;
-    rig.create(CLAIMS, claim("data")).await;
-    rig.faults(|f| f.stale = Some("/pods"));
+    let cluster = FaultyCluster::start(1).await;
+    cluster.create(CLAIMS, claim("data")).await;
+    cluster.faults(|f| f.stale = Some("/pods"));
     let volumes = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }]);
-    rig.create(PODS, pod("user", "n0", json!({ "volumes": volumes })))
+    cluster
+        .create(PODS, pod("user", "n0", json!({ "volumes": volumes })))
         .await;
-    rig.delete(CLAIMS, "data").await;
-    rig.sleep(20).await;
-    assert!(rig.has(CLAIMS, "data").await);
-    rig.delete(PODS, "user").await;
-    rig.sleep(10).await;
-    assert!(!rig.has(CLAIMS, "data").await);
+    cluster.delete(CLAIMS, "data").await;
+    cluster.sleep(20).await;
+    assert!(cluster.has(CLAIMS, "data").await);
+    cluster.delete(PODS, "user").await;
+    cluster.sleep(10).await;
+    assert!(!cluster.has(CLAIMS, "data").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn ephemeral_claim_is_created_for_its_pod_and_deleted_with_it() {
-    let rig = Rig::start(1).await;
+    let cluster = FaultyCluster::start(1).await;
     let ephemeral = json!({ "volumeClaimTemplate": { "spec": claim("")["spec"] } });
     let volumes = json!({ "volumes": [{ "name": "scratch", "ephemeral": ephemeral }] });
-    rig.create(CLAIMS, claim("web-scratch")).await;
-    let pod = rig.create(PODS, pod("web", "n0", volumes)).await;
-    rig.sleep(5).await;
+    cluster.create(CLAIMS, claim("web-scratch")).await;
+    let pod = cluster.create(PODS, pod("web", "n0", volumes)).await;
+    cluster.sleep(5).await;
     let owner = async || {
-        rig.get(CLAIMS, "web-scratch").await["metadata"]["ownerReferences"][0]["uid"].clone()
+        cluster.get(CLAIMS, "web-scratch").await["metadata"]["ownerReferences"][0]["uid"].clone()
     };
     assert_eq!(owner().await, Value::Null, "a foreign claim is not adopted");
-    rig.delete(CLAIMS, "web-scratch").await;
-    rig.sleep(5).await;
+    cluster.delete(CLAIMS, "web-scratch").await;
+    cluster.sleep(5).await;
     assert_eq!(owner().await, pod["metadata"]["uid"]);
-    rig.delete_with(PODS, "web", Foreground).await;
-    rig.sleep(10).await;
-    assert!(!rig.has(CLAIMS, "web-scratch").await && !rig.has(PODS, "web").await);
+    cluster.delete_with(PODS, "web", Foreground).await;
+    cluster.sleep(10).await;
+    assert!(!cluster.has(CLAIMS, "web-scratch").await && !cluster.has(PODS, "web").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn token_secret_authenticates_its_account_and_is_deleted_with_it() {
-    let rig = Rig::idle(0).await;
-    rig.run(Options::default().with_root_ca("PEM"));
-    rig.create(ACCOUNTS, named("robot")).await;
-    rig.create(SECRETS, token_secret("robot", "robot")).await;
-    rig.create(SECRETS, token_secret("stray", "nobody")).await;
-    rig.sleep(1).await;
-    assert!(!rig.has(SECRETS, "stray").await);
-    let secret = rig.get(SECRETS, "robot").await;
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.run(Options::default().with_root_ca("PEM"));
+    cluster.create(ACCOUNTS, named("robot")).await;
+    cluster
+        .create(SECRETS, token_secret("robot", "robot"))
+        .await;
+    cluster
+        .create(SECRETS, token_secret("stray", "nobody"))
+        .await;
+    cluster.sleep(1).await;
+    assert!(!cluster.has(SECRETS, "stray").await);
+    let secret = cluster.get(SECRETS, "robot").await;
     let field = |name: &str| {
         String::from_utf8(
             BASE64
@@ -154,47 +160,48 @@ async fn token_secret_authenticates_its_account_and_is_deleted_with_it() {
     };
     assert_eq!([field("ca.crt"), field("namespace")], ["PEM", "default"]);
     let review = json!({ "spec": { "token": field("token") } });
-    let review = rig
+    let review = cluster
         .create("/apis/authentication.k8s.io/v1/tokenreviews", review)
         .await;
     assert_eq!(
         review["status"]["user"]["username"],
         "system:serviceaccount:default:robot"
     );
-    rig.delete(ACCOUNTS, "robot").await;
-    rig.sleep(1).await;
-    assert!(!rig.has(SECRETS, "robot").await);
+    cluster.delete(ACCOUNTS, "robot").await;
+    cluster.sleep(1).await;
+    assert!(!cluster.has(SECRETS, "robot").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn generated_token_unused_for_a_year_is_invalidated_and_after_another_deleted() {
     const YEAR: i64 = 367 * 24 * 3600 * 1_000_000_000;
-    let rig = Rig::idle(0).await;
-    let today = luthier_kube::time(rig.world.env.wall()).0.to_string()[..10].to_owned();
+    let cluster = FaultyCluster::idle(0).await;
+    let today = luthier_kube::time(cluster.inner.env.wall()).0.to_string()[..10].to_owned();
     let mut tracking = named("kube-apiserver-legacy-service-account-token-tracking");
     tracking["data"] = json!({ "since": today });
-    rig.create("/api/v1/namespaces/kube-system/configmaps", tracking)
+    cluster
+        .create("/api/v1/namespaces/kube-system/configmaps", tracking)
         .await;
     let mut account = named("robot");
     account["secrets"] = json!([{ "name": "generated" }]);
-    rig.create(ACCOUNTS, account).await;
+    cluster.create(ACCOUNTS, account).await;
     for name in ["generated", "manual"] {
-        rig.create(SECRETS, token_secret(name, "robot")).await;
+        cluster.create(SECRETS, token_secret(name, "robot")).await;
     }
     let mut left = vec![];
     for years in [1, 2] {
-        let clock = luthier_env::Skewed::new(rig.world.env.clock().clone(), years * YEAR);
-        let env = rig
-            .world
+        let clock = luthier_env::Skewed::new(cluster.inner.env.clock().clone(), years * YEAR);
+        let env = cluster
+            .inner
             .env
             .node("later", Some(std::sync::Arc::new(clock)));
-        let stop = rig.run_in(
+        let stop = cluster.run_in(
             env,
             Options::default().with_controllers(["legacy-service-account-token-cleaner"]),
         );
-        rig.sleep(1).await;
+        cluster.sleep(1).await;
         stop.cancel();
-        let secrets = rig.items(SECRETS).await;
+        let secrets = cluster.items(SECRETS).await;
         left.push(Vec::from_iter(
             secrets.iter().map(|s| s["metadata"]["labels"].is_object()),
         ));
@@ -205,12 +212,12 @@ async fn generated_token_unused_for_a_year_is_invalidated_and_after_another_dele
 #[tokio::test(start_paused = true)]
 async fn cluster_info_is_signed_by_a_bootstrap_token_until_it_expires() {
     const PUBLIC_MAPS: &str = "/api/v1/namespaces/kube-public/configmaps";
-    let rig = Rig::start(0).await;
+    let cluster = FaultyCluster::start(0).await;
     let info =
         json!({ "metadata": { "name": "cluster-info" }, "data": { "kubeconfig": "config" } });
-    rig.create(PUBLIC_MAPS, info).await;
+    cluster.create(PUBLIC_MAPS, info).await;
     let expiration =
-        luthier_kube::time(rig.world.env.wall()).0 + std::time::Duration::from_secs(20);
+        luthier_kube::time(cluster.inner.env.wall()).0 + std::time::Duration::from_secs(20);
     let token = json!({
         "metadata": { "name": "bootstrap-token-abcdef" }, "type": "bootstrap.kubernetes.io/token",
         "stringData": {
@@ -218,11 +225,12 @@ async fn cluster_info_is_signed_by_a_bootstrap_token_until_it_expires() {
             "usage-bootstrap-signing": "true", "expiration": expiration.to_string(),
         },
     });
-    rig.create("/api/v1/namespaces/kube-system/secrets", token)
+    cluster
+        .create("/api/v1/namespaces/kube-system/secrets", token)
         .await;
     for (wait, signed) in [(1, true), (20, false)] {
-        rig.sleep(wait).await;
-        let info = rig.get(PUBLIC_MAPS, "cluster-info").await;
+        cluster.sleep(wait).await;
+        let info = cluster.get(PUBLIC_MAPS, "cluster-info").await;
         assert_eq!(info["data"]["jws-kubeconfig-abcdef"].is_string(), signed);
     }
 }
@@ -231,45 +239,47 @@ async fn cluster_info_is_signed_by_a_bootstrap_token_until_it_expires() {
 async fn deleted_service_cidr_stays_while_an_address_depends_on_it() {
     const CIDRS: &str = "/apis/networking.k8s.io/v1/servicecidrs";
     const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
-    let rig = Rig::start(0).await;
-    rig.create(
-        CIDRS,
-        json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["10.200.0.0/24"] } }),
-    )
-    .await;
+    let cluster = FaultyCluster::start(0).await;
+    cluster
+        .create(
+            CIDRS,
+            json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["10.200.0.0/24"] } }),
+        )
+        .await;
     let labels = json!({ "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io" });
     let parent = json!({ "resource": "services", "namespace": "default", "name": "web" });
     let address = json!({ "metadata": { "name": "10.200.0.5", "labels": labels }, "spec": { "parentRef": parent } });
-    rig.create(ADDRESSES, address).await;
-    rig.sleep(1).await;
-    rig.delete(CIDRS, "more").await;
-    rig.sleep(30).await;
+    cluster.create(ADDRESSES, address).await;
+    cluster.sleep(1).await;
+    cluster.delete(CIDRS, "more").await;
+    cluster.sleep(30).await;
     assert_eq!(
-        rig.get(CIDRS, "more").await["status"]["conditions"][0]["reason"],
+        cluster.get(CIDRS, "more").await["status"]["conditions"][0]["reason"],
         "Terminating"
     );
-    rig.delete(ADDRESSES, "10.200.0.5").await;
-    rig.sleep(15).await;
-    assert!(!rig.has(CIDRS, "more").await);
+    cluster.delete(ADDRESSES, "10.200.0.5").await;
+    cluster.sleep(15).await;
+    assert!(!cluster.has(CIDRS, "more").await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn quota_counts_devices_and_the_claims_in_its_scope() {
     const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
     const DEVICES: &str = "gpu.deviceclass.resource.k8s.io/devices";
-    let rig = Rig::start(0).await;
+    let cluster = FaultyCluster::start(0).await;
     let request = json!({ "name": "gpu", "exactly": { "deviceClassName": "gpu", "count": 3 } });
     let devices =
         json!({ "metadata": { "name": "gpu" }, "spec": { "devices": { "requests": [request] } } });
-    rig.create(
-        "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims",
-        devices,
-    )
-    .await;
+    cluster
+        .create(
+            "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims",
+            devices,
+        )
+        .await;
     let mut gold = claim("gold");
     gold["spec"]["volumeAttributesClassName"] = "gold".into();
-    rig.create(CLAIMS, gold).await;
-    rig.create(CLAIMS, claim("plain")).await;
+    cluster.create(CLAIMS, gold).await;
+    cluster.create(CLAIMS, claim("plain")).await;
     let term =
         json!({ "scopeName": "VolumeAttributesClass", "operator": "In", "values": ["gold"] });
     let scoped = json!({ "hard": { "requests.storage": "9Gi" }, "scopeSelector": { "matchExpressions": [term] } });
@@ -281,60 +291,65 @@ async fn quota_counts_devices_and_the_claims_in_its_scope() {
         ),
         ("gold", scoped, json!({ "requests.storage": "1Gi" })),
     ] {
-        rig.create(
-            QUOTAS,
-            json!({ "metadata": { "name": name }, "spec": spec }),
-        )
-        .await;
-        rig.sleep(5).await;
-        assert_eq!(rig.get(QUOTAS, name).await["status"]["used"], used);
+        cluster
+            .create(
+                QUOTAS,
+                json!({ "metadata": { "name": name }, "spec": spec }),
+            )
+            .await;
+        cluster.sleep(5).await;
+        assert_eq!(cluster.get(QUOTAS, name).await["status"]["used"], used);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn converged_cluster_gets_no_writes() {
-    let rig = Rig::start(2).await;
-    rig.world.add_node("lost").await.cancel();
-    rig.create(SECRETS, token_secret("token", "default")).await;
-    rig.create(VOLUMES, volume("fails", "Delete")).await;
+    let cluster = FaultyCluster::start(2).await;
+    cluster.inner.add_node("lost").await.cancel();
+    cluster
+        .create(SECRETS, token_secret("token", "default"))
+        .await;
+    cluster.create(VOLUMES, volume("fails", "Delete")).await;
     for name in ["first", "pending"] {
-        rig.create(CLAIMS, claim(name)).await;
-        rig.sleep(1).await;
+        cluster.create(CLAIMS, claim(name)).await;
+        cluster.sleep(1).await;
     }
-    rig.delete(CLAIMS, "first").await;
-    rig.sleep(70).await;
-    let node = rig.get("/api/v1/nodes", "n0").await;
+    cluster.delete(CLAIMS, "first").await;
+    cluster.sleep(70).await;
+    let node = cluster.get("/api/v1/nodes", "n0").await;
     assert_eq!(
         node["metadata"]["annotations"]["node.alpha.kubernetes.io/ttl"],
         "0"
     );
-    rig.faults(|f| f.writes.clear());
-    rig.sleep(130).await;
-    assert_eq!(rig.faults(|f| f.writes.clone()), [""; 0]);
+    cluster.faults(|f| f.writes.clear());
+    cluster.sleep(130).await;
+    assert_eq!(cluster.faults(|f| f.writes.clone()), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn deleted_pod_group_stays_until_its_pod_has_ended() {
     const GROUPS: &str = "/apis/scheduling.k8s.io/v1alpha2/namespaces/default/podgroups";
-    let rig = Rig::start(1).await;
+    let cluster = FaultyCluster::start(1).await;
     let spec = json!({ "schedulingPolicy": { "gang": { "minCount": 1 } } });
-    rig.create(
-        GROUPS,
-        json!({ "metadata": { "name": "gang" }, "spec": spec }),
-    )
-    .await;
+    cluster
+        .create(
+            GROUPS,
+            json!({ "metadata": { "name": "gang" }, "spec": spec }),
+        )
+        .await;
     let member = json!({ "schedulingGroup": { "podGroupName": "gang" } });
-    rig.create(PODS, pod("member", "n0", member)).await;
-    rig.sleep(1).await;
-    rig.delete(GROUPS, "gang").await;
-    rig.sleep(10).await;
-    assert!(rig.has(GROUPS, "gang").await);
-    rig.patch(
-        PODS,
-        "member",
-        json!({ "metadata": { "labels": { "ends": "Succeeded" } } }),
-    )
-    .await;
-    rig.sleep(1).await;
-    assert!(!rig.has(GROUPS, "gang").await);
+    cluster.create(PODS, pod("member", "n0", member)).await;
+    cluster.sleep(1).await;
+    cluster.delete(GROUPS, "gang").await;
+    cluster.sleep(10).await;
+    assert!(cluster.has(GROUPS, "gang").await);
+    cluster
+        .patch(
+            PODS,
+            "member",
+            json!({ "metadata": { "labels": { "ends": "Succeeded" } } }),
+        )
+        .await;
+    cluster.sleep(1).await;
+    assert!(!cluster.has(GROUPS, "gang").await);
 }

@@ -1,8 +1,8 @@
 //! Volumes and quotas.
 
 use crate::{
+    harness::{TestCluster, from},
     workloads::{deployment, template},
-    world::{World, from},
 };
 use k8s_openapi::api::{
     apps::v1::{Deployment, StatefulSet},
@@ -16,8 +16,8 @@ use serde_json::json;
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_bound_to_the_volume_that_suits_and_releases_it() {
-    let w = World::start(0).await;
+async fn claim_binds_the_smallest_suitable_volume_and_releases_it_on_deletion() {
+    let w = TestCluster::start(0).await;
     let volumes = Api::<PersistentVolume>::all(w.client.clone());
     for (name, size) in [("small", "1Gi"), ("fits", "5Gi"), ("large", "50Gi")] {
         let spec = json!({
@@ -60,8 +60,8 @@ async fn a_claim_is_bound_to_the_volume_that_suits_and_releases_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quota_says_what_is_used() {
-    let w = World::start(1).await;
+async fn quota_status_reports_usage() {
+    let w = TestCluster::start(1).await;
     let hard = json!({ "pods": "10", "requests.cpu": "2", "count/deployments.apps": "5" });
     w.create::<ResourceQuota>(json!({ "metadata": { "name": "all" }, "spec": { "hard": hard } }))
         .await;
@@ -70,17 +70,17 @@ async fn a_quota_says_what_is_used() {
         json!({ "requests": { "cpu": "250m" } });
     w.create::<Deployment>(d).await;
     let used = json!({ "pods": "3", "requests.cpu": "750m", "count/deployments.apps": "1" });
-    let says = |q: &[ResourceQuota]| {
+    let reports = |q: &[ResourceQuota]| {
         q[0].status
             .as_ref()
             .is_some_and(|s| serde_json::to_value(&s.used).unwrap() == used)
     };
-    w.until::<ResourceQuota>("counted", says).await;
+    w.until::<ResourceQuota>("counted", reports).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn quota_reserved_by_admission_is_kept_until_its_object_can_appear() {
-    let w = World::start(1).await;
+    let w = TestCluster::start(1).await;
     let quota = json!({ "metadata": { "name": "all" }, "spec": { "hard": { "pods": "1" } } });
     w.create::<ResourceQuota>(quota).await;
     w.env.sleep(Duration::from_secs(10)).await;
@@ -96,7 +96,7 @@ async fn quota_reserved_by_admission_is_kept_until_its_object_can_appear() {
 
 #[tokio::test(start_paused = true)]
 async fn changed_retention_policy_applies_to_existing_claims() {
-    let w = World::start(1).await;
+    let w = TestCluster::start(1).await;
     let resources = json!({ "requests": { "storage": "1Gi" } });
     let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
     let policy = |when| json!({ "whenDeleted": when });

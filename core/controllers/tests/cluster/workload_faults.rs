@@ -1,8 +1,8 @@
 //! The workload controllers with lost responses, late requests and stale watches.
 
 use crate::{
+    harness::TestCluster,
     workloads::{deployment, images, rolled_out, template},
-    world::World,
 };
 use futures::StreamExt;
 use http::{Method, Request};
@@ -17,7 +17,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams},
     client::Body,
 };
-use luthier_controllers::{Options, Parts, register};
+use luthier_controllers::{ControllerContext, Options, register};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
@@ -28,13 +28,13 @@ use std::{
 };
 use tower::{BoxError, service_fn};
 
-/// What happens to the next pod create.
+/// A fault to inject into the next pod creation.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     LoseResponse,
-    /// It fails at once, and takes effect five seconds later.
+    /// The request fails at once, and takes effect five seconds later.
     ArriveLate,
-    /// A proxy or the client sends it twice.
+    /// A proxy or the client sends the request twice.
     Repeat,
 }
 
@@ -101,27 +101,27 @@ impl Faults {
     }
 }
 
-/// Starts a cluster whose controllers, but not its node, suffer the faults.
-async fn start_with(options: Options) -> (World, Arc<Faults>, Parts) {
+/// Starts a cluster in which the faults affect the controllers but not the node.
+async fn start_with(options: Options) -> (TestCluster, Arc<Faults>, ControllerContext) {
     let (faults, mut kept) = (Arc::<Faults>::default(), None);
-    let world = World::with(1, |parts| {
-        let client = faults.client(parts.env.clone(), parts.client);
-        let informers = Informers::new(parts.env.clone(), client.clone());
-        kept.insert(Parts::new(parts.env, client, informers))
+    let world = TestCluster::with(1, |context| {
+        let client = faults.client(context.env.clone(), context.client);
+        let informers = Informers::new(context.env.clone(), client.clone());
+        kept.insert(ControllerContext::new(context.env, client, informers))
             .clone()
             .with_options(options)
     })
     .await;
-    pass(&world, 1).await;
+    sleep(&world, 1).await;
     (world, faults, kept.unwrap())
 }
 
-async fn start() -> (World, Arc<Faults>) {
+async fn start() -> (TestCluster, Arc<Faults>) {
     let (world, faults, _) = start_with(Options::default()).await;
     (world, faults)
 }
 
-async fn pass(w: &World, seconds: u64) {
+async fn sleep(w: &TestCluster, seconds: u64) {
     w.env.sleep(Duration::from_secs(seconds)).await;
 }
 
@@ -163,7 +163,7 @@ async fn job_gets_one_pod_whatever_happens_to_its_create() {
         faults.set_stale(Some("/pods"));
         *faults.create.lock().unwrap() = Some(fault);
         w.create::<Job>(job("work")).await;
-        pass(&w, 20).await;
+        sleep(&w, 20).await;
         assert!(faults.create.lock().unwrap().is_none());
         assert_eq!(w.list::<Pod>().await.len(), 1, "{fault:?}");
         faults.set_stale(None);
@@ -175,22 +175,22 @@ async fn job_gets_one_pod_whatever_happens_to_its_create() {
 #[tokio::test(start_paused = true)]
 async fn new_leader_with_a_stale_pod_cache_creates_no_second_pod() {
     let others = Options::default().with_controllers(["serviceaccount-controller"]);
-    let (w, faults, parts) = start_with(others).await;
-    let parts = parts.with_options(Options::default().with_controllers(["job-controller"]));
+    let (w, faults, context) = start_with(others).await;
+    let context = context.with_options(Options::default().with_controllers(["job-controller"]));
     let lead = || {
         let (mut runner, term) = (Runner::new(w.env.clone()), Cancel::new());
-        register(&mut runner, &parts);
+        register(&mut runner, &context);
         w.env.spawn("term", runner.run(term.clone())).detach();
         term
     };
     let first = lead();
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     faults.set_stale(Some("/pods"));
     w.create::<Job>(job("work")).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     first.cancel();
     let _second = lead();
-    pass(&w, 20).await;
+    sleep(&w, 20).await;
     assert_eq!(w.list::<Pod>().await.len(), 1);
 }
 
@@ -200,10 +200,10 @@ async fn adopted_pod_is_not_replaced_while_the_cache_shows_an_orphan() {
     let mut orphan = template("web", "one");
     orphan["metadata"]["name"] = json!("orphan");
     w.create::<Pod>(orphan).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     faults.set_stale(Some("/pods"));
     w.create::<ReplicaSet>(replica_set(1)).await;
-    pass(&w, 20).await;
+    sleep(&w, 20).await;
     let pods = w.list::<Pod>().await;
     assert_eq!((pods.len(), pods[0].owner_references().len()), (1, 1));
 }
@@ -212,7 +212,7 @@ async fn adopted_pod_is_not_replaced_while_the_cache_shows_an_orphan() {
 async fn orphaned_pods_are_not_replaced_for_a_stale_replica_set() {
     let (w, faults) = start().await;
     w.create::<ReplicaSet>(replica_set(2)).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     let before = w.list::<Pod>().await;
     faults.set_stale(Some("/replicasets"));
     w.api::<ReplicaSet>()
@@ -223,7 +223,7 @@ async fn orphaned_pods_are_not_replaced_for_a_stale_replica_set() {
         let orphan = json!({ "metadata": { "ownerReferences": null } });
         w.patch::<Pod>(&pod.name_any(), orphan).await;
     }
-    pass(&w, 20).await;
+    sleep(&w, 20).await;
     assert_eq!(uids(&w.list::<Pod>().await), uids(&before));
 }
 
@@ -232,19 +232,19 @@ async fn pod_copied_to_another_namespace_is_no_replica() {
     let names = ["serviceaccount-controller", "replicaset-controller"];
     let (w, ..) = start_with(Options::default().with_controllers(names)).await;
     w.create::<ReplicaSet>(replica_set(1)).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     let before = w.list::<Pod>().await;
     let mut copy = template("web", "one");
     copy["metadata"]["name"] = json!("copy");
     copy["metadata"]["ownerReferences"] = json!(before[0].owner_references());
     let elsewhere = kube::Api::<Pod>::namespaced(w.client.clone(), "kube-node-lease");
     elsewhere
-        .create(&Default::default(), &crate::world::from(copy))
+        .create(&Default::default(), &crate::harness::from(copy))
         .await
         .unwrap();
     w.patch::<ReplicaSet>("web", json!({ "spec": { "replicas": 2 } }))
         .await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     assert_eq!(w.list::<Pod>().await.len(), 2);
 }
 
@@ -253,7 +253,7 @@ async fn claim_without_a_pod_survives_a_change_to_retain() {
     let (w, _) = start().await;
     w.create::<StatefulSet>(stateful_set(2, "Delete", "Retain"))
         .await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     for change in [
         stateful_set(1, "Delete", "Retain"),
         stateful_set(1, "Retain", "Retain"),
@@ -263,14 +263,14 @@ async fn claim_without_a_pod_survives_a_change_to_retain() {
         let patch =
             json!({ "replicas": spec["replicas"], "persistentVolumeClaimRetentionPolicy": policy });
         w.patch::<StatefulSet>("db", json!({ "spec": patch })).await;
-        pass(&w, 5).await;
+        sleep(&w, 5).await;
     }
     w.api::<StatefulSet>()
         .delete("db", &DeleteParams::foreground())
         .await
         .unwrap();
     w.until::<StatefulSet>("gone", |s| s.is_empty()).await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     assert_eq!(w.list::<PersistentVolumeClaim>().await.len(), 2);
 }
 
@@ -279,7 +279,7 @@ async fn scale_up_waits_until_the_claim_of_the_scale_down_is_gone() {
     let (w, _) = start().await;
     w.create::<StatefulSet>(stateful_set(1, "Retain", "Delete"))
         .await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     let hold = |finalizers: Value| json!({ "metadata": { "finalizers": finalizers } });
     let old = w
         .patch::<PersistentVolumeClaim>("data-db-0", hold(json!(["example.com/hold"])))
@@ -287,7 +287,7 @@ async fn scale_up_waits_until_the_claim_of_the_scale_down_is_gone() {
     for replicas in [0, 1] {
         w.patch::<StatefulSet>("db", json!({ "spec": { "replicas": replicas } }))
             .await;
-        pass(&w, 5).await;
+        sleep(&w, 5).await;
     }
     assert!(w.list::<Pod>().await.is_empty());
     w.patch::<PersistentVolumeClaim>("data-db-0", hold(Value::Null))
@@ -298,7 +298,7 @@ async fn scale_up_waits_until_the_claim_of_the_scale_down_is_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn claim_of_a_pending_pod_is_created_again() {
-    let w = World::start(0).await;
+    let w = TestCluster::start(0).await;
     w.create::<StatefulSet>(stateful_set(1, "Retain", "Retain"))
         .await;
     w.until::<Pod>("pending", |p| p.len() == 1).await;
@@ -313,7 +313,7 @@ async fn claim_of_a_pending_pod_is_created_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recreate_is_unavailable_until_the_old_pod_ends_and_then_goes_on() {
+async fn recreate_rollout_waits_until_the_old_pod_is_gone() {
     let names = [
         "serviceaccount-controller",
         "replicaset-controller",
@@ -336,7 +336,7 @@ async fn recreate_is_unavailable_until_the_old_pod_ends_and_then_goes_on() {
         json!({ "spec": { "template": template("web", "two") } }),
     )
     .await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     let web = w.list::<Deployment>().await.remove(0);
     let managers = web
         .managed_fields()
@@ -359,7 +359,7 @@ async fn recreate_is_unavailable_until_the_old_pod_ends_and_then_goes_on() {
     faults.set_stale(Some("/replicasets"));
     w.patch::<Pod>(&old, json!({ "metadata": { "finalizers": null } }))
         .await;
-    pass(&w, 5).await;
+    sleep(&w, 5).await;
     assert_eq!(w.list::<ReplicaSet>().await.len(), 2);
     faults.set_stale(None);
     w.until::<Pod>("replaced", |p| images(p) == ["two".to_owned()].into())
@@ -371,7 +371,7 @@ async fn pod_that_moves_from_a_job_to_a_replica_set_loses_the_finalizer() {
     let (w, _) = start().await;
     w.create::<Job>(job("work")).await;
     w.create::<ReplicaSet>(replica_set(0)).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     let name = w.list::<Pod>().await[0].name_any();
     let labels = json!({ "app": "web", "batch.kubernetes.io/controller-uid": null });
     w.patch::<Pod>(&name, json!({ "metadata": { "labels": labels } }))
@@ -381,7 +381,7 @@ async fn pod_that_moves_from_a_job_to_a_replica_set_loses_the_finalizer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replace_deletes_the_scheduled_job_and_keeps_one_made_by_hand() {
+async fn replace_deletes_the_scheduled_job_and_keeps_a_manual_one() {
     let (w, _) = start().await;
     let template = json!({ "spec": job("")["spec"] });
     let spec =
@@ -403,7 +403,7 @@ async fn replace_deletes_the_scheduled_job_and_keeps_one_made_by_hand() {
 async fn disruption_target_of_a_pod_that_stays_is_reset_after_two_minutes() {
     let (w, _) = start().await;
     w.create::<ReplicaSet>(replica_set(1)).await;
-    pass(&w, 1).await;
+    sleep(&w, 1).await;
     let name = w.list::<Pod>().await[0].name_any();
     let now = luthier_kube::time(w.env.wall());
     let marked =
@@ -414,7 +414,7 @@ async fn disruption_target_of_a_pod_that_stays_is_reset_after_two_minutes() {
         .await
         .unwrap();
     for (seconds, expected) in [(110, "True"), (20, "False")] {
-        pass(&w, seconds).await;
+        sleep(&w, seconds).await;
         let status = w.list::<Pod>().await.remove(0).status.unwrap();
         assert_eq!(status.conditions.unwrap()[0].status, expected);
     }

@@ -1,6 +1,6 @@
-//! Deployments, StatefulSets, DaemonSets, Jobs and what they lead to.
+//! The workload controllers: Deployments, StatefulSets, DaemonSets, Jobs and related objects.
 
-use crate::world::World;
+use crate::harness::TestCluster;
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet},
     batch::v1::{CronJob, Job},
@@ -33,7 +33,7 @@ pub fn deployment(name: &str, replicas: i32) -> Value {
     })
 }
 
-/// What `kubectl rollout status` waits for.
+/// Returns whether the rollout is complete, by the criteria of `kubectl rollout status`.
 pub fn rolled_out(d: &Deployment) -> bool {
     let (spec, status) = (
         d.spec.clone().unwrap(),
@@ -59,8 +59,8 @@ pub fn images(pods: &[Pod]) -> BTreeSet<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deployment_rolls_out_and_back_and_scales_and_goes() {
-    let w = World::start(2).await;
+async fn deployment_rolls_out_rolls_back_scales_and_is_deleted() {
+    let w = TestCluster::start(2).await;
     w.create::<Deployment>(deployment("web", 5)).await;
     w.until::<Deployment>("rolled out", |d| rolled_out(&d[0]))
         .await;
@@ -73,7 +73,7 @@ async fn a_deployment_rolls_out_and_back_and_scales_and_goes() {
         .await;
     assert_eq!(images(&w.list::<Pod>().await), ["two".to_owned()].into());
 
-    // `kubectl rollout undo` brings back the template of the ReplicaSet with the revision before.
+    // `kubectl rollout undo` restores the template of the previous revision's ReplicaSet.
     let revision = |s: &ReplicaSet| s.annotations()["deployment.kubernetes.io/revision"].clone();
     let sets = w.list::<ReplicaSet>().await;
     let first = sets.iter().find(|s| revision(s) == "1").unwrap();
@@ -107,8 +107,8 @@ async fn a_deployment_rolls_out_and_back_and_scales_and_goes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_deployment_stays_until_it_is_resumed() {
-    let w = World::start(1).await;
+async fn paused_deployment_rolls_out_only_after_it_is_resumed() {
+    let w = TestCluster::start(1).await;
     w.create::<Deployment>(deployment("web", 2)).await;
     w.until::<Deployment>("rolled out", |d| rolled_out(&d[0]))
         .await;
@@ -124,8 +124,8 @@ async fn a_paused_deployment_stays_until_it_is_resumed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_leads_to_its_ready_pods() {
-    let w = World::start(1).await;
+async fn service_endpoints_track_ready_pods() {
+    let w = TestCluster::start(1).await;
     let service = json!({
         "metadata": { "name": "web" },
         "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80, "targetPort": 8080, "protocol": "TCP" }] },
@@ -167,8 +167,8 @@ async fn a_service_leads_to_its_ready_pods() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stateful_pods_come_in_order_with_their_claims() {
-    let w = World::start(1).await;
+async fn stateful_set_creates_numbered_pods_with_claims_and_updates_them() {
+    let w = TestCluster::start(1).await;
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } } });
     let set = json!({
         "metadata": { "name": "db" },
@@ -214,8 +214,8 @@ async fn stateful_pods_come_in_order_with_their_claims() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_node_gets_its_daemon() {
-    let w = World::start(2).await;
+async fn daemon_set_runs_and_updates_a_pod_on_every_node() {
+    let w = TestCluster::start(2).await;
     let set = json!({
         "metadata": { "name": "agent" },
         "spec": {
@@ -247,8 +247,8 @@ async fn each_node_gets_its_daemon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_end_and_are_made_again_and_again() {
-    let w = World::start(1).await;
+async fn job_completes_and_cron_job_keeps_a_limited_history() {
+    let w = TestCluster::start(1).await;
     let mut pod = template("work", "one");
     pod["metadata"]["labels"]["ends"] = json!("Succeeded");
     pod["spec"]["restartPolicy"] = json!("Never");
@@ -256,8 +256,8 @@ async fn jobs_end_and_are_made_again_and_again() {
     w.create::<Job>(json!({ "metadata": { "name": "once" }, "spec": spec }))
         .await;
     let complete = |j: &Job| {
-        let known = j.status.as_ref().and_then(|s| s.conditions.as_ref());
-        known.is_some_and(|c| {
+        let existing = j.status.as_ref().and_then(|s| s.conditions.as_ref());
+        existing.is_some_and(|c| {
             c.iter()
                 .any(|c| c.type_ == "Complete" && c.status == "True")
         })
@@ -288,8 +288,8 @@ async fn jobs_end_and_are_made_again_and_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_budget_says_how_many_may_be_evicted() {
-    let w = World::start(1).await;
+async fn disruption_budget_follows_the_scale_of_its_deployment() {
+    let w = TestCluster::start(1).await;
     w.create::<Deployment>(deployment("web", 3)).await;
     let budget = json!({ "metadata": { "name": "web" }, "spec": { "minAvailable": "50%", "selector": { "matchLabels": { "app": "web" } } } });
     w.create::<PodDisruptionBudget>(budget).await;
@@ -307,8 +307,8 @@ async fn a_budget_says_how_many_may_be_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replication_controller_keeps_its_number() {
-    let w = World::start(1).await;
+async fn replication_controller_replaces_a_deleted_pod() {
+    let w = TestCluster::start(1).await;
     let spec =
         json!({ "replicas": 3, "selector": { "app": "old" }, "template": template("old", "one") });
     w.create::<ReplicationController>(json!({ "metadata": { "name": "old" }, "spec": spec }))
@@ -333,28 +333,33 @@ async fn a_replication_controller_keeps_its_number() {
     w.until::<ReplicationController>("up again", ready(3)).await;
 }
 
-/// What a loop does in one turn may go through all pods of its object. Then it must not have a turn for each pod.
+/// A reconcile may visit all pods of its object, so one reconcile per pod would take quadratic
+/// time.
 #[tokio::test(start_paused = true)]
-async fn many_pods_that_change_together_take_few_turns() {
-    let w = World::start(2).await;
+async fn burst_of_pod_changes_causes_few_reconciles() {
+    let w = TestCluster::start(2).await;
     w.create::<Service>(json!({ "metadata": { "name": "web" }, "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80 }] } })).await;
     w.create::<Deployment>(deployment("web", 300)).await;
     w.until::<Deployment>("rolled out", |d| rolled_out(&d[0]))
         .await;
-    let turns = w.turns.lock().unwrap().clone();
+    let reconciles = w.reconciles.lock().unwrap().clone();
     for name in [
         "deployment-controller",
         "replicaset-controller",
         "endpointslice-controller",
         "endpoints-controller",
     ] {
-        assert!(turns[name] < 100, "{name} had {} turns", turns[name]);
+        assert!(
+            reconciles[name] < 100,
+            "{name} ran {} reconciles",
+            reconciles[name]
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn pod_that_leaves_its_job_loses_the_tracking_finalizer() {
-    let w = World::start(1).await;
+    let w = TestCluster::start(1).await;
     let mut pods = template("work", "one");
     pods["spec"]["restartPolicy"] = json!("Never");
     let spec = json!({ "parallelism": 3, "template": pods });

@@ -1,0 +1,280 @@
+//! Automatic approval of kubelet client and serving certificates.
+
+use super::{
+    has_condition, is_issued,
+    name_claims::{NameClaims, REGISTERED, holds_name},
+    parse_csr,
+    rules::{NODE_CLIENT, NODE_SERVING, check},
+};
+use crate::{
+    error::{Error, Result},
+    time::{api_time, now},
+    writer::Writer,
+};
+use async_trait::async_trait;
+use k8s_openapi::api::{
+    authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
+    certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition},
+    core::v1::Node,
+};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{ObjectKey, Objects};
+use luthier_pki::SigningRequest;
+use std::net::IpAddr;
+
+/// The controller that approves the CSRs that nodes submit for themselves.
+///
+/// A client certificate is approved if the requester may `create` the `nodeclient` subresource and
+/// the node name is free, or `selfnodeclient` for a renewal. A serving certificate is approved if a
+/// node requests only names and addresses of its own Node object. Such a request stays pending
+/// until the node has registered.
+#[derive(Debug)]
+pub(crate) struct CsrApprover {
+    pub(crate) requests: Objects<CertificateSigningRequest>,
+    pub(crate) nodes: Objects<Node>,
+    pub(crate) claims: NameClaims,
+    pub(crate) writer: Writer,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Key {
+    Request(ObjectKey),
+    /// All requests that claim one node name. Sharing a key keeps two from being approved at once.
+    NodeName(String),
+}
+
+#[async_trait]
+impl ControlLoop for CsrApprover {
+    type Key = Key;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "certificatesigningrequest-approving-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<Key>) {
+        let claims = self.claims.clone();
+        s.watch(&*self.requests, move |r: &CertificateSigningRequest| {
+            vec![match claims.of(r) {
+                Some(claim) => Key::NodeName(claim.node),
+                None => Key::Request(luthier_kube::key_of(r)),
+            }]
+        });
+        let (requests, claims) = (self.requests.clone(), self.claims.clone());
+        s.watch(&*self.nodes, move |n: &Node| {
+            let (name, all) = (n.name_any(), requests.list());
+            let user = format!("system:node:{name}");
+            let pending = all
+                .iter()
+                .filter(|r| is_pending(r) && r.spec.username.as_ref() == Some(&user));
+            let released = claims.register(&name, &all).then_some(Key::NodeName(name));
+            pending
+                .map(|r| Key::Request(luthier_kube::key_of(&**r)))
+                .chain(released)
+                .collect()
+        });
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
+        match key {
+            Key::NodeName(name) => self.claim_name(cx, name).await?,
+            Key::Request(key) => match self.requests.get(key) {
+                Some(request) if self.claims.of(&request).is_none() => {
+                    if let Some(message) = self.approval(&request).await? {
+                        self.decide(cx, &request, APPROVED, message).await?;
+                    }
+                }
+                Some(_) => {}
+                None => self.claims.retain(&self.requests.list()),
+            },
+        }
+        Ok(Next::Done)
+    }
+}
+
+/// The type and the reason of a condition.
+const APPROVED: (&str, &str) = ("Approved", "AutoApproved");
+const NAME_TAKEN: (&str, &str) = ("Denied", "NodeNameTaken");
+
+fn is_pending(r: &CertificateSigningRequest) -> bool {
+    !has_condition(r, "Approved")
+        && !has_condition(r, "Denied")
+        && !is_issued(r)
+        && [NODE_CLIENT, NODE_SERVING].contains(&r.spec.signer_name.as_str())
+}
+
+impl CsrApprover {
+    /// Returns the approval message, or `None` if the request cannot be approved automatically.
+    async fn approval(&self, request: &CertificateSigningRequest) -> Result<Option<&'static str>> {
+        let (signer, usages) = (
+            &request.spec.signer_name,
+            request.spec.usages.as_deref().unwrap_or(&[]),
+        );
+        let csr = is_pending(request).then(|| parse_csr(request)).flatten();
+        let Some(csr) = csr.filter(|a| check(signer, a, usages).is_ok()) else {
+            return Ok(None);
+        };
+        let is_own = request.spec.username.as_ref() == Some(&csr.subject.user);
+        Ok(Some(match signer.as_str() {
+            NODE_CLIENT if is_own && self.is_authorized(request, "selfnodeclient").await? => {
+                "Auto approving self kubelet client certificate after SubjectAccessReview."
+            }
+            NODE_CLIENT if self.is_authorized(request, "nodeclient").await? => {
+                "Auto approving kubelet client certificate after SubjectAccessReview."
+            }
+            NODE_SERVING if is_own && self.has_only_own_names(&csr) => {
+                "Auto approving kubelet serving certificate for the node's own names and addresses."
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Approves or denies the requests that claim the name `node`.
+    async fn claim_name(&self, cx: &Ctx, node: &str) -> Result<()> {
+        let mut cached = self.requests.list();
+        self.claims.retain(&cached);
+        if self.nodes.get(&ObjectKey::new("", node)).is_some() {
+            self.claims.register(node, &cached);
+        }
+        cached.retain(|r| is_pending(r) || holds_name(r));
+        cached.sort_by_key(|r| r.creation_timestamp());
+        let (mut holders, mut pending) = (Vec::new(), Vec::new());
+        for request in cached {
+            let Some(claim) = self.claims.of(&request).filter(|c| c.node == node) else {
+                continue;
+            };
+            // The cache may not contain the latest approval yet.
+            match self.writer.get_live(&*request).await? {
+                Some(request) if is_pending(&request) => pending.push((request, claim)),
+                Some(request) if holds_name(&request) && claim.registered => {
+                    let release = |r: &mut CertificateSigningRequest| {
+                        r.annotations_mut().insert(REGISTERED.into(), "true".into());
+                    };
+                    self.writer
+                        .update_subresource(&request, "approval", release)
+                        .await?;
+                }
+                Some(request) if holds_name(&request) => holders.push((request, claim)),
+                _ => {}
+            }
+        }
+        for (request, claim) in pending {
+            let Some(message) = self.approval(&request).await? else {
+                continue;
+            };
+            let other_holder = holders
+                .iter()
+                .find(|(_, held)| held.public_key != claim.public_key);
+            let conflict = match self.writer.get::<Node>(None, node).await? {
+                Some(_) => Some((
+                    "the cluster has a node of that name",
+                    format!("node {node}"),
+                )),
+                None => other_holder.map(|(other, _)| {
+                    (
+                        "another machine is joining under it",
+                        format!("csr {}", other.name_any()),
+                    )
+                }),
+            };
+            let Some((cause, holder)) = conflict else {
+                self.decide(cx, &request, APPROVED, message).await?;
+                holders.push((request, claim));
+                continue;
+            };
+            let message = format!(
+                "the node name {node} is taken: {cause}. Choose another name or, if this machine \
+                 replaces that one, run `kubectl delete {holder}` and join again"
+            );
+            self.decide(cx, &request, NAME_TAKEN, &message).await?;
+        }
+        Ok(())
+    }
+
+    async fn decide(
+        &self,
+        cx: &Ctx,
+        request: &CertificateSigningRequest,
+        (kind, reason): (&str, &str),
+        message: &str,
+    ) -> Result<()> {
+        let at = api_time(now(&cx.env));
+        let add = |r: &mut CertificateSigningRequest| {
+            if !is_pending(r) {
+                return;
+            }
+            let existing = r
+                .status
+                .get_or_insert_default()
+                .conditions
+                .get_or_insert_default();
+            existing.push(CertificateSigningRequestCondition {
+                type_: kind.into(),
+                status: "True".into(),
+                reason: Some(reason.into()),
+                message: Some(message.into()),
+                last_update_time: Some(at.clone()),
+                last_transition_time: Some(at.clone()),
+            });
+        };
+        self.writer
+            .update_subresource(request, "approval", add)
+            .await
+            .map(drop)
+    }
+
+    /// Checks with a SubjectAccessReview whether the requester may create this CSR subresource.
+    async fn is_authorized(
+        &self,
+        request: &CertificateSigningRequest,
+        subresource: &str,
+    ) -> Result<bool> {
+        let spec = &request.spec;
+        let review = SubjectAccessReview {
+            spec: SubjectAccessReviewSpec {
+                user: spec.username.clone(),
+                uid: spec.uid.clone(),
+                groups: spec.groups.clone(),
+                extra: spec.extra.clone(),
+                resource_attributes: Some(ResourceAttributes {
+                    group: Some("certificates.k8s.io".into()),
+                    resource: Some("certificatesigningrequests".into()),
+                    subresource: Some(subresource.into()),
+                    verb: Some("create".into()),
+                    version: Some("*".into()),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+            ..Default::default()
+        };
+        let response = self.writer.create(&review).await?;
+        Ok(response.status.is_some_and(|s| s.allowed))
+    }
+
+    /// Returns whether every requested name belongs to the requester's Node and none is the name of
+    /// another Node. IP addresses may be shared, because several nodes can run on one machine.
+    fn has_only_own_names(&self, csr: &SigningRequest) -> bool {
+        let name = csr.subject.user.strip_prefix("system:node:").unwrap_or("");
+        let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else {
+            return false;
+        };
+        let existing = node
+            .status
+            .as_ref()
+            .and_then(|s| s.addresses.as_ref())
+            .into_iter()
+            .flatten();
+        let existing: Vec<&str> = existing.map(|a| a.address.as_str()).chain([name]).collect();
+        let is_other_node = |n: &str| {
+            let n = n.to_ascii_lowercase();
+            n != name
+                && n.parse::<IpAddr>().is_err()
+                && self.nodes.get(&ObjectKey::new("", &*n)).is_some()
+        };
+        csr.names
+            .iter()
+            .all(|n| existing.contains(&n.as_str()) && !is_other_node(n))
+    }
+}

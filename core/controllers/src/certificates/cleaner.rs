@@ -1,0 +1,73 @@
+//! The deletion of old CertificateSigningRequests.
+
+use super::{has_condition, is_issued};
+use crate::{
+    error::{Error, Result},
+    time::{add_seconds, now, until},
+    writer::{DeleteOptions, Writer},
+};
+use async_trait::async_trait;
+use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
+
+/// The controller that deletes CSRs some time after they were decided, or if they stay pending.
+#[derive(Debug)]
+pub(crate) struct CsrCleaner {
+    pub(crate) requests: Objects<CertificateSigningRequest>,
+    pub(crate) writer: Writer,
+}
+
+const HOUR_SECONDS: i64 = 3600;
+
+/// Returns when a request is deleted: an hour after it was issued, denied or failed, and otherwise
+/// a day after its creation.
+fn expires(r: &CertificateSigningRequest) -> Option<Timestamp> {
+    let created = r.metadata.creation_timestamp.as_ref()?.0;
+    let decided = is_issued(r) || has_condition(r, "Denied") || has_condition(r, "Failed");
+    let conditions = r
+        .status
+        .as_ref()
+        .and_then(|s| s.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let last = conditions
+        .filter_map(|c| c.last_update_time.as_ref().map(|t| t.0))
+        .max();
+    Some(if decided {
+        add_seconds(last.unwrap_or(created), HOUR_SECONDS)
+    } else {
+        add_seconds(created, 24 * HOUR_SECONDS)
+    })
+}
+
+#[async_trait]
+impl ControlLoop for CsrCleaner {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "certificatesigningrequest-cleaner-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.requests);
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let Some(request) = self.requests.get(key) else {
+            return Ok(Next::Done);
+        };
+        let Some(expiry) = expires(&request) else {
+            return Ok(Next::Done);
+        };
+        if let Some(wait) = until(expiry, now(&cx.env)) {
+            return Ok(Next::After(wait));
+        }
+        self.writer
+            .delete(&*request, DeleteOptions::default())
+            .await?;
+        Ok(Next::Done)
+    }
+}

@@ -1,0 +1,272 @@
+//! The DaemonSet controller: runs one pod on each eligible node.
+
+mod placement;
+mod plan;
+
+use crate::{
+    controller_ref,
+    error::{Error, Result},
+    expectations::Expectations,
+    history::History,
+    pod_control::{BURST_REPLICAS, Parent, PodControl},
+    pod_status::phase,
+    stateful_set::REVISION,
+    template,
+    time::{add_seconds, now, until},
+    writer::Writer,
+};
+use async_trait::async_trait;
+use futures::StreamExt;
+use jiff::Timestamp;
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, DaemonSet},
+    core::v1::{Node, Pod},
+};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::HashMap;
+use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+/// The maximum delay before a pod that keeps failing is replaced.
+const MAX_BACKOFF_SECONDS: i64 = 900;
+
+/// The controller that creates, updates and deletes the pods of DaemonSets.
+#[derive(Debug)]
+pub(crate) struct DaemonSetController {
+    sets: Objects<DaemonSet>,
+    nodes: Objects<Node>,
+    pods: PodControl,
+    history: History,
+    writer: Writer,
+    recorder: Recorder,
+    expectations: Expectations<ObjectKey>,
+    failures: Mutex<HashMap<ObjectKey, FailedPodBackoff>>,
+}
+
+/// The backoff for replacing the failed pods of one generation of a set.
+#[derive(Debug, Default)]
+struct FailedPodBackoff {
+    /// The set's UID and generation.
+    spec: (Option<String>, Option<i64>),
+    /// For each node, the number of failures and the time before which no failed pod is replaced.
+    by_node: BTreeMap<String, (u32, Timestamp)>,
+}
+
+impl DaemonSetController {
+    pub(crate) fn new(
+        sets: Objects<DaemonSet>,
+        nodes: Objects<Node>,
+        pods: Objects<Pod>,
+        revisions: Objects<ControllerRevision>,
+        writer: Writer,
+        recorder: Recorder,
+    ) -> Self {
+        Self {
+            sets,
+            nodes,
+            pods: PodControl::new(pods, writer.clone(), recorder.clone()),
+            history: History::new(revisions, writer.clone(), REVISION),
+            writer,
+            recorder,
+            expectations: Expectations::new(),
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Checks whether a failed pod on `node` may be replaced now. The error is the end of the
+    /// backoff.
+    fn check_backoff(
+        &self,
+        set: &DaemonSet,
+        node: &str,
+        at: Timestamp,
+    ) -> std::result::Result<(), Timestamp> {
+        let mut all = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = all.entry(key_of(set)).or_default();
+        let spec = (set.uid(), set.metadata.generation);
+        // The backoff resets when the spec changes, and for a node that has had no failure for
+        // twice the maximum delay.
+        let same = failures.spec == spec;
+        failures
+            .by_node
+            .retain(|_, (_, until)| same && add_seconds(*until, 2 * MAX_BACKOFF_SECONDS) >= at);
+        failures.spec = spec;
+        let (count, until) = failures
+            .by_node
+            .entry(node.to_owned())
+            .or_insert((0, Timestamp::MIN));
+        if *until > at {
+            return Err(*until);
+        }
+        let wait = (1i64 << (*count).min(10)).min(MAX_BACKOFF_SECONDS);
+        (*count, *until) = (count.saturating_add(1), add_seconds(at, wait));
+        Ok(())
+    }
+}
+
+/// Returns whether a change of a node can affect placement. Heartbeats cannot.
+fn affects_placement(change: &Delta<Node>) -> bool {
+    let taints = |n: &Node| n.spec.as_ref().and_then(|s| s.taints.clone());
+    match change {
+        Delta::Upsert {
+            old: Some(old),
+            new,
+        } => old.metadata.labels != new.metadata.labels || taints(old) != taints(new),
+        Delta::Synced => false,
+        _ => true,
+    }
+}
+
+#[async_trait]
+impl ControlLoop for DaemonSetController {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "daemonset-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.sets)
+            .owned::<DaemonSet, _>(self.history.cache());
+        let sets = self.sets.clone();
+        s.watch(&**self.pods.cache(), move |pod: &Pod| {
+            controller_ref::parents(pod, &sets, |s| {
+                controller_ref::selector(&s.spec.as_ref()?.selector)
+            })
+        });
+        let sets = self.sets.clone();
+        s.stream(self.nodes.subscribe().map(move |change| {
+            let all = if affects_placement(&change) {
+                sets.list()
+            } else {
+                vec![]
+            };
+            all.iter().map(|s| key_of(&**s)).collect()
+        }));
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        self.nodes.ready().await;
+        self.sets.observed(self.expectations.last(key).0).await;
+        let Some(set) = self.sets.get(key) else {
+            self.pods.forget(key);
+            self.history.forget(key);
+            self.expectations.forget(key);
+            self.failures
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .remove(key);
+            return Ok(Next::Done);
+        };
+        let Some((spec, selector)) = set
+            .spec
+            .as_ref()
+            .and_then(|s| Some((s, controller_ref::selector(&s.selector)?)))
+        else {
+            return Ok(Next::Done);
+        };
+        if set.metadata.deletion_timestamp.is_some() {
+            return Ok(Next::Done);
+        }
+        let parent = Parent {
+            key,
+            object: &*set,
+            owner: owned_by(&*set),
+            selector: &selector,
+        };
+        self.pods.catch_up(&parent).await?;
+        let pods = self.pods.claim(&parent, |_| true).await?;
+        let revisions = self
+            .history
+            .sync(&parent, &spec.template, &self.expectations)
+            .await?;
+        let hash = self.history.hash_of(&revisions.latest);
+        let at = now(&cx.env);
+        let mut plan = plan::plan(&set, &self.nodes.list(), &pods, hash, at);
+
+        for (node, pod) in std::mem::take(&mut plan.terminal) {
+            if phase(&pod) == "Succeeded" {
+                let note = format!(
+                    "Found succeeded daemon pod {} on node {node}, will try to delete it",
+                    key_of(&*pod)
+                );
+                self.recorder.normal(&*set, "SucceededDaemonPod", note);
+                plan.delete.push(pod);
+                continue;
+            }
+            match self.check_backoff(&set, &node, at) {
+                Ok(()) => {
+                    let note = format!(
+                        "Found failed daemon pod {} on node {node}, will try to kill it",
+                        key_of(&*pod)
+                    );
+                    self.recorder.warning(&*set, "FailedDaemonPod", note);
+                    plan.delete.push(pod);
+                }
+                Err(later) => {
+                    plan.requeue_at = Some(plan.requeue_at.map_or(later, |t| t.min(later)));
+                }
+            }
+        }
+        plan.delete.truncate(BURST_REPLICAS);
+        if !plan.delete.is_empty() || !plan.create.is_empty() {
+            self.writer.confirm(&*set).await?;
+        }
+        let deleted = self.pods.delete(&parent, &plan.delete).await;
+        let nodes = plan.create.iter().take(BURST_REPLICAS);
+        let new = nodes.map(|n| pod(&set, n, hash, &parent)).collect();
+        let (_, created) = self.pods.create(&cx.env, &parent, new).await;
+        if set.status.as_ref() != Some(&plan.status) {
+            let written = self
+                .writer
+                .update_status(&*set, |s| s.status = Some(plan.status.clone()));
+            self.expectations
+                .record_write(key, version_of(&written.await?));
+        }
+        deleted.and(created)?;
+        let live: BTreeSet<&str> = pods
+            .iter()
+            .filter_map(|p| p.labels().get(REVISION))
+            .map(String::as_str)
+            .collect();
+        self.history
+            .trim::<DaemonSet>(&revisions.past, &live, spec.revision_history_limit)
+            .await?;
+        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
+            Some(wait) => Next::After(wait.max(Duration::from_millis(10))),
+            None => Next::Done,
+        })
+    }
+}
+
+fn pod(set: &DaemonSet, node: &str, hash: &str, parent: &Parent<'_, DaemonSet>) -> Pod {
+    let template = set
+        .spec
+        .as_ref()
+        .map(|s| s.template.clone())
+        .unwrap_or_default();
+    let mut pod = template::pod(
+        &template,
+        &parent.key.namespace,
+        &parent.key.name,
+        parent.owner.clone(),
+    );
+    pod.labels_mut().insert(REVISION.into(), hash.into());
+    if let Some(generation) = set
+        .annotations()
+        .get("deprecated.daemonset.template.generation")
+    {
+        pod.labels_mut()
+            .insert("pod-template-generation".into(), generation.clone());
+    }
+    let spec = pod.spec.get_or_insert_default();
+    placement::add_daemon_tolerations(spec);
+    placement::pin_to_node(spec, node);
+    pod
+}

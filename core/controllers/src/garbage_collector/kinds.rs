@@ -1,0 +1,319 @@
+//! The kinds that the collector knows, and the ownership graph in their caches.
+
+use super::{
+    Key,
+    decision::{is_deleting_dependents, is_orphaning},
+    owners::{AbsentOwners, Coordinates},
+};
+use crate::discovery::{DiscoveryResult, ServedKind, group_of};
+use futures::FutureExt;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::core::PartialObjectMeta;
+use luthier_core::Delta;
+use luthier_env::{Cancel, Mono};
+use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+};
+
+#[derive(Debug)]
+pub(super) struct Kind {
+    /// The kind's id in queue keys. It is never reused, so a queued key cannot refer to another
+    /// kind.
+    number: u32,
+    pub(super) served: Arc<ServedKind>,
+    /// The metadata cache, or `None` for a kind that can own objects but is not collected itself.
+    pub(super) objects: Option<Objects<PartialObjectMeta>>,
+    pub(super) watched_since: Mono,
+    /// Stops the kind's event stream when cancelled.
+    pub(super) stop: Cancel,
+}
+
+impl Kind {
+    /// Returns whether a reference names this kind. As in Kubernetes, its version must be served,
+    /// and the kind may be written in lower case.
+    fn is_named_by(&self, reference: &OwnerReference) -> bool {
+        let kind = &self.served.resource.kind;
+        (reference.kind == *kind || reference.kind == kind.to_lowercase())
+            && self.served.api_versions.contains(&reference.api_version)
+    }
+
+    /// Returns the key at which an owner of this kind must be, or `None` for a namespaced owner of
+    /// a cluster-scoped object, which is invalid.
+    pub(super) fn locate(&self, dependent: &ObjectMeta, name: &str) -> Option<ObjectKey> {
+        match self.served.namespaced {
+            true => Some(ObjectKey::new(dependent.namespace.clone()?, name)),
+            false => Some(ObjectKey::new("", name)),
+        }
+    }
+
+    /// Returns the cached object at `key` if it has this UID.
+    pub(super) fn get(&self, key: &ObjectKey, uid: &str) -> Option<Arc<PartialObjectMeta>> {
+        let object = self.objects.as_ref()?.get(key)?;
+        (object.metadata.uid.as_deref() == Some(uid)).then_some(object)
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        let ready = self.objects.as_ref().map(|objects| objects.ready());
+        ready.is_some_and(|ready| ready.now_or_never().is_some())
+    }
+}
+
+/// Returns whether objects of a kind are collected. Events are not: they are many, and expire.
+pub(super) fn is_collected(served: &ServedKind) -> bool {
+    served.supports(&["list", "watch", "delete"])
+        && !matches!(&*served.name(), "events." | "events.events.k8s.io")
+}
+
+/// An object's metadata and its kind.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) served: Arc<ServedKind>,
+    pub(super) object: Arc<PartialObjectMeta>,
+}
+
+impl Object {
+    pub(super) fn meta(&self) -> &ObjectMeta {
+        &self.object.metadata
+    }
+
+    pub(super) fn key(&self) -> ObjectKey {
+        key_of(&*self.object)
+    }
+
+    pub(super) fn uid(&self) -> &str {
+        self.meta().uid.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn owners(&self) -> &[OwnerReference] {
+        self.meta().owner_references.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether the foreground deletion of `owner` waits for this object.
+    pub(super) fn blocks(&self, owner: &Object) -> bool {
+        let namespace = &owner.meta().namespace;
+        let blocking = |r: &OwnerReference| r.block_owner_deletion == Some(true);
+        (namespace.is_none() || *namespace == self.meta().namespace)
+            && (self.owners().iter()).any(|r| r.uid == owner.uid() && blocking(r))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Kinds {
+    table: Arc<RwLock<Table>>,
+    /// Owners whose deletion a watch has delivered. Once their kind is no longer served, as after
+    /// the deletion of its definition, this is the only evidence that they are gone.
+    pub(super) deleted: Arc<AbsentOwners>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_number: BTreeMap<u32, Arc<Kind>>,
+    by_group: BTreeMap<String, Vec<Arc<Kind>>>,
+    next_number: u32,
+}
+
+impl Kinds {
+    fn table(&self) -> RwLockReadGuard<'_, Table> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the table match discovery and returns the new kinds. Kinds of a group whose discovery
+    /// failed are kept.
+    pub(super) fn update(
+        &self,
+        discovery: DiscoveryResult,
+        informers: &Informers,
+        now: Mono,
+    ) -> Vec<Arc<Kind>> {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut new: BTreeMap<_, _> = discovery.kinds.iter().map(|s| (s.name(), s)).collect();
+        table.by_number.retain(|_, kind| {
+            let name = kind.served.name();
+            let keep = match new.get(&name) {
+                Some(served) => **served == *kind.served,
+                None => discovery.is_incomplete(&kind.served.resource.group),
+            };
+            if keep {
+                new.remove(&name);
+            } else {
+                kind.stop.cancel();
+                // Other controllers share the watch, so it ends only with its version.
+                if new
+                    .get(&name)
+                    .is_none_or(|s| s.resource != kind.served.resource)
+                {
+                    informers.forget(&kind.served.resource);
+                }
+            }
+            keep
+        });
+        let mut added = vec![];
+        for served in new.into_values() {
+            let kind = Arc::new(Kind {
+                number: table.next_number,
+                served: Arc::new(served.clone()),
+                objects: is_collected(served).then(|| informers.metadata(&served.resource)),
+                watched_since: now,
+                stop: Cancel::new(),
+            });
+            table.next_number += 1;
+            table.by_number.insert(kind.number, kind.clone());
+            added.push(kind);
+        }
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for kind in table.by_number.values() {
+            let group = kind.served.resource.group.clone();
+            by_group.entry(group).or_default().push(kind.clone());
+        }
+        table.by_group = by_group;
+        added
+    }
+
+    pub(super) fn cached(&self, number: u32, key: &ObjectKey) -> Option<Object> {
+        let kind = self.table().by_number.get(&number)?.clone();
+        Some(Object {
+            object: kind.objects.as_ref()?.get(key)?,
+            served: kind.served.clone(),
+        })
+    }
+
+    /// Returns the kind that a reference names.
+    pub(super) fn resolve(&self, reference: &OwnerReference) -> Option<Arc<Kind>> {
+        let table = self.table();
+        let kinds = table.by_group.get(group_of(&reference.api_version))?;
+        let same_name =
+            |k: &&Arc<Kind>| k.served.resource.kind.eq_ignore_ascii_case(&reference.kind);
+        let mut candidates = kinds.iter().filter(same_name);
+        candidates.find(|k| k.is_named_by(reference)).cloned()
+    }
+
+    /// Returns the cached objects that have this UID among their owners, with their keys.
+    pub(super) fn dependents(&self, uid: &str) -> Vec<(Key, Object)> {
+        let mut found = vec![];
+        for kind in self.table().by_number.values() {
+            for object in kind.objects.iter().flat_map(|o| o.by_index("owner", uid)) {
+                let served = kind.served.clone();
+                let key = Key::Object(kind.number, key_of(&*object));
+                found.push((key, Object { served, object }));
+            }
+        }
+        found
+    }
+
+    /// Returns whether `dependent` blocks the foreground deletion of `owner`. It does not if it is
+    /// itself waiting for `owner`: the members of a cycle would wait for each other forever.
+    pub(super) fn is_blocking(&self, dependent: &Object, owner: &Object) -> bool {
+        if !dependent.blocks(owner) {
+            return false;
+        }
+        let (mut open, mut seen) = (vec![dependent.clone()], BTreeSet::new());
+        while let Some(object) = open.pop() {
+            if object.uid() == owner.uid() {
+                return false;
+            }
+            if is_deleting_dependents(object.meta()) && seen.insert(object.uid().to_owned()) {
+                let below = self.dependents(object.uid()).into_iter().map(|(_, d)| d);
+                open.extend(
+                    below.filter(|d| is_deleting_dependents(d.meta()) && d.blocks(&object)),
+                );
+            }
+        }
+        true
+    }
+
+    /// Returns the keys that a change of an object of this kind affects.
+    pub(super) fn affected(&self, kind: &Kind, delta: &Delta<PartialObjectMeta>) -> Vec<Key> {
+        match delta {
+            Delta::Upsert { old, new } => {
+                let mut keys = vec![];
+                let old = old.as_ref().map(|o| &o.metadata);
+                if needs_attention(old, &new.metadata) {
+                    keys.push(Key::Object(kind.number, key_of(&**new)));
+                }
+                match old {
+                    // A deletion and a creation under one name can arrive as one change.
+                    Some(old) if old.uid != new.metadata.uid => {
+                        keys.extend(self.removed(kind, old));
+                    }
+                    Some(old) if old.owner_references != new.metadata.owner_references => {
+                        keys.extend(self.waiting_owners(old));
+                    }
+                    _ => {}
+                }
+                keys
+            }
+            Delta::Delete(old) => self.removed(kind, &old.metadata),
+            _ => vec![],
+        }
+    }
+
+    fn removed(&self, kind: &Kind, old: &ObjectMeta) -> Vec<Key> {
+        let uid = old.uid.as_deref().unwrap_or_default();
+        let mut keys = self.waiting_owners(old);
+        for (key, dependent) in self.dependents(uid) {
+            let namespace = &dependent.meta().namespace;
+            let in_scope = old.namespace.is_none() || old.namespace == *namespace;
+            for r in dependent.owners().iter().filter(|r| r.uid == uid) {
+                if in_scope && old.name.as_ref() == Some(&r.name) && kind.is_named_by(r) {
+                    self.deleted.insert(Coordinates::of(dependent.meta(), r));
+                }
+            }
+            keys.push(key);
+        }
+        keys
+    }
+
+    fn waiting_owners(&self, of: &ObjectMeta) -> Vec<Key> {
+        let owners = of.owner_references.iter().flatten().filter_map(|r| {
+            let kind = self.resolve(r)?;
+            let key = kind.locate(of, &r.name)?;
+            let owner = kind.get(&key, &r.uid)?;
+            is_deleting_dependents(&owner.metadata).then_some(Key::Object(kind.number, key))
+        });
+        owners.collect()
+    }
+
+    /// Returns the keys of owners that are being finalized and of dependents whose owner is not
+    /// cached, and a description of each reference to a kind that is not served.
+    pub(super) fn sweep_candidates(&self) -> (Vec<Key>, Vec<String>) {
+        let kinds: Vec<_> = self.table().by_number.values().cloned().collect();
+        let (mut keys, mut unresolved) = (vec![], vec![]);
+        for kind in kinds {
+            for object in kind.objects.iter().flat_map(|o| o.list()) {
+                let meta = &object.metadata;
+                let mut suspect = is_deleting_dependents(meta) || is_orphaning(meta);
+                let references = meta.owner_references.iter().flatten();
+                for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
+                    let Some(owner) = self.resolve(r) else {
+                        let (name, key) = (kind.served.name(), key_of(&*object));
+                        unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
+                        continue;
+                    };
+                    let key = owner.locate(meta, &r.name);
+                    suspect |= key.is_some_and(|key| owner.get(&key, &r.uid).is_none());
+                }
+                if suspect {
+                    keys.push(Key::Object(kind.number, key_of(&*object)));
+                }
+            }
+        }
+        (keys, unresolved)
+    }
+}
+
+/// Returns whether a change can give the collector work. Most changes cannot.
+fn needs_attention(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
+    let owned = new.owner_references.as_ref().is_some_and(|r| !r.is_empty());
+    (owned || is_deleting_dependents(new) || is_orphaning(new))
+        && !old.is_some_and(|old| has_same_gc_fields(old, new))
+}
+
+/// Returns whether two versions of an object agree in every field that the collector reads.
+pub(super) fn has_same_gc_fields(a: &ObjectMeta, b: &ObjectMeta) -> bool {
+    a.uid == b.uid
+        && a.owner_references == b.owner_references
+        && a.finalizers == b.finalizers
+        && a.deletion_timestamp == b.deletion_timestamp
+}

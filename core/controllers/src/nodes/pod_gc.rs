@@ -1,0 +1,222 @@
+//! The pod garbage collector: deletes pods on missing or out-of-service nodes, terminating pods
+//! that were never scheduled, and terminal pods above a threshold.
+
+use super::{
+    eviction::set_disruption_target,
+    taints::{OUT_OF_SERVICE, readiness, taints_of},
+};
+use crate::{
+    error::{Error, Result},
+    finalizers::ignore_obsolete,
+    live::concurrently,
+    pod_status::{is_terminal, node},
+    sync::lock,
+    time::now,
+    writer::{DeleteOptions, Writer},
+};
+use async_trait::async_trait;
+use futures::StreamExt;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::Mono;
+use luthier_kube::{ObjectKey, Objects, key_of};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The time for which a node may be missing before its pods are deleted.
+const QUARANTINE_TIME: Duration = Duration::from_secs(40);
+/// The retry delay when the API server contradicts the cache.
+const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The interval at which terminal pods are counted.
+const GC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A key in the work queue.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Key {
+    /// The periodic check of the number of terminal pods.
+    Over,
+    /// A single pod that may need to be force-deleted.
+    Pod(ObjectKey),
+}
+
+/// The controller that force-deletes pods that no kubelet will remove.
+#[derive(Debug)]
+pub(crate) struct PodGcController {
+    pub(crate) pods: Objects<Pod>,
+    pub(crate) nodes: Objects<Node>,
+    /// The number of terminal pods to keep. 0 keeps all.
+    pub(crate) terminated_threshold: usize,
+    pub(crate) writer: Writer,
+    /// The time at which each node that a pod refers to was first found missing.
+    pub(crate) missing: Arc<Mutex<BTreeMap<String, Mono>>>,
+}
+
+#[async_trait]
+impl ControlLoop for PodGcController {
+    type Key = Key;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "pod-garbage-collector-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<Key>) {
+        s.once(Key::Over);
+        let nodes = self.nodes.clone();
+        s.watch(&*self.pods, move |p: &Pod| {
+            let host = node(p).map(|n| nodes.get(&ObjectKey::new("", n)));
+            let suspect = match host {
+                None => p.metadata.deletion_timestamp.is_some(),
+                Some(None) => true,
+                Some(Some(n)) => p.metadata.deletion_timestamp.is_some() && is_out_of_service(&n),
+            };
+            suspect.then(|| Key::Pod(key_of(p))).into_iter().collect()
+        });
+        let (pods, missing) = (self.pods.clone(), self.missing.clone());
+        s.stream(self.nodes.subscribe().map(move |change| {
+            if let Delta::Upsert { new, .. } = &change {
+                lock(&missing).remove(&new.name_any());
+            }
+            let node = match change {
+                Delta::Delete(node) => node,
+                Delta::Upsert { new, .. } if is_out_of_service(&new) => new,
+                _ => return vec![],
+            };
+            let on_node = pods.by_index("node", &node.name_any());
+            on_node.iter().map(|p| Key::Pod(key_of(&**p))).collect()
+        }));
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
+        self.nodes.ready().await;
+        let at = now(&cx.env);
+        let Key::Pod(key) = key else {
+            lock(&self.missing).retain(|name, _| !self.pods.by_index("node", name).is_empty());
+            if self.terminated_threshold > 0 {
+                let out = excess_terminal_pods(self.pods.list(), self.terminated_threshold);
+                let deletions = Vec::from_iter(out.iter().map(|p| self.force_delete(p, None, at)));
+                for done in concurrently(deletions).await {
+                    done?;
+                }
+            }
+            return Ok(Next::After(GC_INTERVAL));
+        };
+        let Some(pod) = self.pods.get(key) else {
+            return Ok(Next::Done);
+        };
+        let terminating = pod.metadata.deletion_timestamp.is_some();
+        let Some(name) = node(&pod) else {
+            return if terminating {
+                self.force_delete(&pod, None, at).await
+            } else {
+                Ok(Next::Done)
+            };
+        };
+        match self.nodes.get(&ObjectKey::new("", name)) {
+            Some(n) if terminating && is_out_of_service(&n) => {
+                match self.writer.get_live(&*n).await? {
+                    Some(n) if is_out_of_service(&n) => self.force_delete(&pod, None, at).await,
+                    _ => Ok(Next::After(CACHE_RETRY_DELAY)),
+                }
+            }
+            Some(_) => Ok(Next::Done),
+            None => {
+                // The cache may lag behind a new node, and a deleted node may register again.
+                let now = cx.env.now();
+                let due =
+                    *lock(&self.missing).entry(name.to_owned()).or_insert(now) + QUARANTINE_TIME;
+                if now < due {
+                    return Ok(Next::After(due - now));
+                }
+                if self.writer.get::<Node>(None, name).await?.is_some() {
+                    return Ok(Next::After(CACHE_RETRY_DELAY));
+                }
+                let disruption = Some(("DeletionByPodGC", "PodGC: node no longer exists"));
+                self.force_delete(&pod, disruption, at).await
+            }
+        }
+    }
+}
+
+impl PodGcController {
+    /// Marks a pod as failed, unless it is already terminal, and deletes it without a grace period.
+    async fn force_delete(
+        &self,
+        pod: &Pod,
+        disruption: Option<(&str, &str)>,
+        at: Timestamp,
+    ) -> Result<Next> {
+        if !is_terminal(pod) {
+            let marked = self.writer.update_status_if(pod, |p| {
+                let was_running = !is_terminal(p);
+                p.status.get_or_insert_default().phase = Some("Failed".into());
+                if let Some((reason, message)) = disruption {
+                    set_disruption_target(p, reason, message, at);
+                }
+                was_running
+            });
+            ignore_obsolete(marked.await)?;
+        }
+        let now = DeleteOptions {
+            grace_period_seconds: Some(0),
+            ..Default::default()
+        };
+        self.writer.delete(pod, now).await?;
+        Ok(Next::Done)
+    }
+}
+
+/// Returns whether a node is not ready and has the `out-of-service` taint.
+fn is_out_of_service(node: &Node) -> bool {
+    readiness(node) != Some("True") && taints_of(node).iter().any(|t| t.key == OUT_OF_SERVICE)
+}
+
+/// Returns the terminal pods that exceed `threshold`: evicted pods first, then the oldest.
+fn excess_terminal_pods(mut pods: Vec<Arc<Pod>>, terminated_threshold: usize) -> Vec<Arc<Pod>> {
+    pods.retain(|p| is_terminal(p));
+    let evicted = |p: &Pod| p.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
+    pods.sort_by_cached_key(|p| {
+        (
+            !evicted(p),
+            p.metadata.creation_timestamp.clone(),
+            p.name_any(),
+        )
+    });
+    let excess = pods.len().saturating_sub(terminated_threshold);
+    pods.truncate(excess);
+    pods
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{pod_status::test_pods::pod, time::at};
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+    #[test]
+    fn evicted_and_oldest_terminal_pods_are_deleted_first() {
+        let terminal = |name: &str, created: i64, reason: &str| {
+            let mut p = pod(name, "n", None);
+            p.metadata.creation_timestamp = Some(Time(at(created)));
+            let status = p.status.as_mut().unwrap();
+            (status.phase, status.reason) = (Some("Failed".into()), Some(reason.into()));
+            Arc::new(p)
+        };
+        let pods = vec![
+            terminal("a", 3, ""),
+            terminal("b", 1, ""),
+            terminal("c", 9, "Evicted"),
+            Arc::new(pod("d", "n", None)),
+        ];
+        let names: Vec<_> = excess_terminal_pods(pods, 1)
+            .iter()
+            .map(|p| p.name_any())
+            .collect();
+        assert_eq!(names, ["c", "b"]);
+    }
+}

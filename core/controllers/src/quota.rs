@@ -1,0 +1,230 @@
+//! The ResourceQuota controller: computes each quota's `status.used`.
+
+mod claims;
+mod reservations;
+mod usage;
+
+use crate::{
+    discovery::{self, DiscoveryResult},
+    error::{Error, Result},
+    time::now,
+    writer::Writer,
+};
+use async_trait::async_trait;
+use jiff::Timestamp;
+use k8s_openapi::{
+    api::core::v1::{
+        PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
+    },
+    api::resource::v1::ResourceClaim,
+    apimachinery::pkg::api::resource::Quantity,
+};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{Amount, Informers, KubeSources, ObjectKey, Objects, key_of};
+use reservations::Reservations;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The interval between recounts of the kinds whose changes do not enqueue a quota.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The maximum time that a count waits for the cache of a newly watched kind to sync.
+const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
+
+/// The controller that recomputes the usage of ResourceQuotas.
+#[derive(Debug)]
+pub(crate) struct ResourceQuotaController {
+    pub(crate) quotas: Objects<ResourceQuota>,
+    pub(crate) pods: Objects<Pod>,
+    pub(crate) services: Objects<Service>,
+    pub(crate) claims: Objects<PersistentVolumeClaim>,
+    pub(crate) informers: Informers,
+    pub(crate) writer: Writer,
+    pub(crate) reservations: Reservations,
+}
+
+#[async_trait]
+impl ControlLoop for ResourceQuotaController {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "resourcequota-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.quotas)
+            .watch(&*self.pods, self.in_same_namespace())
+            .watch(&*self.services, self.in_same_namespace())
+            .watch(&*self.claims, self.in_same_namespace());
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let Some(quota) = self.quotas.get(key) else {
+            self.reservations.forget(key);
+            return Ok(Next::Done);
+        };
+        let reserved_for = self.reservations.remaining(&quota, cx.env.now());
+        let spec = quota.spec.clone().unwrap_or_default();
+        let hard = spec.hard.clone().unwrap_or_default();
+        let mut pods = self.pods.by_index("namespace", &key.namespace);
+        pods.retain(|p| usage::matches_scopes(&spec, p));
+        let at = now(&cx.env);
+        let mut kinds = None;
+        let mut used = BTreeMap::new();
+        let old = quota.status.clone().unwrap_or_default();
+        for name in hard.keys() {
+            let amount = match pod_usage(name, &pods, at) {
+                Some(a) => Some(a),
+                None => self.other_usage(cx, key, &spec, name, &mut kinds).await?,
+            };
+            // A resource that cannot be counted now keeps its value. Without a value, admission
+            // rejects requests for it.
+            let previous = || old.used.as_ref()?.get(name).cloned();
+            let quantity = amount.map(|a| usage::quantity(a, name)).or_else(previous);
+            used.extend(quantity.map(|quantity| (name.clone(), quantity)));
+        }
+        let lowers = old.used.iter().flatten().any(|(name, was)| {
+            used.get(name)
+                .is_some_and(|is| Amount::of(is) < Amount::of(was))
+        });
+        if lowers && old.hard.as_ref() == Some(&hard) && !reserved_for.is_zero() {
+            return Ok(Next::After(reserved_for));
+        }
+        if old.hard.as_ref() != Some(&hard) || !same_usage(old.used.as_ref(), &used) {
+            // Admission adds the usage of new objects, and a status computed from an older version
+            // would undo that.
+            let version = quota.metadata.resource_version.clone();
+            let written = self.writer.update_status_if(&*quota, |q| {
+                q.status = Some(ResourceQuotaStatus {
+                    hard: Some(hard.clone()),
+                    used: Some(used.clone()),
+                });
+                q.metadata.resource_version == version
+            });
+            written.await?;
+        }
+        let only_pods = hard.keys().all(|n| pod_usage(n, &[], at).is_some());
+        // A terminating pod stops counting when its grace period ends, which causes no event.
+        let terminating = pods
+            .iter()
+            .any(|p| p.metadata.deletion_timestamp.is_some() && usage::is_charged(p, at));
+        Ok(if only_pods && !terminating {
+            Next::Done
+        } else {
+            Next::After(RESYNC_INTERVAL)
+        })
+    }
+}
+
+/// Returns whether two usages are numerically equal, regardless of notation.
+fn same_usage(old: Option<&BTreeMap<String, Quantity>>, new: &BTreeMap<String, Quantity>) -> bool {
+    let amounts = |m: &BTreeMap<String, Quantity>| -> Vec<_> {
+        m.iter().map(|(k, q)| (k.clone(), Amount::of(q))).collect()
+    };
+    old.is_some_and(|o| amounts(o) == amounts(new))
+}
+
+/// Returns the pods' usage of the resource `name`, or `None` if it is not a pod resource.
+fn pod_usage(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<Amount> {
+    let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
+    match name {
+        "count/pods" => Some(number(pods.len())),
+        "pods" => Some(number(
+            pods.iter().filter(|p| usage::is_charged(p, at)).count(),
+        )),
+        _ => {
+            usage::compute_usage(
+                &Pod {
+                    spec: Some(Default::default()),
+                    ..Default::default()
+                },
+                name,
+            )?;
+            let live = pods.iter().filter(|p| usage::is_charged(p, at));
+            Some(live.filter_map(|p| usage::compute_usage(p, name)).sum())
+        }
+    }
+}
+
+impl ResourceQuotaController {
+    /// Returns a function from an object to the quotas of its namespace.
+    fn in_same_namespace<K: ResourceExt>(&self) -> impl Fn(&K) -> Vec<ObjectKey> + use<K> {
+        let quotas = self.quotas.clone();
+        move |object| {
+            let candidates = quotas.by_index("namespace", &object.namespace().unwrap_or_default());
+            candidates.iter().map(|q| key_of(&**q)).collect()
+        }
+    }
+
+    /// Returns the usage of a resource other than a pod resource, or `None` if its kind cannot be
+    /// read.
+    async fn other_usage(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        spec: &ResourceQuotaSpec,
+        name: &str,
+        discovery: &mut Option<DiscoveryResult>,
+    ) -> Result<Option<Amount>> {
+        let number = |n: usize| Amount::whole(i64::try_from(n).unwrap_or(i64::MAX));
+        let volume_claims = self.claims.by_index("namespace", &key.namespace);
+        if let Some(amount) = claims::volume_claim_usage(spec, name, &volume_claims) {
+            return Ok(Some(amount));
+        }
+        // Scopes select only pods and volume claims.
+        if usage::scopes(spec).next().is_some() {
+            return Ok(Some(Amount::default()));
+        }
+        if let Some(class) = name.strip_suffix(".deviceclass.resource.k8s.io/devices") {
+            let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await;
+            return Ok(all.map(|all| all.iter().map(|c| claims::devices(c, class)).sum()));
+        }
+        if let Some(of) = name.strip_prefix("services.") {
+            let all = self.services.by_index("namespace", &key.namespace);
+            return Ok(Some(all.iter().map(|s| number(service_usage(s, of))).sum()));
+        }
+        let discovery = match discovery {
+            Some(discovery) => discovery,
+            None => discovery.insert(discovery::discover(self.writer.client()).await?),
+        };
+        let wanted = name.strip_prefix("count/").unwrap_or(name);
+        let wanted = if wanted.contains('.') {
+            wanted.to_owned()
+        } else {
+            format!("{wanted}.")
+        };
+        let Some(kind) = discovery
+            .kinds
+            .iter()
+            .find(|k| k.namespaced && k.supports(&["list", "watch"]) && k.name() == wanted)
+        else {
+            let group = wanted.split_once('.').map_or("", |(_, group)| group);
+            return Ok((!discovery.is_incomplete(group)).then(Amount::default));
+        };
+        let all = in_namespace(cx, &self.informers.metadata(&kind.resource), key).await;
+        Ok(all.map(|all| number(all.len())))
+    }
+}
+
+/// Returns the objects in a quota's namespace, or `None` if their cache does not sync in time.
+async fn in_namespace<K>(cx: &Ctx, objects: &Objects<K>, quota: &ObjectKey) -> Option<Vec<Arc<K>>> {
+    let filled = cx.env.timeout(MAX_CACHE_WAIT, objects.ready()).await;
+    filled
+        .is_ok()
+        .then(|| objects.by_index("namespace", &quota.namespace))
+}
+
+/// Returns a Service's usage of `loadbalancers` or `nodeports`.
+fn service_usage(service: &Service, of: &str) -> usize {
+    let spec = service.spec.clone().unwrap_or_default();
+    let balanced = spec.type_.as_deref() == Some("LoadBalancer");
+    match of {
+        "loadbalancers" => usize::from(balanced),
+        "nodeports" if balanced || spec.type_.as_deref() == Some("NodePort") => {
+            let all = spec.ports.iter().flatten();
+            all.filter(|p| p.node_port.is_some_and(|n| n != 0)).count()
+        }
+        _ => 0,
+    }
+}

@@ -1,0 +1,660 @@
+//! The controller registry: each controller's name and constructor.
+
+use crate::{
+    bootstrap_signer::{BootstrapSigner, CLUSTER_INFO},
+    certificates::{CsrApprover, CsrCleaner, CsrSigner},
+    cron_job::CronJobController,
+    daemon_set::DaemonSetController,
+    deployment::DeploymentController,
+    device_taints::DeviceTaintEvictionController,
+    disruption::DisruptionController,
+    endpoints::{EndpointSliceController, EndpointsController, MirroringController, SliceControl},
+    expectations::Expectations,
+    garbage_collector::GarbageCollector,
+    job::JobController,
+    local_path::{self, Provisioner, StorageClassInstaller},
+    namespace::NamespaceController,
+    nodes::{
+        NodeIpamController, NodeLifecycleController, PodGcController, TaintEvictionController,
+        TtlController,
+    },
+    options::Options,
+    pod_groups::PodGroupProtectionController,
+    quota::ResourceQuotaController,
+    replica_set::ReplicaSetController,
+    resource_claims::ResourceClaimController,
+    role_aggregation::ClusterRoleAggregationController,
+    root_ca_publisher::{self, RootCaPublisher},
+    service_account::{
+        LegacyTokenCleaner, ServiceAccountController, TOKEN_SECRETS, TokensController,
+    },
+    service_cidrs::ServiceCidrController,
+    stateful_set::StatefulSetController,
+    token_cleaner::{self, TokenCleaner},
+    ttl_after_finished::TtlAfterFinishedController,
+    volumes::{
+        EphemeralVolumeController, PersistentVolumeBinder, PvProtectionController,
+        PvcProtectionController, VacProtectionController,
+    },
+    writer::Writer,
+};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::ServiceAccount;
+use kube::{Client, discovery::ApiResource};
+use luthier_core::{ControlLoop, Runner};
+use luthier_env::Env;
+use luthier_kube::{Informers, Recorder};
+use luthier_pki::Authority;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The dependencies and options from which the controllers are built.
+///
+/// Create a new context for each leadership term, with a client that fences its writes.
+///
+/// ```
+/// use luthier_apiserver::{ApiServer, Identity};
+/// use luthier_controllers::{ControllerContext, Options, register};
+/// use luthier_core::Runner;
+/// use luthier_env::{Cancel, Env};
+/// use luthier_kube::Informers;
+/// use luthier_store::MemoryStore;
+/// use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
+/// use kube::Api;
+/// use std::{sync::Arc, time::Duration};
+///
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() {
+/// let env = Env::simulated(1);
+/// let store = Arc::new(MemoryStore::new(&env));
+/// let server = ApiServer::builder(env.clone(), store).build().await.unwrap();
+/// let client = server.client(Identity::admin());
+///
+/// let informers = Informers::new(env.clone(), client.clone());
+/// let context = ControllerContext::new(env.clone(), client.clone(), informers)
+///     .with_options(Options::default().with_root_ca("PEM"));
+/// let mut runner = Runner::new(env.clone());
+/// register(&mut runner, &context);
+/// env.spawn("controllers", runner.run(Cancel::new())).detach();
+///
+/// let mut team = Namespace::default();
+/// team.metadata.name = Some("team".into());
+/// let namespaces = Api::<Namespace>::all(client.clone());
+/// namespaces.create(&Default::default(), &team).await.unwrap();
+/// env.sleep(Duration::from_secs(10)).await;
+///
+/// let maps = Api::<ConfigMap>::namespaced(client, "team");
+/// let published = maps.get("kube-root-ca.crt").await.unwrap();
+/// assert_eq!(published.data.unwrap()["ca.crt"], "PEM");
+/// # }
+/// ```
+#[non_exhaustive]
+#[derive(Clone)]
+pub struct ControllerContext {
+    /// The source of time, random numbers and tasks.
+    pub env: Env,
+    /// The client for writes and for reads that bypass the caches.
+    pub client: Client,
+    /// The shared informer caches that the controllers read.
+    pub informers: Informers,
+    /// The configuration of the controllers.
+    pub options: Options,
+    /// The CA that signs approved CertificateSigningRequests. Without one, the signer does not run.
+    pub authority: Option<Arc<Authority>>,
+}
+
+impl std::fmt::Debug for ControllerContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ControllerContext")
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ControllerContext {
+    /// Creates a context with default options and no CA.
+    pub fn new(env: Env, client: Client, informers: Informers) -> Self {
+        Self {
+            env,
+            client,
+            informers,
+            options: Options::default(),
+            authority: None,
+        }
+    }
+
+    /// Sets the CA that signs approved CertificateSigningRequests.
+    pub fn with_authority(mut self, authority: Arc<Authority>) -> Self {
+        self.authority = Some(authority);
+        self
+    }
+
+    /// Sets the options.
+    pub fn with_options(mut self, options: Options) -> Self {
+        self.options = options;
+        self
+    }
+
+    fn writer(&self) -> Writer {
+        Writer::new(self.client.clone())
+    }
+
+    fn recorder(&self, name: &str) -> Recorder {
+        Recorder::new(&self.env, self.client.clone(), name, "")
+    }
+}
+
+type InitFn = fn(&ControllerContext, &mut Runner, &'static str);
+
+/// Each controller's name, as in kube-controller-manager's `--controllers`, and the function that
+/// adds it to a runner.
+const CONTROLLERS: &[(&str, InitFn)] = &[
+    ("deployment-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            DeploymentController {
+                deployments: i.all(),
+                sets: i.all(),
+                pods: i.all(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+                expectations: (Expectations::new(), Expectations::new()),
+            },
+        );
+    }),
+    ("garbage-collector-controller", |cx, runner, _| {
+        let collector = GarbageCollector::new(cx.writer(), cx.informers.clone());
+        // A round of lists has to outlast the timeouts of several kinds.
+        let options = luthier_core::Options::default().with_limit(Duration::from_secs(120));
+        runner.add(collector, options.with_workers(20));
+    }),
+    ("namespace-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            NamespaceController {
+                namespaces: i.all(),
+                pods: i.all(),
+                seen: Mutex::default(),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    ("serviceaccount-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            ServiceAccountController {
+                namespaces: i.all(),
+                accounts: i.fields("metadata.name=default"),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    (
+        "root-ca-certificate-publisher-controller",
+        |cx, runner, _| {
+            if let Some(certificate) = &cx.options.root_ca {
+                add(
+                    runner,
+                    RootCaPublisher {
+                        namespaces: cx.informers.all(),
+                        maps: cx
+                            .informers
+                            .fields(&format!("metadata.name={}", root_ca_publisher::NAME)),
+                        certificate: certificate.clone(),
+                        writer: cx.writer(),
+                    },
+                );
+            }
+        },
+    ),
+    ("endpointslice-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            EndpointSliceController {
+                services: i.all(),
+                pods: i.all(),
+                nodes: i.all(),
+                slices: SliceControl::new(i.all(), cx.writer()),
+            },
+        );
+    }),
+    ("endpoints-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            EndpointsController {
+                services: i.all(),
+                pods: i.all(),
+                endpoints: i.all(),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    ("endpointslice-mirroring-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            MirroringController {
+                services: i.all(),
+                endpoints: i.all(),
+                slices: SliceControl::new(i.all(), cx.writer()),
+            },
+        );
+    }),
+    ("node-lifecycle-controller", |cx, runner, name| {
+        let grace = cx.options.node_monitor_grace_period;
+        add(
+            runner,
+            NodeLifecycleController::new(&cx.informers, grace, cx.writer(), cx.recorder(name)),
+        );
+    }),
+    ("taint-eviction-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            TaintEvictionController {
+                pods: i.all(),
+                nodes: i.all(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+                since: Mutex::default(),
+            },
+        );
+    }),
+    ("pod-garbage-collector-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            PodGcController {
+                pods: i.all(),
+                nodes: i.all(),
+                terminated_threshold: cx.options.terminated_pods,
+                writer: cx.writer(),
+                missing: Arc::default(),
+            },
+        );
+    }),
+    ("node-ipam-controller", |cx, runner, name| {
+        let o = &cx.options;
+        let prefix = |n: &IpNet| {
+            if n.addr().is_ipv6() {
+                o.node_mask_v6
+            } else {
+                o.node_mask_v4
+            }
+        };
+        let ranges: Vec<_> = o.cluster_cidrs.iter().map(|n| (*n, prefix(n))).collect();
+        if !ranges.is_empty() {
+            add(
+                runner,
+                NodeIpamController {
+                    nodes: cx.informers.all(),
+                    ranges,
+                    unconfirmed: Mutex::default(),
+                    writer: cx.writer(),
+                    recorder: cx.recorder(name),
+                },
+            );
+        }
+    }),
+    (
+        "certificatesigningrequest-approving-controller",
+        |cx, runner, _| {
+            let i = &cx.informers;
+            add(
+                runner,
+                CsrApprover {
+                    requests: i.all(),
+                    claims: Default::default(),
+                    nodes: i.all(),
+                    writer: cx.writer(),
+                },
+            );
+        },
+    ),
+    (
+        "certificatesigningrequest-signing-controller",
+        |cx, runner, _| {
+            if let Some(authority) = &cx.authority {
+                add(
+                    runner,
+                    CsrSigner {
+                        requests: cx.informers.all(),
+                        authority: authority.clone(),
+                        max_lifetime: cx.options.certificate_duration,
+                        writer: cx.writer(),
+                    },
+                );
+            }
+        },
+    ),
+    (
+        "certificatesigningrequest-cleaner-controller",
+        |cx, runner, _| {
+            add(
+                runner,
+                CsrCleaner {
+                    requests: cx.informers.all(),
+                    writer: cx.writer(),
+                },
+            );
+        },
+    ),
+    ("job-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            JobController::new(i.all(), i.all(), cx.writer(), cx.recorder(name)),
+        );
+    }),
+    ("statefulset-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            StatefulSetController::new(
+                i.all(),
+                i.all(),
+                i.all(),
+                i.all(),
+                cx.writer(),
+                cx.recorder(name),
+            ),
+        );
+    }),
+    ("daemonset-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            DaemonSetController::new(
+                i.all(),
+                i.all(),
+                i.all(),
+                i.all(),
+                cx.writer(),
+                cx.recorder(name),
+            ),
+        );
+    }),
+    ("cronjob-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            CronJobController {
+                crons: i.all(),
+                jobs: i.all(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+                expectations: (Expectations::new(), Expectations::new()),
+            },
+        );
+    }),
+    ("ttl-after-finished-controller", |cx, runner, _| {
+        add(
+            runner,
+            TtlAfterFinishedController {
+                jobs: cx.informers.all(),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    ("disruption-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            DisruptionController {
+                budgets: i.all(),
+                pods: i.all(),
+                deployments: i.all(),
+                replica_sets: i.all(),
+                controllers: i.all(),
+                stateful_sets: i.all(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+            },
+        );
+    }),
+    ("token-cleaner-controller", |cx, runner, _| {
+        let tokens = cx.informers.fields(token_cleaner::TOKEN_SELECTOR);
+        add(
+            runner,
+            TokenCleaner {
+                tokens,
+                writer: cx.writer(),
+            },
+        );
+    }),
+    (
+        "persistentvolumeclaim-protection-controller",
+        |cx, runner, _| {
+            let i = &cx.informers;
+            add(
+                runner,
+                PvcProtectionController {
+                    claims: i.all(),
+                    pods: i.all(),
+                    writer: cx.writer(),
+                },
+            );
+        },
+    ),
+    ("resourceclaim-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            ResourceClaimController {
+                pods: i.all(),
+                claims: i.optional(),
+                templates: i.optional(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+            },
+        );
+    }),
+    ("persistentvolume-protection-controller", |cx, runner, _| {
+        add(
+            runner,
+            PvProtectionController {
+                volumes: cx.informers.all(),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    (
+        "volumeattributesclass-protection-controller",
+        |cx, runner, _| {
+            let i = &cx.informers;
+            add(
+                runner,
+                VacProtectionController {
+                    classes: i.all(),
+                    claims: i.all(),
+                    volumes: i.all(),
+                    writer: cx.writer(),
+                },
+            );
+        },
+    ),
+    ("clusterrole-aggregation-controller", |cx, runner, _| {
+        add(
+            runner,
+            ClusterRoleAggregationController {
+                roles: cx.informers.all(),
+                writer: cx.writer(),
+            },
+        );
+    }),
+    ("persistentvolume-binder-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        let binding = PersistentVolumeBinder {
+            claims: i.all(),
+            volumes: i.all(),
+            classes: i.all(),
+            writer: cx.writer(),
+            recorder: cx.recorder(name),
+        };
+        runner.add(binding, luthier_core::Options::default().with_workers(1));
+    }),
+    (local_path::CONTROLLER_NAME, |cx, runner, name| {
+        let i = &cx.informers;
+        let class = StorageClassInstaller {
+            classes: i.all(),
+            writer: cx.writer(),
+        };
+        runner.add(class, luthier_core::Options::default());
+        add(
+            runner,
+            Provisioner {
+                claims: i.all(),
+                volumes: i.all(),
+                classes: i.all(),
+                nodes: i.all(),
+                writer: cx.writer(),
+                recorder: cx.recorder(name),
+            },
+        );
+    }),
+    ("resourcequota-controller", |cx, runner, _| {
+        let i = &cx.informers;
+        add(
+            runner,
+            ResourceQuotaController {
+                quotas: i.all(),
+                pods: i.all(),
+                services: i.all(),
+                claims: i.all(),
+                informers: i.clone(),
+                writer: cx.writer(),
+                reservations: Default::default(),
+            },
+        );
+    }),
+    ("replicaset-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            ReplicaSetController::<k8s_openapi::api::apps::v1::ReplicaSet>::new(
+                i.all(),
+                i.all(),
+                cx.writer(),
+                cx.recorder(name),
+            ),
+        );
+    }),
+    ("replicationcontroller-controller", |cx, runner, name| {
+        let i = &cx.informers;
+        add(
+            runner,
+            ReplicaSetController::<k8s_openapi::api::core::v1::ReplicationController>::new(
+                i.all(),
+                i.all(),
+                cx.writer(),
+                cx.recorder(name),
+            ),
+        );
+    }),
+    ("ephemeral-volume-controller", |cx, runner, name| {
+        let (pods, claims) = (cx.informers.all(), cx.informers.all());
+        let (writer, recorder) = (cx.writer(), cx.recorder(name));
+        add(
+            runner,
+            EphemeralVolumeController {
+                pods,
+                claims,
+                writer,
+                recorder,
+            },
+        );
+    }),
+    ("serviceaccount-token-controller", |cx, runner, _| {
+        let tokens = TokensController {
+            secrets: cx.informers.fields(TOKEN_SECRETS),
+            // This cache is shared with the garbage collector.
+            accounts: cx
+                .informers
+                .metadata(&ApiResource::erase::<ServiceAccount>(&())),
+            root_ca: cx.options.root_ca.clone(),
+            writer: cx.writer(),
+        };
+        add(runner, tokens);
+    }),
+    (
+        "legacy-serviceaccount-token-cleaner-controller",
+        |cx, runner, _| {
+            let (secrets, writer) = (cx.informers.fields(TOKEN_SECRETS), cx.writer());
+            add(runner, LegacyTokenCleaner { secrets, writer });
+        },
+    ),
+    ("bootstrap-signer-controller", |cx, runner, _| {
+        let signer = BootstrapSigner {
+            maps: cx.informers.fields(CLUSTER_INFO),
+            tokens: cx.informers.fields(token_cleaner::TOKEN_SELECTOR),
+            writer: cx.writer(),
+        };
+        add(runner, signer);
+    }),
+    ("ttl-controller", |cx, runner, _| {
+        let ttl = TtlController {
+            nodes: cx.informers.all(),
+            writer: cx.writer(),
+            step: Default::default(),
+        };
+        add(runner, ttl);
+    }),
+    ("service-cidr-controller", |cx, runner, _| {
+        let (cidrs, writer) = (cx.informers.optional(), cx.writer());
+        add(runner, ServiceCidrController { cidrs, writer });
+    }),
+    ("device-taint-eviction-controller", |cx, runner, name| {
+        let eviction = DeviceTaintEvictionController {
+            claims: cx.informers.optional(),
+            slices: cx.informers.optional(),
+            pods: cx.informers.all(),
+            writer: cx.writer(),
+            recorder: cx.recorder(name),
+            started: crate::time::now(&cx.env),
+        };
+        add(runner, eviction);
+    }),
+    ("podgroup-protection-controller", |cx, runner, _| {
+        let protection = PodGroupProtectionController {
+            groups: cx.informers.optional(),
+            pods: cx.informers.all(),
+            writer: cx.writer(),
+        };
+        add(runner, protection);
+    }),
+];
+
+fn add(runner: &mut Runner, controller: impl ControlLoop) {
+    runner.add(controller, luthier_core::Options::default().with_workers(8));
+}
+
+/// Returns the names of all controllers.
+///
+/// ```
+/// assert!(luthier_controllers::names().any(|name| name == "deployment-controller"));
+/// ```
+pub fn names() -> impl Iterator<Item = &'static str> {
+    CONTROLLERS.iter().map(|(name, _)| *name)
+}
+
+/// Adds the controllers that the context's options enable to `runner`. A name that
+/// [`Options::validate`] rejects is logged and selects nothing.
+///
+/// See [`ControllerContext`] for an example.
+pub fn register(runner: &mut Runner, context: &ControllerContext) {
+    if let Err(error) = context.options.validate() {
+        tracing::warn!("{error}");
+    }
+    for (name, init) in CONTROLLERS {
+        if context.options.is_enabled(name) {
+            init(context, runner, name);
+        }
+    }
+}

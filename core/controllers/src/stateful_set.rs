@@ -1,0 +1,277 @@
+//! The StatefulSet controller: runs numbered pods with stable names and volumes.
+
+mod plan;
+mod storage;
+mod volume_claims;
+
+use crate::{
+    controller_ref,
+    error::{Error, Result},
+    expectations::Expectations,
+    history::{History, Revisions, template_of},
+    pod_control::{Parent, PodControl},
+    template,
+    time::{now, until},
+    writer::Writer,
+};
+use async_trait::async_trait;
+use k8s_openapi::api::{
+    apps::v1::{ControllerRevision, StatefulSet},
+    core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec},
+};
+use kube::ResourceExt;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, key_of, owned_by, version_of};
+pub(crate) use plan::REVISION;
+use plan::{NewPod, Plan, RevisionNames, ordinal};
+use std::collections::{BTreeMap, BTreeSet};
+use volume_claims::VolumeClaims;
+
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+
+/// The controller that creates, updates and deletes the pods and claims of StatefulSets.
+#[derive(Debug)]
+pub(crate) struct StatefulSetController {
+    sets: Objects<StatefulSet>,
+    claims: VolumeClaims,
+    pods: PodControl,
+    history: History,
+    writer: Writer,
+    expectations: Expectations<ObjectKey>,
+}
+
+impl StatefulSetController {
+    pub(crate) fn new(
+        sets: Objects<StatefulSet>,
+        pods: Objects<Pod>,
+        claims: Objects<PersistentVolumeClaim>,
+        revisions: Objects<ControllerRevision>,
+        writer: Writer,
+        recorder: Recorder,
+    ) -> Self {
+        Self {
+            sets,
+            claims: VolumeClaims {
+                cache: claims,
+                writer: writer.clone(),
+                recorder: recorder.clone(),
+            },
+            pods: PodControl::new(pods, writer.clone(), recorder),
+            history: History::new(revisions, writer.clone(), "controller.kubernetes.io/hash"),
+            writer,
+            expectations: Expectations::new(),
+        }
+    }
+}
+
+#[async_trait]
+impl ControlLoop for StatefulSetController {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "statefulset-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.sets)
+            .owned::<StatefulSet, _>(self.history.cache());
+        let sets = self.sets.clone();
+        s.watch(&*self.claims.cache, move |claim: &PersistentVolumeClaim| {
+            let mut in_namespace =
+                sets.by_index("namespace", &claim.namespace().unwrap_or_default());
+            in_namespace.retain(|set| storage::claim_ordinal(set, claim).is_some());
+            in_namespace.iter().map(|set| key_of(&**set)).collect()
+        });
+        let sets = self.sets.clone();
+        s.watch(&**self.pods.cache(), move |pod: &Pod| {
+            controller_ref::parents(pod, &sets, |s| {
+                controller_ref::selector(&s.spec.as_ref()?.selector)
+            })
+        });
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        self.sets.observed(self.expectations.last(key).0).await;
+        let Some(set) = self.sets.get(key) else {
+            self.pods.forget(key);
+            self.history.forget(key);
+            self.expectations.forget(key);
+            return Ok(Next::Done);
+        };
+        let Some((spec, selector)) = set
+            .spec
+            .as_ref()
+            .and_then(|s| Some((s, controller_ref::selector(&s.selector)?)))
+        else {
+            return Ok(Next::Done);
+        };
+        let parent = Parent {
+            key,
+            object: &*set,
+            owner: owned_by(&*set),
+            selector: &selector,
+        };
+        self.pods.catch_up(&parent).await?;
+        let pods = self
+            .pods
+            .claim(&parent, |p| ordinal(p, &key.name).is_some())
+            .await?;
+        let by_ordinal: BTreeMap<i32, &Pod> = pods
+            .iter()
+            .filter_map(|p| Some((ordinal(p, &key.name)?, &**p)))
+            .collect();
+        let retained = self.claims.sync(&set, &by_ordinal).await;
+        // The garbage collector deletes the revisions of a terminating set. Do not recreate them.
+        let revisions = match set.metadata.deletion_timestamp {
+            None => Some(
+                self.history
+                    .sync(&parent, &spec.template, &self.expectations)
+                    .await?,
+            ),
+            Some(_) => None,
+        };
+        let status = set.status.clone().unwrap_or_default();
+        let (mut current, mut update) = (
+            status.current_revision.unwrap_or_default(),
+            status.update_revision.unwrap_or_default(),
+        );
+        let mut old_template = None;
+        if let Some(Revisions { latest, past }) = &revisions {
+            let before = past.iter().find(|r| r.name_any() == current);
+            old_template = before.and_then(|r| template_of(r));
+            (current, update) = (before.unwrap_or(latest).name_any(), latest.name_any());
+        }
+        let at = now(&cx.env);
+        let names = RevisionNames {
+            current: &current,
+            update: &update,
+        };
+        let plan = plan::plan(&set, &pods, names, at);
+
+        let new_pod = |new: NewPod| match new.updated {
+            true => pod(&set, &spec.template, new, &update, &parent),
+            false => {
+                let template = old_template.as_ref().unwrap_or(&spec.template);
+                pod(&set, template, new, &current, &parent)
+            }
+        };
+        let applied = self.apply(cx, &parent, &plan, new_pod).await;
+        if set.status.as_ref() != Some(&plan.status) {
+            let written = self
+                .writer
+                .update_status(&*set, |s| s.status = Some(plan.status.clone()));
+            self.expectations
+                .record_write(key, version_of(&written.await?));
+        }
+        retained.and(applied)?;
+        if let Some(revisions) = &revisions {
+            self.restore_identity(key, &by_ordinal).await?;
+            let running = pods.iter().filter_map(|p| p.labels().get(REVISION));
+            let live: BTreeSet<&str> = running.chain([&current]).map(String::as_str).collect();
+            self.history
+                .trim::<StatefulSet>(&revisions.past, &live, spec.revision_history_limit)
+                .await?;
+        }
+        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
+            Some(wait) => Next::After(wait),
+            None => Next::Done,
+        })
+    }
+}
+
+impl StatefulSetController {
+    /// Deletes and creates the pods of `plan`, each after its claims.
+    async fn apply(
+        &self,
+        cx: &Ctx,
+        parent: &Parent<'_, StatefulSet>,
+        plan: &Plan,
+        new_pod: impl Fn(NewPod) -> Pod,
+    ) -> Result<()> {
+        if plan.delete.is_empty() && plan.create.is_empty() {
+            return Ok(());
+        }
+        let set = parent.object;
+        self.writer.confirm(set).await?;
+        for pod in &plan.delete {
+            if let Some(ordinal) = ordinal(pod, &parent.key.name) {
+                self.claims.before_delete(set, ordinal, pod).await?;
+            }
+        }
+        let mut result = self.pods.delete(parent, &plan.delete).await;
+        // Use slow-start batches, so that a set whose pods are rejected does not get all its
+        // claims.
+        let (mut rest, mut size) = (&plan.create[..], 1);
+        while !rest.is_empty() && result.is_ok() {
+            let (batch, later) = rest.split_at(size.min(rest.len()));
+            let mut pods = vec![];
+            for new in batch {
+                match self.claims.before_create(set, new.ordinal).await {
+                    Ok(ready) => pods.extend(ready.then(|| new_pod(*new))),
+                    Err(e) => result = result.and(Err(e)),
+                }
+            }
+            result = result.and(self.pods.create(&cx.env, parent, pods).await.1);
+            (rest, size) = (later, size * 2);
+        }
+        result
+    }
+
+    /// Restores the labels by which Services select one pod of the set.
+    async fn restore_identity(&self, key: &ObjectKey, pods: &BTreeMap<i32, &Pod>) -> Result<()> {
+        for (ordinal, pod) in pods {
+            if pod.labels().get(POD_NAME) == pod.metadata.name.as_ref() {
+                continue;
+            }
+            let label = |pod: &mut Pod| {
+                set_identity(pod, *ordinal);
+                true
+            };
+            match self.writer.update(*pod, label).await {
+                Ok(written) => self.pods.record_write(key, version_of(&written)),
+                Err(e) if e.has_code(404) || e.is_obsolete() => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn set_identity(pod: &mut Pod, ordinal: i32) {
+    let name = pod.name_any();
+    pod.labels_mut().insert(POD_NAME.into(), name);
+    pod.labels_mut()
+        .insert(POD_INDEX.into(), ordinal.to_string());
+}
+
+fn pod(
+    set: &StatefulSet,
+    template: &PodTemplateSpec,
+    new: NewPod,
+    revision: &str,
+    parent: &Parent<'_, StatefulSet>,
+) -> Pod {
+    let mut pod = template::pod(
+        template,
+        &parent.key.namespace,
+        &parent.key.name,
+        parent.owner.clone(),
+    );
+    let name = format!("{}-{}", parent.key.name, new.ordinal);
+    pod.metadata.generate_name = None;
+    pod.metadata.name = Some(name.clone());
+    pod.labels_mut().insert(REVISION.into(), revision.into());
+    set_identity(&mut pod, new.ordinal);
+    if let Some(spec) = &mut pod.spec {
+        spec.hostname = Some(name);
+        spec.subdomain = set
+            .spec
+            .as_ref()
+            .and_then(|s| s.service_name.clone())
+            .filter(|n| !n.is_empty());
+    }
+    storage::mount(set, &mut pod, new.ordinal);
+    pod
+}

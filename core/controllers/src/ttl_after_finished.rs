@@ -1,0 +1,74 @@
+//! The TTL-after-finished controller, for Jobs that set `ttlSecondsAfterFinished`.
+
+use crate::{
+    error::{Error, Result},
+    time::{add_seconds, now, until},
+    writer::{DeleteOptions, Writer},
+};
+use async_trait::async_trait;
+use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::Job;
+use kube::api::PropagationPolicy;
+use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
+
+/// The controller that deletes a finished Job when its TTL expires.
+#[derive(Debug)]
+pub(crate) struct TtlAfterFinishedController {
+    pub(crate) jobs: Objects<Job>,
+    pub(crate) writer: Writer,
+}
+
+/// Returns when a Job expires, if it has finished and has a TTL.
+fn expires(job: &Job) -> Option<Timestamp> {
+    let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
+    let conditions = job.status.as_ref()?.conditions.as_ref()?;
+    let end = conditions
+        .iter()
+        .find(|c| matches!(c.type_.as_str(), "Complete" | "Failed") && c.status == "True")?;
+    Some(add_seconds(
+        end.last_transition_time.as_ref()?.0,
+        ttl.into(),
+    ))
+}
+
+#[async_trait]
+impl ControlLoop for TtlAfterFinishedController {
+    type Key = ObjectKey;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "ttl-after-finished-controller"
+    }
+
+    fn sources(&self, s: &mut Sources<ObjectKey>) {
+        s.objects(&self.jobs);
+    }
+
+    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let job = self
+            .jobs
+            .get(key)
+            .filter(|j| j.metadata.deletion_timestamp.is_none());
+        let Some((job, expiry)) = job.and_then(|j| expires(&j).map(|t| (j, t))) else {
+            return Ok(Next::Done);
+        };
+        if let Some(wait) = until(expiry, now(&cx.env)) {
+            return Ok(Next::After(wait));
+        }
+        // The TTL may have just been changed.
+        if let Some(job) = self
+            .writer
+            .get_live(&*job)
+            .await?
+            .filter(|j| expires(j) == Some(expiry))
+        {
+            let options = DeleteOptions {
+                propagation_policy: Some(PropagationPolicy::Foreground),
+                ..Default::default()
+            };
+            self.writer.delete_unchanged(&job, options).await?;
+        }
+        Ok(Next::Done)
+    }
+}
