@@ -1,4 +1,4 @@
-//! Control groups, of either version and both at once: limits, members, what they used.
+//! Cgroups v1, v2 and hybrid: limits, member processes and resource usage.
 
 use crate::{Feature, shim::wire::Limits};
 use std::{
@@ -13,61 +13,62 @@ pub use crate::compat::cgroup::Group;
 
 const MAX_CREATE_ATTEMPTS: u32 = 8;
 
-/// One tree of control groups.
+/// A mounted cgroup hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Tree {
-    /// Where it is mounted.
-    at: PathBuf,
-    /// What it controls; in version 2 what its root offers.
+struct Hierarchy {
+    /// The mount point of its root.
+    mount_point: PathBuf,
+    /// The attached controllers (v1), or those available at the root (v2).
     controllers: Vec<String>,
     v2: bool,
 }
 
-/// A group of the same name in each tree that this machine has.
+/// A cgroup, which has the same path in each hierarchy of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
-    trees: Vec<Tree>,
+    hierarchies: Vec<Hierarchy>,
     name: PathBuf,
 }
 
-/// What the processes of a group use.
+/// The resource usage of a cgroup's processes.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
-    /// Nanoseconds of processor time.
+    /// CPU time in nanoseconds.
     pub(crate) cpu: u64,
-    /// Bytes that cannot be taken back easily.
+    /// The working set in bytes: memory usage without inactive file pages.
     pub(crate) memory: u64,
     pub(crate) pids: u64,
 }
 
 impl Cgroup {
-    /// The group of that name, which need not exist. `None` where there are no control groups.
+    /// Returns a handle to the cgroup `name`, which need not exist. Returns `None` if no cgroup
+    /// hierarchy is mounted.
     pub fn find(name: impl Into<PathBuf>) -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        Self::among(&mounts, name.into())
+        Self::from_mountinfo(&mounts, name.into())
     }
 
-    fn among(mountinfo: &str, name: PathBuf) -> Option<Self> {
-        let trees: Vec<_> = mountinfo.lines().filter_map(tree).collect();
-        (!trees.is_empty()).then_some(Self { trees, name })
+    fn from_mountinfo(mountinfo: &str, name: PathBuf) -> Option<Self> {
+        let hierarchies: Vec<_> = mountinfo.lines().filter_map(hierarchy).collect();
+        (!hierarchies.is_empty()).then_some(Self { hierarchies, name })
     }
 
-    /// One below this one.
+    /// Returns a handle to the child cgroup `name`.
     pub fn child(&self, name: impl AsRef<Path>) -> Self {
         Self {
-            trees: self.trees.clone(),
+            hierarchies: self.hierarchies.clone(),
             name: self.name.join(name),
         }
     }
 
-    /// Its name, relative to the root of each tree.
+    /// Returns the path, relative to the root of each hierarchy.
     pub fn name(&self) -> &Path {
         &self.name
     }
 
-    /// Makes it wherever something is limited or counted.
+    /// Creates the cgroup in each hierarchy that is used for limits or accounting.
     pub fn create(&self) -> io::Result<()> {
-        // A pod that ends removes the parents that it finds empty, also one that was just created
+        // A terminating pod removes empty parents, including one that was just created
         for _ in 1..MAX_CREATE_ATTEMPTS {
             match self.create_once() {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -78,14 +79,14 @@ impl Cgroup {
     }
 
     fn create_once(&self) -> io::Result<()> {
-        for tree in &self.trees {
-            if tree.v2 {
-                self.create_v2(tree)?;
+        for hierarchy in &self.hierarchies {
+            if hierarchy.v2 {
+                self.create_v2(hierarchy)?;
             } else if ["cpu", "cpuacct", "memory", "pids"]
                 .iter()
-                .any(|c| tree.controls(c))
+                .any(|c| hierarchy.controls(c))
             {
-                let mut dir = tree.at.clone();
+                let mut dir = hierarchy.mount_point.clone();
                 for part in &self.name {
                     dir.push(part);
                     create_searchable(&dir)?;
@@ -95,13 +96,14 @@ impl Cgroup {
         Ok(())
     }
 
-    /// In version 2 each group says what those below it may limit.
-    fn create_v2(&self, tree: &Tree) -> io::Result<()> {
-        let mut dir = tree.at.clone();
+    /// Creates the cgroup in a v2 hierarchy, where each parent must enable its children's
+    /// controllers.
+    fn create_v2(&self, hierarchy: &Hierarchy) -> io::Result<()> {
+        let mut dir = hierarchy.mount_point.clone();
         for part in &self.name {
             for controller in ["cpu", "memory", "pids"] {
-                if tree.controls(controller) {
-                    // Refused in a group that has processes of its own; limits are then refused too, and said so.
+                if hierarchy.controls(controller) {
+                    // Fails in a cgroup that has processes. Setting a limit then reports the error.
                     let _ = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"));
                 }
             }
@@ -150,8 +152,8 @@ impl Cgroup {
                 .and_then(|(dir, _)| set(&dir, "pids.max", pids));
             set.map_err(fail(Feature::PidsLimit))?;
         }
-        let weighed = limits.cpu_shares.map(|shares| self.weigh(shares));
-        let refused = weighed.and_then(Result::err);
+        let weight_result = limits.cpu_shares.map(|shares| self.set_cpu_weight(shares));
+        let refused = weight_result.and_then(Result::err);
         Ok(refused.map(|e| format!("the CPU weight is not set: {e}")))
     }
 
@@ -165,7 +167,8 @@ impl Cgroup {
         if v2 {
             return set(&dir, "memory.max", bytes).and_then(|()| swap("memory.swap.max", 0));
         }
-        // The limit with swap may never be below the other: it rises first, and falls last
+        // The memory+swap limit must never be below the memory limit, so it is raised first and
+        // lowered last
         let with_swap = || swap("memory.memsw.limit_in_bytes", bytes);
         let raised = with_swap();
         set(&dir, "memory.limit_in_bytes", bytes)?;
@@ -182,7 +185,7 @@ impl Cgroup {
         }
     }
 
-    fn weigh(&self, shares: u64) -> io::Result<()> {
+    fn set_cpu_weight(&self, shares: u64) -> io::Result<()> {
         let shares = shares.clamp(2, 262_144);
         match self.directory("cpu")? {
             (dir, true) => set(&dir, "cpu.weight", weight(shares)),
@@ -190,14 +193,14 @@ impl Cgroup {
         }
     }
 
-    /// Returns its directory in the tree that has `controller`, and whether that is of version 2.
+    /// Returns the directory in the hierarchy that has `controller`, and whether that is cgroup v2.
     fn directory(&self, controller: &str) -> io::Result<(PathBuf, bool)> {
         let missing = || io::Error::other(format!("no cgroup has the {controller} controller"));
-        let tree = self.tree(controller).ok_or_else(missing)?;
-        Ok((tree.at.join(&self.name), tree.v2))
+        let hierarchy = self.hierarchy(controller).ok_or_else(missing)?;
+        Ok((hierarchy.mount_point.join(&self.name), hierarchy.v2))
     }
 
-    /// Moves a process into it; 0 is the caller.
+    /// Moves the process `pid` into the cgroup. A `pid` of 0 means the caller.
     pub fn join(&self, pid: i32) -> io::Result<()> {
         for dir in self.dirs() {
             fs::write(dir.join("cgroup.procs"), pid.to_string())?;
@@ -205,7 +208,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// All processes in it and below.
+    /// Returns the PIDs of all processes in the cgroup and its descendants.
     pub fn members(&self) -> Vec<i32> {
         let mut found = Vec::new();
         for dir in self.dirs() {
@@ -216,14 +219,14 @@ impl Cgroup {
         found
     }
 
-    /// How often the kernel killed in it for want of memory.
+    /// Returns the number of OOM kills in the cgroup.
     pub(crate) fn oom_kills(&self) -> u64 {
         self.read("memory", "memory.oom_control", "memory.events")
             .and_then(|text| field(&text, "oom_kill"))
             .unwrap_or(0)
     }
 
-    /// What it uses, or `None` if it is gone.
+    /// Returns the resource usage, or `None` if the cgroup does not exist.
     pub(crate) fn usage(&self) -> Option<Usage> {
         let number = |text: Option<String>| text.and_then(|t| t.trim().parse::<u64>().ok());
         let memory = number(self.read("memory", "memory.usage_in_bytes", "memory.current"))?;
@@ -232,7 +235,7 @@ impl Cgroup {
             .unwrap_or_default();
         let inactive =
             field(&stat, "total_inactive_file").or_else(|| field(&stat, "inactive_file"));
-        let cpu = match self.tree("cpuacct") {
+        let cpu = match self.hierarchy("cpuacct") {
             Some(_) => number(self.read("cpuacct", "cpuacct.usage", "")),
             None => self
                 .read("cpu", "", "cpu.stat")
@@ -245,18 +248,20 @@ impl Cgroup {
         })
     }
 
-    /// Takes it away with all that is below. Fails while there are processes in it.
+    /// Removes the cgroup and its descendants. Fails while they contain processes.
     pub fn remove(&self) -> io::Result<()> {
-        self.trees
+        self.hierarchies
             .iter()
-            .try_for_each(|tree| remove(&tree.at.join(&self.name)))
+            .try_for_each(|hierarchy| remove(&hierarchy.mount_point.join(&self.name)))
     }
 
-    /// Takes its parents away as long as they are empty, up to, not including, the root.
+    /// Removes the empty ancestors of the cgroup, except for the root.
     pub(crate) fn remove_empty_parents(&self) {
-        for tree in &self.trees {
+        for hierarchy in &self.hierarchies {
             for parent in self.name.ancestors().skip(1) {
-                if parent.as_os_str().is_empty() || fs::remove_dir(tree.at.join(parent)).is_err() {
+                if parent.as_os_str().is_empty()
+                    || fs::remove_dir(hierarchy.mount_point.join(parent)).is_err()
+                {
                     break;
                 }
             }
@@ -264,42 +269,46 @@ impl Cgroup {
     }
 
     fn dirs(&self) -> impl Iterator<Item = PathBuf> {
-        let all = self.trees.iter().map(|t| t.at.join(&self.name));
+        let all = self
+            .hierarchies
+            .iter()
+            .map(|t| t.mount_point.join(&self.name));
         all.filter(|dir| dir.is_dir())
     }
 
-    fn tree(&self, controller: &str) -> Option<&Tree> {
-        self.trees.iter().find(|t| t.controls(controller))
+    fn hierarchy(&self, controller: &str) -> Option<&Hierarchy> {
+        self.hierarchies.iter().find(|t| t.controls(controller))
     }
 
     fn read(&self, controller: &str, v1: &str, v2: &str) -> Option<String> {
-        let tree = self.tree(controller)?;
-        let file = if tree.v2 { v2 } else { v1 };
-        fs::read_to_string(tree.at.join(&self.name).join(file)).ok()
+        let hierarchy = self.hierarchy(controller)?;
+        let file = if hierarchy.v2 { v2 } else { v1 };
+        fs::read_to_string(hierarchy.mount_point.join(&self.name).join(file)).ok()
     }
 }
 
-impl Tree {
+impl Hierarchy {
     fn controls(&self, controller: &str) -> bool {
         self.controllers.iter().any(|c| c == controller)
     }
 }
 
-/// A line of `/proc/self/mountinfo`, if it is a tree (proc(5)).
-fn tree(line: &str) -> Option<Tree> {
+/// Parses a line of `/proc/self/mountinfo` (proc(5)), if it describes a cgroup hierarchy.
+fn hierarchy(line: &str) -> Option<Hierarchy> {
     let (mount, source) = line.split_once(" - ")?;
-    let at = PathBuf::from(mount.split(' ').nth(4)?);
+    let mount_point = PathBuf::from(mount.split(' ').nth(4)?);
     let mut source = source.split(' ');
     match source.next()? {
-        "cgroup" => Some(Tree {
-            at,
+        "cgroup" => Some(Hierarchy {
+            mount_point,
             controllers: source.nth(1)?.split(',').map(str::to_owned).collect(),
             v2: false,
         }),
         "cgroup2" => {
-            let offered = fs::read_to_string(at.join("cgroup.controllers")).unwrap_or_default();
-            Some(Tree {
-                at,
+            let offered =
+                fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default();
+            Some(Hierarchy {
+                mount_point,
                 controllers: offered.split_whitespace().map(str::to_owned).collect(),
                 v2: true,
             })
@@ -322,7 +331,7 @@ fn weight(shares: u64) -> u64 {
     (10f64.powf(exponent).ceil() as u64).clamp(1, 10_000)
 }
 
-/// The number behind `name` in lines of `name number`.
+/// Returns the value of `name` in a flat-keyed file, whose lines are `name value`.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines()
         .find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
@@ -331,17 +340,17 @@ fn field(text: &str, name: &str) -> Option<u64> {
 fn members(dir: &Path, found: &mut Vec<i32>) {
     let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     found.extend(procs.lines().filter_map(|l| l.parse::<i32>().ok()));
-    for below in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if below.file_type().is_ok_and(|t| t.is_dir()) {
-            members(&below.path(), found);
+    for child in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if child.file_type().is_ok_and(|t| t.is_dir()) {
+            members(&child.path(), found);
         }
     }
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    for below in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if below.file_type().is_ok_and(|t| t.is_dir()) {
-            remove(&below.path())?;
+    for child in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if child.file_type().is_ok_and(|t| t.is_dir()) {
+            remove(&child.path())?;
         }
     }
     match fs::remove_dir(dir) {
@@ -374,28 +383,29 @@ mod tests {
         }
     }
 
-    /// Plain folders in place of the kernel's: files that it would make are made here.
+    /// Returns a cgroup whose hierarchies are plain directories. Tests create the kernel's files.
     fn group(lines: &[(&str, &str, &str)], dir: &Path) -> Cgroup {
         let mut mounts = String::new();
         for (name, fstype, options) in lines {
             fs::create_dir_all(dir.join(name)).unwrap();
-            let at = dir.join(name).display().to_string();
-            mounts += &format!("1 2 0:3 / {at} rw,nosuid - {fstype} cgroup rw,{options}\n");
+            let mount_point = dir.join(name).display().to_string();
+            mounts +=
+                &format!("1 2 0:3 / {mount_point} rw,nosuid - {fstype} cgroup rw,{options}\n");
         }
-        Cgroup::among(&mounts, "luthier-1/pod/c".into()).unwrap()
+        Cgroup::from_mountinfo(&mounts, "luthier-1/pod/c".into()).unwrap()
     }
 
     #[test]
-    fn version_1_has_a_folder_in_each_tree() {
+    fn cgroup_v1_has_a_directory_in_each_hierarchy() {
         let dir = tempfile::tempdir().unwrap();
-        let trees = [
+        let hierarchies = [
             ("cpu", "cgroup", "cpu"),
             ("memory", "cgroup", "memory"),
             ("pids", "cgroup", "pids"),
             ("systemd", "cgroup", "xattr,name=systemd"),
             ("unified", "cgroup2", "nsdelegate"),
         ];
-        let group = group(&trees, dir.path());
+        let group = group(&hierarchies, dir.path());
         group.create().unwrap();
         assert_eq!(group.limit(&limits()), Ok(None));
         let read = |f: &str| fs::read_to_string(dir.path().join(f)).unwrap();
@@ -418,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_has_one_tree_and_hands_its_controllers_down() {
+    fn cgroup_v2_enables_controllers_in_parents_and_sets_limits() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("all")).unwrap();
         fs::write(

@@ -1,4 +1,5 @@
-//! Capabilities and seccomp filters, for [`ContainerBackend`](crate::ContainerBackend)s and their launchers.
+//! Capabilities and seccomp filters, for [`ContainerBackend`](crate::ContainerBackend)s and their
+//! launchers.
 //!
 //! The agent computes both when it prepares a container, so that a bad setting fails `create`. The
 //! shim applies them between fork and exec.

@@ -1,7 +1,9 @@
+//! The configuration of a container.
+
 use crate::options::options;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-/// A container's name, chosen by the runtime; unique on the node and never used twice.
+/// A container ID. The runtime chooses it; it is unique on the node and never reused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContainerId(pub String);
 
@@ -12,100 +14,124 @@ impl std::fmt::Display for ContainerId {
 }
 
 options! {
-    /// A container in a sandbox. `(name, attempt)` names it there.
+    /// The configuration of a container. `(name, attempt)` identifies it within its sandbox.
+    ///
+    /// ```
+    /// use luthier_runtime::{ContainerConfig, Feature};
+    ///
+    /// let config = ContainerConfig::new("web", "nginx:1.27")
+    ///     .with_env([("PORT".to_owned(), "8080".to_owned())])
+    ///     .with_read_only_root(true);
+    /// assert!(config.features().contains(&Feature::ReadOnlyRoot));
+    /// ```
     ContainerConfig(
-        /// Its name in the pod.
+        /// The container's name in the pod.
         name: String,
-        /// Which image, as the pod's spec says it. [`Capabilities::images`](crate::Capabilities) lists the forms a runtime takes.
+        /// The image, as written in the pod spec. [`Capabilities::images`](crate::Capabilities)
+        /// lists the forms that a runtime accepts.
         image: String,
     ) {
         /// The [`Image::id`](crate::Image) that the caller has checked, unless empty. That image
         /// runs even if the tag in `image` has moved since.
         image_id / with_image_id: String,
-        /// Counts the containers of one name, from 0.
+        /// The attempt number among containers of this name, starting at 0.
         attempt / with_attempt: u32,
-        /// Takes the place of the image's entry point, unless empty.
+        /// The command that replaces the image's entrypoint, unless empty.
         command / with_command: Vec<String>,
-        /// Takes the place of the image's default arguments, unless both this and `command` are empty.
+        /// The arguments. The image's default arguments apply only if this and `command` are empty.
         args / with_args: Vec<String>,
-        /// On top of the image's own; of two with one name the later counts.
+        /// Environment variables added to the image's. For a duplicate name the last value wins.
         env / with_env: Vec<(String, String)>,
-        /// The image's own when empty.
+        /// The working directory. Defaults to the image's if empty.
         working_dir / with_working_dir: String,
-        /// Mounted parents first, and otherwise in this order.
+        /// The mounts. They are applied parents first, and otherwise in this order.
         mounts / with_mounts: Vec<Mount>,
-        /// Device nodes of the host.
+        /// The host device nodes to expose.
         devices / with_devices: Vec<Device>,
-        /// Keeps standard input open for [`attach`](crate::StreamRequest::Attach); otherwise it is empty.
+        /// Whether stdin stays open for [`attach`](crate::StreamRequest::Attach). Otherwise it is
+        /// empty.
         stdin / with_stdin: bool,
-        /// Closes standard input for good when the first attached session ends.
+        /// Whether stdin is closed permanently when the first attached session ends.
         stdin_once / with_stdin_once: bool,
-        /// Runs on a terminal: one output stream, sizes that change.
+        /// Whether to allocate a resizable TTY, which merges stdout and stderr.
         tty / with_tty: bool,
-        /// Who it runs as.
+        /// The user and groups that the process runs as.
         user / with_user: User,
-        /// Names such as `NET_ADMIN`, without `CAP_`; `ALL` is all.
+        /// Capabilities to add, such as `NET_ADMIN` (without `CAP_`), or `ALL`.
         add_capabilities / with_add_capabilities: Vec<String>,
-        /// As above. The order is containerd's: add `ALL`, drop `ALL`, add names, drop names.
+        /// Capabilities to drop. The order is containerd's: add `ALL`, drop `ALL`, add names, drop
+        /// names.
         drop_capabilities / with_drop_capabilities: Vec<String>,
-        /// All capabilities and devices, no masked paths, no seccomp profile.
+        /// Whether the container gets all capabilities and devices, and has no masked paths or
+        /// seccomp profile.
         privileged / with_privileged: bool,
-        /// The root file system is read-only.
+        /// Whether the root file system is read-only.
         read_only_root / with_read_only_root: bool,
-        /// Nothing it runs gains rights, by set-uid or otherwise.
+        /// Whether `no_new_privs` is set, so that no program gains privileges, such as by setuid.
         no_new_privileges / with_no_new_privileges: bool,
-        /// Which system calls it may make.
+        /// The seccomp profile.
         seccomp / with_seccomp: Seccomp,
         /// The AppArmor profile.
         app_armor / with_app_armor: AppArmor,
         /// The SELinux label.
         se_linux / with_se_linux: Option<SeLinux>,
-        /// Leaves `/proc` and `/sys/firmware` without masked and read-only paths.
+        /// Whether `/proc` and `/sys/firmware` are left without masked and read-only paths.
         unmasked_proc / with_unmasked_proc: bool,
-        /// Ignores the groups that the image's `/etc/group` gives the user.
+        /// Whether to ignore the user's groups in the image's `/etc/group`.
         strict_groups / with_strict_groups: bool,
         /// A running container of the sandbox whose PID namespace this one joins
         /// (`targetContainerName`). Needs [`Capabilities::shared_pids`](crate::Capabilities).
         pid_target / with_pid_target: Option<ContainerId>,
-        /// Limits and weights.
+        /// The resource limits and weights.
         resources / with_resources: Resources,
-        /// The log file, relative to the sandbox's log directory; none when empty.
+        /// The log file, relative to the sandbox's log directory. If empty, no log is written.
         log_path / with_log_path: PathBuf,
-        /// How it is asked to end, such as `SIGQUIT`; the image's own or `SIGTERM` when empty.
+        /// The stop signal, such as `SIGQUIT`. If empty, the image's is used, or else `SIGTERM`.
         stop_signal / with_stop_signal: String,
-        /// Kept and given back in views.
+        /// Labels, which are stored and returned in the container's status.
         labels / with_labels: BTreeMap<String, String>,
-        /// Kept and given back in views.
+        /// Annotations, which are stored and returned in the container's status.
         annotations / with_annotations: BTreeMap<String, String>,
-        /// What no other runtime has. A key that the runtime does not know is an error.
+        /// Runtime-specific options. The runtime rejects an unknown key.
         extensions / with_extensions: BTreeMap<String, String>,
     }
 }
 
-/// Who a container runs as. What is `None` comes from the image, else it is root (a process runtime: the agent's own user).
+/// The user and groups of a container.
+///
+/// An ID that is `None` comes from the image, and otherwise defaults to root. For a host program it
+/// defaults to the agent's user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// Numeric user.
+    /// The user ID (`runAsUser`).
     pub uid: Option<u32>,
-    /// Numeric group.
+    /// The primary group ID (`runAsGroup`).
     pub gid: Option<u32>,
-    /// On top of those that the image's `/etc/group` gives.
+    /// Group IDs in addition to those from the image's `/etc/group`.
     pub supplemental_groups: Vec<u32>,
 }
 
-/// A file or folder of the host, seen inside. Sub-paths are resolved by the caller.
+/// A bind mount of a host file or directory. The caller resolves any `subPath`.
+///
+/// ```
+/// use luthier_runtime::{Mount, Propagation};
+///
+/// let mount = Mount::new("/srv/config", "/etc/app").with_read_only(true);
+/// assert!(mount.read_only);
+/// assert_eq!(mount.propagation, Propagation::Private);
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mount {
-    /// On the host. It must exist.
+    /// The source path on the host, which must exist.
     pub host_path: PathBuf,
-    /// Inside, absolute.
+    /// The absolute target path in the container.
     pub container_path: PathBuf,
-    /// Nothing can be written through it.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Whether later mounts below it are seen.
+    /// The mount propagation mode.
     pub propagation: Propagation,
-    /// Whether it and the mounts below it are read-only. Needs [`Propagation::Private`].
+    /// Whether the mount and all its submounts are read-only. Needs [`Propagation::Private`].
     pub recursive_read_only: bool,
     /// Whether the files are copies that the caller writes for this pod, as those of a ConfigMap
     /// are. A runtime without [`Feature::ReadOnlyMounts`](crate::Feature) may then ignore
@@ -114,7 +140,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// A writable, private one.
+    /// Creates a writable mount with private propagation.
     pub fn new(host_path: impl Into<PathBuf>, container_path: impl Into<PathBuf>) -> Self {
         Self {
             host_path: host_path.into(),
@@ -126,7 +152,7 @@ impl Mount {
         }
     }
 
-    /// Sets whether it and the mounts below it are read-only.
+    /// Sets whether the mount and all its submounts are read-only.
     #[must_use]
     pub fn with_recursive_read_only(mut self, recursive: bool) -> Self {
         self.recursive_read_only = recursive;
@@ -155,38 +181,38 @@ impl Mount {
     }
 }
 
-/// Whether mounts made later below a mount are seen on the other side.
+/// A mount propagation mode, which controls the visibility of submounts created later.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Propagation {
-    /// On neither side.
+    /// No submounts propagate (`rprivate`).
     #[default]
     Private,
-    /// Those of the host are seen inside.
+    /// The host's submounts appear in the container (`rslave`).
     HostToContainer,
-    /// Both ways.
+    /// Submounts propagate in both directions (`rshared`).
     Bidirectional,
 }
 
 /// A device node of the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// On the host.
+    /// The path of the device node on the host.
     pub host_path: PathBuf,
-    /// Inside.
+    /// The path of the device node in the container.
     pub container_path: PathBuf,
-    /// Any of `r`, `w` and `m` (make).
+    /// The cgroup device permissions: any of `r` (read), `w` (write) and `m` (mknod).
     pub permissions: String,
 }
 
-/// Which system calls a container may make.
+/// A seccomp profile, which restricts a container's system calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Seccomp {
-    /// All.
+    /// No filter: all system calls are allowed.
     #[default]
     Unconfined,
-    /// What the runtime thinks wise.
+    /// The runtime's default profile.
     RuntimeDefault,
-    /// What the profile at this path of the host says.
+    /// The profile in the file at this host path.
     Localhost(PathBuf),
 }
 
@@ -206,46 +232,54 @@ pub enum AppArmor {
 options! {
     /// An SELinux label. The runtime chooses the parts that are empty.
     SeLinux() {
-        /// The user.
+        /// The SELinux user.
         user / with_user: String,
-        /// The role.
+        /// The SELinux role.
         role / with_role: String,
-        /// The type.
+        /// The SELinux type.
         kind / with_kind: String,
-        /// The level.
+        /// The SELinux level.
         level / with_level: String,
     }
 }
 
-/// Limits and weights; `None` is no limit, or the system's default.
+/// Resource limits and weights. `None` means no limit, or the system's default.
+///
+/// ```
+/// use luthier_runtime::{Feature, Resources};
+///
+/// let mut resources = Resources::default();
+/// resources.memory_limit = Some(64 << 20);
+/// assert_eq!(Vec::from_iter(resources.features()), [Feature::MemoryLimit]);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Resources {
-    /// Relative weight, 2 to 262144; 1024 stands for one processor.
+    /// The relative CPU weight, from 2 to 262144. One CPU corresponds to 1024.
     pub cpu_shares: Option<u64>,
-    /// Processor time in microseconds that may be used in each period.
+    /// The CFS quota: CPU time in microseconds per period.
     pub cpu_quota: Option<i64>,
-    /// The period in microseconds; 100,000 when `None`.
+    /// The CFS period in microseconds. Defaults to 100,000.
     pub cpu_period: Option<u64>,
-    /// Bytes.
+    /// The memory limit in bytes.
     pub memory_limit: Option<u64>,
-    /// Processes and threads.
+    /// The maximum number of processes and threads.
     pub pids_limit: Option<i64>,
-    /// -1000 (never killed for want of memory) to 1000 (first).
+    /// The OOM score adjustment, from -1000 (never OOM-killed) to 1000 (killed first).
     pub oom_score_adj: Option<i32>,
 }
 
 impl Resources {
-    /// Whether nothing is said here.
+    /// Returns whether no field is set.
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// How a program ended that was run to its end inside a container.
+/// The result of [`exec_sync`](crate::ContainerRuntime::exec_sync).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecOutput {
-    /// Its exit code; 128 and the signal's number when it was killed.
+    /// The exit code, or 128 plus the signal number if the process was killed.
     pub code: i32,
     /// The first [`MAX_EXEC_OUTPUT_BYTES`] bytes of its standard output.
     pub stdout: Vec<u8>,
@@ -253,8 +287,9 @@ pub struct ExecOutput {
     pub stderr: Vec<u8>,
 }
 
-/// How much of each output [`exec_sync`](crate::ContainerRuntime::exec_sync) keeps; the rest is read and dropped.
+/// The maximum number of bytes that [`exec_sync`](crate::ContainerRuntime::exec_sync) keeps of each
+/// output stream. The rest is read and discarded.
 pub const MAX_EXEC_OUTPUT_BYTES: usize = 16 << 20;
 
-/// The grace period that makes [`stop`](crate::ContainerRuntime::stop) kill at once.
+/// The grace period that makes [`stop`](crate::ContainerRuntime::stop) kill immediately.
 pub const NO_GRACE: Duration = Duration::ZERO;

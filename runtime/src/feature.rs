@@ -125,7 +125,7 @@ impl ContainerConfig {
     pub fn features(&self) -> BTreeSet<Feature> {
         let any_mount = |is: fn(&crate::Mount) -> bool| self.mounts.iter().any(is);
         let mut needed = self.resources.features();
-        needed.extend(asked([
+        needed.extend(requested([
             (Feature::ReadOnlyRoot, self.read_only_root),
             (
                 Feature::ReadOnlyMounts,
@@ -162,7 +162,7 @@ impl SandboxConfig {
     /// Returns the features that each container of this sandbox needs.
     pub fn features(&self) -> BTreeSet<Feature> {
         let mut needed = self.resources.features();
-        needed.extend(asked([
+        needed.extend(requested([
             (Feature::PodLimits, !needed.is_empty()),
             (Feature::SharedPids, self.share_pids),
             (Feature::UserNamespace, self.user_namespace.is_some()),
@@ -174,7 +174,7 @@ impl SandboxConfig {
 impl Resources {
     /// Returns the features that these limits need. Weights restrict nothing and need none.
     pub fn features(&self) -> BTreeSet<Feature> {
-        asked([
+        requested([
             (Feature::MemoryLimit, self.memory_limit > Some(0)),
             (Feature::CpuLimit, self.cpu_quota > Some(0)),
             (Feature::PidsLimit, self.pids_limit > Some(0)),
@@ -182,7 +182,7 @@ impl Resources {
     }
 }
 
-fn asked<const N: usize>(all: [(Feature, bool); N]) -> BTreeSet<Feature> {
-    let wanted = all.into_iter().filter(|(_, is_asked)| *is_asked);
+fn requested<const N: usize>(all: [(Feature, bool); N]) -> BTreeSet<Feature> {
+    let wanted = all.into_iter().filter(|(_, is_requested)| *is_requested);
     wanted.map(|(feature, _)| feature).collect()
 }

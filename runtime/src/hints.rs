@@ -1,3 +1,5 @@
+//! Delivery of pod change hints to subscribers.
+
 use crate::Hint;
 use futures::{
     StreamExt,
@@ -9,10 +11,21 @@ use std::{
     task::{Poll, Waker},
 };
 
-/// Tells any number of subscribers which pods to look at: what an implementation of
-/// [`ContainerRuntime::hints`](crate::ContainerRuntime::hints) is made of.
+/// A broadcaster of [`Hint`]s, for implementing
+/// [`ContainerRuntime::hints`](crate::ContainerRuntime::hints).
 ///
-/// A subscriber that is slow holds one entry a pod, however often the pod changed.
+/// Hints are coalesced: a slow subscriber holds at most one entry per pod.
+///
+/// ```
+/// use futures::{FutureExt, StreamExt};
+/// use luthier_runtime::{Hint, HintBroadcaster};
+///
+/// let hints = HintBroadcaster::default();
+/// let mut stream = hints.subscribe();
+/// assert_eq!(stream.next().now_or_never(), Some(Some(Hint::Resync)));
+/// hints.changed("pod-1");
+/// assert_eq!(stream.next().now_or_never(), Some(Some(Hint::Changed("pod-1".into()))));
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct HintBroadcaster(Arc<Mutex<Vec<Weak<Mutex<Pending>>>>>);
 
@@ -24,18 +37,18 @@ struct Pending {
 }
 
 impl HintBroadcaster {
-    /// A subscription; it begins with [`Hint::Resync`].
+    /// Returns a new subscription, which starts with [`Hint::Resync`].
     pub fn subscribe(&self) -> BoxStream<'static, Hint> {
-        let mine = Arc::new(Mutex::new(Pending {
+        let subscriber = Arc::new(Mutex::new(Pending {
             resync: true,
             ..Pending::default()
         }));
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push(Arc::downgrade(&mine));
+            .push(Arc::downgrade(&subscriber));
         poll_fn(move |cx| {
-            let mut pending = mine.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = subscriber.lock().unwrap_or_else(PoisonError::into_inner);
             if std::mem::take(&mut pending.resync) {
                 pending.pods.clear();
                 return Poll::Ready(Some(Hint::Resync));
@@ -49,21 +62,22 @@ impl HintBroadcaster {
         .boxed()
     }
 
-    /// The pod of this UID changed. Call it after the view shows the change, and not under a lock that a view takes.
+    /// Sends [`Hint::Changed`] for a pod. Call it after the pod's status reflects the change, and
+    /// without holding a lock that reading the status takes.
     pub fn changed(&self, pod_uid: &str) {
-        self.tell(|p| {
+        self.notify(|p| {
             if !p.pods.contains(pod_uid) {
                 p.pods.insert(pod_uid.to_owned());
             }
         });
     }
 
-    /// Anything may have changed.
+    /// Sends [`Hint::Resync`] to all subscribers.
     pub fn resync(&self) {
-        self.tell(|p| p.resync = true);
+        self.notify(|p| p.resync = true);
     }
 
-    fn tell(&self, what: impl Fn(&mut Pending)) {
+    fn notify(&self, update: impl Fn(&mut Pending)) {
         let mut wake = Vec::new();
         self.0
             .lock()
@@ -73,7 +87,7 @@ impl HintBroadcaster {
                     return false;
                 };
                 let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-                what(&mut pending);
+                update(&mut pending);
                 wake.extend(pending.waker.take());
                 true
             });
@@ -86,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_subscriber_gets_one_hint_a_pod() {
+    async fn slow_subscriber_receives_one_hint_per_pod() {
         let hints = HintBroadcaster::default();
         let mut s = hints.subscribe();
         assert_eq!(s.next().await, Some(Hint::Resync));

@@ -1,3 +1,5 @@
+//! The image service: pulling, inspecting and removing images.
+
 mod reference;
 
 pub use reference::ImageReference;
@@ -6,38 +8,63 @@ use crate::{Result, options::options};
 use async_trait::async_trait;
 use std::{fmt::Debug, path::PathBuf, sync::Arc};
 
-/// Where images come from and are kept.
+/// A service that pulls and stores images, like CRI's `ImageService`.
+///
+/// ```
+/// # #[cfg(feature = "simulated")]
+/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+/// #     .build().unwrap().block_on(async {
+/// use luthier_runtime::{ContainerRuntime, PullRequest, Simulated};
+///
+/// let runtime = Simulated::new(luthier_env::Env::simulated(1));
+/// let images = runtime.images().unwrap();
+/// assert_eq!(images.status("nginx").await?, None);
+/// let id = images.pull(&PullRequest::new("nginx")).await?;
+/// assert_eq!(images.status("nginx").await?.unwrap().id, id);
+/// # luthier_runtime::Result::Ok(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait ImageService: Debug + Send + Sync + 'static {
-    /// Sees to it that the image is there, and answers its id. Brings it anew even if one of that name is there.
-    /// Several calls for one image share the work. Dropping the call may or may not end it.
+    /// Pulls an image and returns its ID, even if an image of that name is already present.
+    ///
+    /// Concurrent pulls of one image share the work. Dropping the future may or may not cancel it.
     ///
     /// # Errors
     /// [`ErrorKind::Image`](crate::ErrorKind::Image).
     async fn pull(&self, request: &PullRequest) -> Result<String>;
 
-    /// The image of that name, digest or id, if it is there.
+    /// Returns the image with this name, digest or ID, if it is present.
     async fn status(&self, image: &str) -> Result<Option<Image>>;
 
-    /// All that are there.
+    /// Lists the images that are present.
     async fn list(&self) -> Result<Vec<Image>>;
 
-    /// Takes away one name, or all of an image if given its id. What is not there is no error; containers that use it go on.
+    /// Removes one name of an image, or the whole image if given its ID.
+    ///
+    /// Succeeds if the image is absent. Containers that use it keep running.
     async fn remove(&self, image: &str) -> Result<()>;
 
-    /// The file systems on which images lie.
+    /// Returns the usage of the file systems that store images.
     async fn usage(&self) -> Result<Vec<FsUsage>>;
 }
 
 options! {
-    /// A pull.
+    /// A request to pull an image.
+    ///
+    /// ```
+    /// use luthier_runtime::{Auth, PullRequest};
+    ///
+    /// let request = PullRequest::new("registry.example/app:1")
+    ///     .with_auth(Auth::Basic("user".into(), "secret".into()));
+    /// assert!(!format!("{request:?}").contains("secret"));
+    /// ```
     PullRequest(
-        /// As the pod's spec says it.
+        /// The image, as written in the pod spec.
         image: String,
     ) {
-        /// For the registry.
+        /// The registry credentials.
         auth / with_auth: Option<Auth>,
-        /// Called with what is done and what there is to do.
+        /// A callback that receives the pull's progress.
         progress / with_progress: Option<OnProgress>,
         /// Contacts no registry, and succeeds only if the image is present and `auth` has pulled
         /// it before. For images with [`needs_credentials`](Image::needs_credentials) only; a
@@ -50,9 +77,9 @@ options! {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Auth {
-    /// User and password.
+    /// A user name and a password.
     Basic(String, String),
-    /// A token that the registry gave.
+    /// A bearer token issued by the registry.
     Bearer(String),
     /// An OAuth 2 refresh token, which the registry's token service exchanges for access tokens.
     Identity(String),
@@ -68,16 +95,16 @@ impl Debug for Auth {
     }
 }
 
-/// How far a pull is, in bytes; a total of 0 is unknown.
+/// The progress of a pull.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Fetched.
+    /// The number of bytes fetched so far.
     pub done: u64,
-    /// To fetch.
+    /// The total number of bytes to fetch, or 0 if unknown.
     pub total: u64,
 }
 
-/// A function that is told of progress. It must not block.
+/// A callback for pull progress. It must not block.
 #[derive(Clone)]
 pub struct OnProgress(Arc<dyn Fn(Progress) + Send + Sync>);
 
@@ -86,7 +113,7 @@ impl OnProgress {
     pub fn new(f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self(Arc::new(f))
     }
-    /// Tells it.
+    /// Invokes the callback.
     pub fn report(&self, progress: Progress) {
         (self.0)(progress);
     }
@@ -105,18 +132,18 @@ impl PartialEq for OnProgress {
 }
 
 options! {
-    /// An image that is there.
+    /// An image that is present on the node.
     Image(
-        /// Its digest, or what stands for it.
+        /// The image's digest, or the runtime's equivalent.
         id: String,
     ) {
-        /// Full names with their tags.
+        /// The repo tags: full names with a tag.
         tags / with_tags: Vec<String>,
-        /// Full names with their digests.
+        /// The repo digests: full names with a digest.
         digests / with_digests: Vec<String>,
-        /// Bytes on disk.
+        /// The size on disk in bytes.
         size / with_size: u64,
-        /// The user that it runs as: a number or a name, perhaps with `:group`; root when empty.
+        /// The default user: an ID or a name, optionally with `:group`. Empty means root.
         user / with_user: String,
         /// Whether the name it was looked up by was only ever pulled with a pod's credentials.
         /// Another pod may then use it only after a pull with its own, which may be
@@ -125,26 +152,26 @@ options! {
     }
 }
 
-/// A file system and how full it is.
+/// The usage of an image file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FsUsage {
-    /// Where.
+    /// A path on the file system.
     pub path: PathBuf,
-    /// Bytes that images use.
+    /// The bytes used by images.
     pub used: u64,
-    /// Bytes in all.
+    /// The capacity in bytes.
     pub capacity: u64,
-    /// Bytes that are free.
+    /// The available bytes.
     pub available: u64,
-    /// Inodes in all.
+    /// The total number of inodes.
     pub inodes: u64,
-    /// Inodes that are free.
+    /// The number of free inodes.
     pub inodes_free: u64,
 }
 
 impl FsUsage {
-    /// An empty one.
+    /// Creates a value for `path` with all counts at zero.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),

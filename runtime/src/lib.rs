@@ -1,46 +1,52 @@
-//! [`ContainerRuntime`]: what runs the containers of one node.
+//! The [`ContainerRuntime`] trait, which runs the containers of one node, and two implementations.
 //!
-//! The trait has the verbs of Kubernetes' Container Runtime Interface, and no type of Kubernetes. How runtimes differ is data
-//! ([`Capabilities`]), not other verbs. What happened is never told by events: [`hints`](ContainerRuntime::hints) say that a
-//! look is worth while, and a [`PodStatus`] is the whole state of one pod. So whoever watches may miss any number of hints, or
-//! be restarted, and still do the right thing.
+//! The trait has the operations of the Kubernetes Container Runtime Interface (CRI), but uses no
+//! Kubernetes types. Runtimes declare their differences as data, in [`Capabilities`].
+//!
+//! The interface is level-triggered. A [`PodStatus`] is the complete state of one pod, and
+//! [`hints`](ContainerRuntime::hints) only signal that it may have changed. A caller can therefore
+//! miss any number of hints, or restart, and still converge.
 //!
 //! ```
 //! # #[cfg(feature = "simulated")]
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+//! #     .build().unwrap().block_on(async {
 //! use luthier_env::Env;
-//! use luthier_runtime::{ContainerConfig, ContainerRuntime, ContainerRuntimeExt, SandboxConfig, Simulated};
+//! use luthier_runtime::{
+//!     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, SandboxConfig, Simulated,
+//! };
 //! use std::time::Duration;
 //!
 //! let runtime = Simulated::new(Env::simulated(1)); // or ProcessRuntime::open(..), or any other
 //! let pod = runtime.create_sandbox(&SandboxConfig::new("pod-uid", 0u32)).await?;
 //! let main = runtime.create(&pod.id, &ContainerConfig::new("main", "web")).await?;
 //! runtime.start(&main).await?;
-//! runtime.stop(&main, Duration::from_secs(30)).await?; // starts the stop
+//! runtime.stop(&main, Duration::from_secs(30)).await?; // returns before the exit
 //! let exit = runtime.until("pod-uid", |pod| pod.by_id(&main)?.state.exit().cloned()).await?;
 //! assert_eq!(exit.code, 0);
 //! # luthier_runtime::Result::Ok(()) }).unwrap();
 //! ```
 //!
-//! # Which there are
+//! # Implementations
 //! | feature | runtime |
 //! |---|---|
-//! | `simulated` | [`Simulated`]: containers are entries in a table, in virtual time; thousands in one process |
-//! | `process` | [`ProcessRuntime`]: programs of the host as containers, each pod beside a [`shim`] that outlives the agent |
+//! | `simulated` | [`Simulated`]: thousands of in-memory containers, in virtual time |
+//! | `process` | [`ProcessRuntime`]: host programs, with a per-pod [`shim`] that outlives the agent |
 //!
-//! `luthier-runtime-oci` runs containers of images, by the same shim. The feature `testing` has the contract for runtimes
-//! of your own: [`testing::check`].
+//! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
+//! enable the `testing` feature and call [`testing::verify`].
 //!
 //! # Invariants
-//! - This crate never decides what a pod should do: restarts, probes and order are the node agent's.
-//! - A restriction is in force, or the call fails and names the field. [`Capabilities::supports`]
+//! - This crate never decides what a pod should do. Restarts, probes and start order belong to the
+//!   node agent.
+//! - A restriction is enforced, or the call fails and names the field. [`Capabilities::supports`]
 //!   returns in advance which [`Feature`]s an image's containers can have.
-//! - A view is the truth; a hint is never more than a reason to look.
+//! - The pod status is authoritative. A hint is only a reason to read it again.
 #![cfg_attr(
     not(all(feature = "simulated", feature = "process", feature = "testing")),
     allow(
         rustdoc::broken_intra_doc_links,
-        reason = "this page names what features add"
+        reason = "this page links to feature-gated items"
     )
 )]
 
@@ -55,7 +61,7 @@ mod feature;
 mod hints;
 mod image;
 #[cfg(feature = "process")]
-mod marked;
+mod marker;
 mod options;
 #[cfg(feature = "process")]
 mod os;
@@ -69,10 +75,10 @@ mod sandbox;
 pub mod shim;
 #[cfg(feature = "simulated")]
 mod simulated;
+mod status;
 mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod view;
 
 #[allow(deprecated)]
 pub use compat::root::*;
@@ -98,7 +104,7 @@ pub use sandbox::{Dns, IdRange, Sandbox, SandboxConfig, SandboxId, SandboxNetwor
 pub use shim::Shim;
 #[cfg(feature = "simulated")]
 pub use simulated::{Program, Simulated};
-pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};
-pub use view::{
+pub use status::{
     ContainerStats, ContainerStatus, Exit, Hint, PodStats, PodStatus, SandboxStatus, State,
 };
+pub use stream::{Command, Input, Output, Outputs, Session, SessionPeer, StreamRequest};

@@ -1,4 +1,5 @@
-/// Writes a struct that can grow: what must be given goes to `new`, the rest has a default and a `with_` method.
+/// Defines a `#[non_exhaustive]` options struct. Required fields are arguments of `new`; every
+/// other field has a default and a `with_` method.
 macro_rules! options {
     ($(#[$m:meta])* $name:ident($($(#[$rm:meta])* $r:ident: $rt:ty),* $(,)?) {
         $($(#[$om:meta])* $o:ident / $with:ident: $ot:ty),* $(,)?
@@ -11,7 +12,7 @@ macro_rules! options {
             $($(#[$om])* pub $o: $ot,)*
         }
         impl $name {
-            /// With what must be given; the rest is empty.
+            /// Creates a value from the required fields, with defaults for all others.
             #[allow(clippy::new_without_default, reason = "defaults are made by new")]
             pub fn new($($r: impl Into<$rt>),*) -> Self {
                 Self { $($r: $r.into(),)* $($o: Default::default(),)* }

@@ -1,7 +1,7 @@
-//! The few calls that need `unsafe`, each wrapped so that its callers do not.
+//! Safe wrappers for the system calls that need `unsafe`.
 #![allow(
     unsafe_code,
-    reason = "system calls without a safe wrapper; each block says why it holds"
+    reason = "system calls without a safe wrapper; each block has a SAFETY comment"
 )]
 
 use nix::{
@@ -28,20 +28,21 @@ use std::{
     process::{Command, ExitStatus},
 };
 
-/// Goes on in a child that nobody waits for, and ends this process.
+/// Forks, exits the parent and returns in the orphaned child.
 ///
-/// The caller must have one thread: it is called first thing in `main`.
-pub(crate) fn go_on_in_child() -> io::Result<()> {
+/// The process must be single-threaded, so call this at the start of `main`.
+pub(crate) fn daemonize() -> io::Result<()> {
     // SAFETY: there is one thread, so no lock is held by one that the child does not have.
     match unsafe { fork() }? {
         ForkResult::Child => Ok(()),
-        // Without exit handlers and buffers: those are the child's now
+        // Skips exit handlers and buffer flushes, which now belong to the child
         // SAFETY: _exit has no conditions.
         ForkResult::Parent { .. } => unsafe { libc::_exit(0) },
     }
 }
 
-/// Runs `f` in the child between fork and exec. Only for processes of one thread, where all of Rust may be used there.
+/// Runs `f` in the child between fork and exec. The process must be single-threaded, so that `f`
+/// need not be async-signal-safe.
 pub(crate) fn before_exec(
     command: &mut Command,
     f: impl FnMut() -> io::Result<()> + Send + Sync + 'static,
@@ -84,7 +85,7 @@ pub(crate) fn close_inherited() {
 /// # Safety
 /// No owner of a descriptor from `first` on may use or close it again.
 unsafe fn close_from(first: i32) {
-    // SAFETY: the calls take integers, and the caller answers for the descriptors.
+    // SAFETY: the calls take integers, and the caller is responsible for the descriptors.
     unsafe {
         if libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) != 0 {
             // Before Linux 5.9
@@ -113,7 +114,7 @@ pub(crate) fn limit_bounding_set(kept: u64) -> io::Result<()> {
         // SAFETY: it takes integers and touches no memory.
         let done = unsafe { libc::prctl(libc::PR_CAPBSET_DROP, number as libc::c_ulong, 0, 0, 0) };
         match Errno::result(done) {
-            // The kernel has no more
+            // The kernel has no capabilities beyond this number
             Err(Errno::EINVAL) => break,
             other => drop(other?),
         }
@@ -139,7 +140,7 @@ pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
         libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags)
     })?;
     let fd = Errno::result(fd)?;
-    // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+    // SAFETY: the kernel just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
@@ -181,7 +182,7 @@ pub(crate) fn default_action(number: i32) -> io::Result<()> {
 
 /// Ignores a signal.
 pub(crate) fn ignore_signal(which: Signal) -> io::Result<()> {
-    // SAFETY: no code of ours is run by it.
+    // SAFETY: it installs no handler.
     unsafe { signal(which, SigHandler::SigIgn) }?;
     Ok(())
 }
@@ -221,7 +222,7 @@ pub(crate) fn has_mount_setattr() -> bool {
 }
 
 /// Makes standard input the controlling terminal of this session.
-pub(crate) fn take_terminal() -> io::Result<()> {
+pub(crate) fn set_controlling_terminal() -> io::Result<()> {
     // SAFETY: it takes an integer and touches no memory.
     match unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } {
         0 => Ok(()),
@@ -229,8 +230,8 @@ pub(crate) fn take_terminal() -> io::Result<()> {
     }
 }
 
-/// Tells a terminal its size in characters.
-pub(crate) fn set_window(terminal: &impl AsFd, columns: u16, rows: u16) -> io::Result<()> {
+/// Sets a terminal's window size in characters.
+pub(crate) fn set_window_size(terminal: &impl AsFd, columns: u16, rows: u16) -> io::Result<()> {
     let size = libc::winsize {
         ws_row: rows,
         ws_col: columns,
@@ -244,14 +245,14 @@ pub(crate) fn set_window(terminal: &impl AsFd, columns: u16, rows: u16) -> io::R
     }
 }
 
-/// Reads and writes that would wait fail instead. Holds for all descriptors of the same open file.
-pub(crate) fn never_wait(fd: &impl AsFd) -> io::Result<()> {
+/// Sets `O_NONBLOCK`, which affects all descriptors of the same open file.
+pub(crate) fn set_nonblocking(fd: &impl AsFd) -> io::Result<()> {
     let flags = OFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFL)?);
     fcntl(fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     Ok(())
 }
 
-/// Sends bytes and descriptors; answers how many bytes went.
+/// Sends bytes and descriptors, and returns the number of bytes sent.
 pub(crate) fn send(socket: &impl AsFd, bytes: &[u8], fds: &[OwnedFd]) -> io::Result<usize> {
     let raw: Vec<_> = fds.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&raw)];
@@ -264,7 +265,7 @@ pub(crate) fn send(socket: &impl AsFd, bytes: &[u8], fds: &[OwnedFd]) -> io::Res
     )?)
 }
 
-/// Receives bytes, and descriptors if some came with them.
+/// Receives bytes and any attached descriptors, and returns the number of bytes received.
 pub(crate) fn receive(
     socket: &impl AsFd,
     buffer: &mut [u8],
@@ -280,7 +281,7 @@ pub(crate) fn receive(
     )?;
     for message in got.cmsgs()? {
         if let ControlMessageOwned::ScmRights(raw) = message {
-            // SAFETY: the kernel just made these descriptors for us, and nobody else knows them.
+            // SAFETY: the kernel just created these descriptors, so they have no other owner.
             fds.extend(
                 raw.into_iter()
                     .map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }),
@@ -290,18 +291,19 @@ pub(crate) fn receive(
     Ok(got.bytes)
 }
 
-/// Lets tokio wait for an open file.
-pub(crate) fn waited_for(
+/// Registers an open file with tokio's reactor.
+pub(crate) fn register_async(
     file: std::fs::File,
 ) -> io::Result<tokio::io::unix::AsyncFd<std::fs::File>> {
-    // SAFETY: a File owns its descriptor and never changes it, and nobody takes it out of the AsyncFd.
+    // SAFETY: a File owns its descriptor and never changes it, and it stays in the AsyncFd.
     unsafe { tokio::io::unix::AsyncFd::register(file) }.map_err(Into::into)
 }
 
-/// Whether this process may make such namespaces. Tried by a thread that ends with them: nothing else changes.
+/// Checks that this process may create the given namespaces. A temporary thread creates them, so
+/// the rest of the process is unaffected.
 pub(crate) fn may_unshare(which: nix::sched::CloneFlags) -> io::Result<()> {
     let thread = std::thread::Builder::new().name("try namespaces".into());
     let tried = thread.spawn(move || nix::sched::unshare(which))?.join();
-    tried.map_err(|_| io::Error::other("the try did not end"))??;
+    tried.map_err(|_| io::Error::other("the thread that probes namespaces panicked"))??;
     Ok(())
 }

@@ -1,28 +1,28 @@
-//! Containers of this machine without a daemon: each pod has a [shim](crate::shim).
+//! A daemonless runtime for local containers, with one [shim](crate::shim) per pod.
 
+mod backend;
+mod cleanup;
 mod client;
 mod features;
+mod host_programs;
 mod isolation;
-mod kind;
-mod leftovers;
-mod making;
+mod lifecycle;
 mod netns;
-mod programs;
 mod record;
+mod runtime_impl;
 mod session;
 mod shims;
 mod table;
-mod verbs;
 
-pub use kind::{ContainerBackend, PrepareContext, PreparedContainer};
+pub use backend::{ContainerBackend, PrepareContext, PreparedContainer};
 
 use crate::{
     Capabilities, Error, ErrorKind, Feature, HintBroadcaster, NetworkOwner, Result, SandboxId,
     Shim, options::options, os, shim::ShimProgram,
 };
-use kind::AllImages;
+use backend::AllImages;
+use host_programs::HostPrograms;
 use luthier_env::Env;
-use programs::HostPrograms;
 use record::private_dir;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,31 +33,42 @@ use std::{
 use table::{Entry, Table};
 
 options! {
-    /// Where a [`ProcessRuntime`] lives.
+    /// The options of a [`ProcessRuntime`].
+    ///
+    /// ```
+    /// use luthier_runtime::{ProcessOptions, Shim};
+    ///
+    /// let options = ProcessOptions::new("/run/example").with_pod_network(true);
+    /// assert_eq!(options.shim, Shim::Reexec);
+    /// ```
     ProcessOptions(
-        /// A folder for sockets and state, on a file system that a reboot empties if there is one. Nobody else may use it. Its
-        /// path must be short: sockets below it have at most 107 bytes. Its last part also names the control groups.
+        /// The directory for sockets and state, for this runtime's exclusive use and preferably on
+        /// a file system that a reboot clears. The path must be short, because socket paths are
+        /// limited to 107 bytes. Its last component also names the root cgroup.
         run_dir: PathBuf,
     ) {
-        /// Which program is the shim.
+        /// The shim executable.
         shim / with_shim: Shim,
-        /// What else this machine refuses, to be said in the status.
+        /// Further limitations of this machine, to be reported in the runtime's status.
         limitations / with_limitations: Vec<String>,
         /// Whether a sandbox without `host_network` gets a network namespace, which
         /// `create_sandbox` returns as [`AttachTo`](crate::SandboxNetwork::AttachTo). Otherwise,
         /// and without root, all pods use the node's network: see [`Capabilities::network`].
         pod_network / with_pod_network: bool,
-        /// Rejects `host:` programs, which can read the node's files. Those that run already go on.
+        /// Whether to reject `host:` programs, which can read the node's files. Those already
+        /// running are unaffected.
         deny_host_programs / with_deny_host_programs: bool,
     }
 }
 
-/// Runs programs of the host as containers, and what other [`ContainerBackend`]s it is given. Clones are the same runtime.
+/// A runtime that runs host programs as containers, and other containers through
+/// [`ContainerBackend`]s. Clones share the same state.
 ///
-/// The image `host:/bin/sh` is the program `/bin/sh`; command, arguments, environment, working directory, user and limits
-/// are as in any container. It has the host's files and processes, and its sandbox's network. As root its limits are control groups and its mounts are
-/// at their own paths, unseen by the host; otherwise limits are refused, and mounts are found below
-/// `$CONTAINER_SANDBOX_MOUNT_POINT`.
+/// The image `host:/bin/sh` is the program `/bin/sh`. Command, arguments, environment, working
+/// directory, user and limits work as in any container. The program sees the host's files and
+/// processes, and uses its sandbox's network. As root, limits are enforced by cgroups, and volumes
+/// are mounted at their target paths in a private mount namespace. Otherwise limits are rejected,
+/// and volumes appear below `$CONTAINER_SANDBOX_MOUNT_POINT`.
 ///
 /// A host program starts from the agent's capabilities, and can have fewer, `no_new_privileges` and
 /// a seccomp profile. Without root, dropped capabilities and a profile imply `no_new_privileges`.
@@ -65,8 +76,8 @@ options! {
 /// [`deny_host_programs`](ProcessOptions::deny_host_programs) turns host programs off.
 ///
 /// # Guarantees
-/// - Containers outlive the agent, and [`open`](Self::open) finds them again. None is started twice.
-/// - When a container's first process ends, all others are killed before the exit is seen.
+/// - Containers outlive the agent, and [`open`](Self::open) adopts them. None is started twice.
+/// - When a container's main process exits, all others are killed before the exit is reported.
 /// - A pod's namespaces exist when `create_sandbox` returns, and outlive the agent. With
 ///   [`pod_network`](ProcessOptions::pod_network), `lo` is up, and the path of the network
 ///   namespace stays valid until `remove_sandbox`. Port-forward and `dial` connect from inside it.
@@ -75,10 +86,11 @@ options! {
 /// - A shim of an earlier release starts no container whose restrictions it would ignore. Its
 ///   sandbox is stopped, so that the caller creates a new one; but the first attempt of a container
 ///   beside running ones is only rejected.
-/// - [`purge`](Self::purge) leaves nothing.
+/// - [`purge`](Self::purge) leaves no process, cgroup, mount or file of the run directory behind.
 ///
 /// # Assumptions
-/// The program calls [`run_if_asked`](crate::shim::run_if_asked) first thing in `main`, or another shim is given.
+/// The program calls [`run_if_asked`](crate::shim::run_if_asked) at the start of `main`, or
+/// [`ProcessOptions::shim`] names another executable.
 #[derive(Clone, Debug)]
 pub struct ProcessRuntime {
     inner: Arc<Inner>,
@@ -93,39 +105,40 @@ struct Inner {
     /// Whether this process may create namespaces.
     may_isolate: bool,
     shim: Arc<ShimProgram>,
-    kinds: Arc<[Arc<dyn ContainerBackend>]>,
+    backends: Arc<[Arc<dyn ContainerBackend>]>,
     images: AllImages,
     hints: HintBroadcaster,
     table: Mutex<Table>,
-    /// What changes a pod is done one after the other.
-    turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    /// The locks that serialize changes to each pod, by pod UID.
+    pod_locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-fn missing(op: &'static str, id: &str) -> Error {
+fn not_found(op: &'static str, id: &str) -> Error {
     Error::new(ErrorKind::NotFound, op, id)
 }
 
 impl ProcessRuntime {
-    /// Takes over what runs from an earlier agent.
+    /// Opens the runtime and adopts the pods that a previous agent left.
     ///
     /// # Errors
-    /// The folder cannot be used.
+    /// The run directory cannot be used.
     pub async fn open(env: Env, options: ProcessOptions) -> Result<Self> {
         Self::open_with(env, options, Vec::new()).await
     }
 
-    /// As [`open`](Self::open), with other kinds of containers, which are asked first.
+    /// Opens the runtime like [`open`](Self::open), with additional backends. They are tried before
+    /// host programs.
     ///
     /// # Errors
-    /// The folder cannot be used.
+    /// The run directory cannot be used.
     pub async fn open_with(
         env: Env,
         options: ProcessOptions,
-        kinds: Vec<Arc<dyn ContainerBackend>>,
+        backends: Vec<Arc<dyn ContainerBackend>>,
     ) -> Result<Self> {
         let dir = options.run_dir.clone();
         let subject = dir.display().to_string();
-        // The folder's path, a name of 16 digits, and "/s" twice
+        // A socket path adds a slash, a 16-digit sandbox ID and "/s", which fit in 20 bytes
         if subject.len() + 20 > 107 || !dir.is_absolute() {
             let why = "the run directory must be an absolute path of at most 87 bytes".into();
             return Err(Error::new(ErrorKind::InvalidConfig(why), "open", subject));
@@ -136,13 +149,13 @@ impl ProcessRuntime {
         capabilities.tty = true;
         capabilities.port_forward = true;
         capabilities.adopts_after_restart = true;
-        capabilities.own_root = !kinds.is_empty();
-        capabilities.images = vec![programs::SCHEME.into()];
-        if !kinds.is_empty() {
+        capabilities.own_root = !backends.is_empty();
+        capabilities.images = vec![host_programs::SCHEME.into()];
+        if !backends.is_empty() {
             capabilities.images.push(String::new());
         }
         let mut limitations = options.limitations.clone();
-        let limits = match features::probe_limits(&group_root(&dir)) {
+        let limits = match features::probe_limits(&cgroup_root(&dir)) {
             Ok(limits) => {
                 (capabilities.limits, capabilities.resize) = (true, true);
                 let all = [Feature::MemoryLimit, Feature::CpuLimit, Feature::PidsLimit];
@@ -154,18 +167,18 @@ impl ProcessRuntime {
             }
             Err(e) => {
                 limitations.push(format!(
-                    "no control groups ({e}): containers with limits are refused"
+                    "no cgroups ({e}): containers with limits are refused"
                 ));
                 BTreeSet::new()
             }
         };
         let mounts = os::may_unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok();
         if !mounts {
-            limitations.push(programs::EXPOSED.into());
+            limitations.push(host_programs::NO_MOUNTS_LIMITATION.into());
         }
         let may_isolate = crate::shim::may_isolate().is_ok();
         capabilities.shared_pids = may_isolate;
-        capabilities.user_namespaces = may_isolate && !kinds.is_empty() && has_user_namespaces();
+        capabilities.user_namespaces = may_isolate && !backends.is_empty() && has_user_namespaces();
         if options.pod_network {
             let network = || os::may_unshare(nix::sched::CloneFlags::CLONE_NEWNET);
             match crate::shim::may_isolate().and_then(|()| network()) {
@@ -176,17 +189,20 @@ impl ProcessRuntime {
             }
         }
         let of_host = features::of_host_programs(&limits, mounts);
-        capabilities = capabilities.with_features(programs::SCHEME, of_host);
-        if !kinds.is_empty() {
-            let declared: Vec<_> = kinds.iter().map(|kind| kind.features()).collect();
+        capabilities = capabilities.with_features(host_programs::SCHEME, of_host);
+        if !backends.is_empty() {
+            let declared: Vec<_> = backends.iter().map(|backend| backend.features()).collect();
             capabilities = capabilities.with_features("", features::of_images(&limits, &declared));
         }
         let denied = options.deny_host_programs;
         if denied {
             let refused = &mut capabilities.refused_images;
-            refused.insert(programs::SCHEME.into(), programs::DENIED.into());
+            refused.insert(
+                host_programs::SCHEME.into(),
+                host_programs::DENIED_REASON.into(),
+            );
         }
-        let kinds: Arc<[Arc<dyn ContainerBackend>]> = kinds
+        let backends: Arc<[Arc<dyn ContainerBackend>]> = backends
             .into_iter()
             .chain([Arc::new(HostPrograms { mounts, denied }) as Arc<dyn ContainerBackend>])
             .collect();
@@ -198,23 +214,23 @@ impl ProcessRuntime {
                 capabilities,
                 limitations,
                 may_isolate,
-                images: AllImages(kinds.clone()),
-                kinds,
+                images: AllImages(backends.clone()),
+                backends,
                 hints: HintBroadcaster::default(),
                 table: Mutex::default(),
-                turns: Mutex::default(),
+                pod_locks: Mutex::default(),
             }),
         };
         runtime.adopt().await;
         Ok(runtime)
     }
 
-    /// Ends everything that any runtime of this folder left on the machine, and the folder.
+    /// Kills all pods of this run directory, and removes their cgroups and the directory itself.
     ///
     /// # Errors
-    /// Something cannot be removed.
+    /// A process cannot be killed, or a cgroup or file cannot be removed.
     pub async fn purge(env: &Env, options: &ProcessOptions) -> Result<()> {
-        leftovers::purge(env, &options.run_dir)
+        cleanup::purge(env, &options.run_dir)
             .await
             .map_err(|e| Error::failed("purge", options.run_dir.display().to_string(), e))
     }
@@ -226,7 +242,7 @@ impl ProcessRuntime {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes a sandbox and tells of it.
+    /// Applies `f` to a sandbox, and sends a hint if `f` reports a change.
     fn change(&self, id: &SandboxId, f: impl FnOnce(&mut Entry) -> bool) {
         let changed = self.table().change(id, f);
         if let Some(uid) = changed {
@@ -234,26 +250,26 @@ impl ProcessRuntime {
         }
     }
 
-    /// Runs work on a pod after earlier work on it, to its end, even if the caller leaves.
-    async fn in_turn<T: Send + 'static>(
+    /// Runs `work` under the pod's lock. It runs to completion even if the caller is cancelled.
+    async fn with_pod_lock<T: Send + 'static>(
         &self,
         op: &'static str,
         pod_uid: &str,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let turn = {
-            let mut turns = self
+        let pod_lock = {
+            let mut pod_locks = self
                 .inner
-                .turns
+                .pod_locks
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            match turns.get(pod_uid).and_then(Weak::upgrade) {
-                Some(turn) => turn,
+            pod_locks.retain(|_, pod_lock| pod_lock.strong_count() > 0);
+            match pod_locks.get(pod_uid).and_then(Weak::upgrade) {
+                Some(pod_lock) => pod_lock,
                 None => {
-                    let turn = Arc::default();
-                    turns.insert(pod_uid.to_owned(), Arc::downgrade(&turn));
-                    turn
+                    let pod_lock = Arc::default();
+                    pod_locks.insert(pod_uid.to_owned(), Arc::downgrade(&pod_lock));
+                    pod_lock
                 }
             }
         };
@@ -261,11 +277,11 @@ impl ProcessRuntime {
             .inner
             .env
             .spawn(format!("{op} for {pod_uid}"), async move {
-                let _turn = turn.lock().await;
+                let _guard = pod_lock.lock().await;
                 work.await
             });
         task.await
-            .map_err(|gone| Error::new(ErrorKind::Unavailable, op, pod_uid).with_source(gone))?
+            .map_err(|error| Error::new(ErrorKind::Unavailable, op, pod_uid).with_source(error))?
     }
 
     async fn blocking<T: Send + 'static>(
@@ -277,8 +293,8 @@ impl ProcessRuntime {
     }
 }
 
-/// The control group below which all of a runtime's lie.
-fn group_root(run_dir: &Path) -> PathBuf {
+/// Returns the parent of all cgroups that the runtime creates.
+fn cgroup_root(run_dir: &Path) -> PathBuf {
     let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
     format!("luthier-{name}").into()
 }

@@ -1,23 +1,25 @@
-//! What `/proc` says of the machine's processes.
+//! Process information from `/proc`.
 
 use std::{fs, io};
 
-/// The ids of all processes.
+/// Returns the PIDs of all processes.
 pub(crate) fn processes() -> impl Iterator<Item = i32> {
     numbered("/proc")
 }
 
-/// The ids of the threads of a process, its own first. `/proc` has a folder for each, though it lists only that one.
+/// Returns the thread IDs of a process, main thread first. `/proc` has a directory for each thread,
+/// but lists only the main one.
 pub(crate) fn threads(pid: i32) -> impl Iterator<Item = i32> {
     numbered(&format!("/proc/{pid}/task"))
 }
 
-fn numbered(folder: &str) -> impl Iterator<Item = i32> + use<> {
-    let all = fs::read_dir(folder).into_iter().flatten().flatten();
+fn numbered(directory: &str) -> impl Iterator<Item = i32> + use<> {
+    let all = fs::read_dir(directory).into_iter().flatten().flatten();
     all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// The state of a process or a thread at one moment. The numbers of the fields are those of proc_pid_stat(5).
+/// A snapshot of `/proc/PID/stat` for a process or thread. Fields are numbered as in
+/// proc_pid_stat(5).
 #[derive(Debug)]
 pub(crate) struct Stat(Vec<u64>);
 
@@ -25,7 +27,7 @@ impl Stat {
     pub(crate) fn read(id: i32) -> io::Result<Self> {
         let line = fs::read(format!("/proc/{id}/stat"))?;
         let line = String::from_utf8_lossy(&line);
-        // the name may hold anything
+        // The command name may contain spaces and parentheses
         let after_name = line.rsplit_once(')').map_or("", |(_, rest)| rest);
         let fields = after_name.split_whitespace();
         Ok(Self(fields.map(|f| f.parse().unwrap_or(0)).collect()))
@@ -39,22 +41,22 @@ impl Stat {
         self.field(4)
     }
 
-    /// Nanoseconds of processor time. A tick is a hundredth of a second on Linux.
+    /// Returns the CPU time in nanoseconds. A clock tick is 10 ms on Linux.
     pub(crate) fn cpu(&self) -> u64 {
         (self.field(14) + self.field(15)) * 10_000_000
     }
 
-    /// Bytes in memory.
+    /// Returns the resident set size in bytes.
     pub(crate) fn resident(&self) -> u64 {
         self.field(24) * 4096
     }
 
-    /// False for a thread that has ended, and for one of the kernel.
+    /// Returns whether the thread has an address space. Exited and kernel threads have none.
     pub(crate) fn has_memory(&self) -> bool {
         self.field(23) != 0
     }
 
-    /// Whether its program is loaded and was given no variables.
+    /// Returns whether the program is loaded and has no environment variables.
     pub(crate) fn has_empty_environment(&self) -> bool {
         self.field(26) != 0 && self.field(50) == self.field(51)
     }

@@ -1,3 +1,5 @@
+//! The [`ContainerRuntime`] trait and the description of a runtime's capabilities.
+
 use crate::{
     ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
     PodStats, PodStatus, Resources, Result, Sandbox, SandboxConfig, SandboxId, Session,
@@ -13,57 +15,82 @@ use std::{
     time::Duration,
 };
 
-/// Runs the containers of one node.
+/// A runtime that runs the containers of one node, like CRI's `RuntimeService`.
 ///
 /// # Expected flow
-/// `create_sandbox`; the network, if it is owed; for each container `create`, `start`, and in the end `stop`, `remove`;
-/// `stop_sandbox`, `remove_sandbox`. What happened is read from [`view`](Self::view), told by [`hints`](Self::hints).
+/// 1. Call `create_sandbox`, and attach the network if the result requires it.
+/// 2. For each container call `create` and `start`, and finally `stop` and `remove`.
+/// 3. Call `stop_sandbox` and `remove_sandbox`.
+///
+/// Read the state with [`view`](Self::view) whenever [`hints`](Self::hints) signals a change.
 ///
 /// # Guarantees
-/// - Every verb may be repeated, also after an error or a dropped call; a repeated one does nothing twice.
-/// - When a verb has returned, the next view shows what it did.
-/// - What a config asks for is in force, or `create_sandbox`, `create`, `start` or `update` fails
-///   and names the field. Only CPU weights and `oom_score_adj` may be left out, with a notice.
-/// - Verbs that take something away succeed when it is gone already.
-/// - An exit is not forgotten before the container is removed, also over a restart of the agent if
-///   [`Capabilities::adopts_after_restart`].
+/// - Every operation is idempotent, and may be retried after an error or a cancellation.
+/// - Once an operation has returned, the pod's status reflects it.
+/// - A configuration is enforced, or `create_sandbox`, `create`, `start` or `update` fails and
+///   names the field. Only CPU weights and `oom_score_adj` may be skipped, with a notice.
+/// - Stop and remove operations succeed if their target no longer exists.
+/// - An exit status is kept until the container is removed, and across agent restarts if
+///   [`Capabilities::adopts_after_restart`] is set.
 ///
 /// # Assumptions
-/// One agent uses the runtime at a time, and calls for one pod do not overlap, except `stop`, `exec_sync`, `open` and reads.
+/// Only one agent uses the runtime at a time. Calls for one pod do not overlap, except for `stop`,
+/// `exec_sync`, `open` and reads.
+///
+/// # Example
+/// ```
+/// # #[cfg(feature = "simulated")]
+/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+/// #     .build().unwrap().block_on(async {
+/// use luthier_runtime::{ContainerConfig, ContainerRuntime, SandboxConfig, Simulated};
+///
+/// let runtime = Simulated::new(luthier_env::Env::simulated(1));
+/// let sandbox = runtime.create_sandbox(&SandboxConfig::new("pod-1", 0u32)).await?;
+/// let id = runtime.create(&sandbox.id, &ContainerConfig::new("web", "nginx")).await?;
+/// runtime.start(&id).await?;
+/// let pod = runtime.view("pod-1").await?;
+/// assert!(pod.container("web").unwrap().state.is_running());
+/// # luthier_runtime::Result::Ok(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait ContainerRuntime: Debug + Send + Sync + 'static {
-    /// What it can do. The same for as long as this value lives.
+    /// Returns the runtime's capabilities, which never change for this value.
     fn capabilities(&self) -> &Capabilities;
 
-    /// Whether it works, and what the machine refuses it.
+    /// Returns the runtime's readiness, version and limitations on this machine.
     async fn status(&self) -> Result<RuntimeStatus>;
 
-    /// Makes the place for a pod's containers; the same one again for the same `(pod_uid, attempt)`.
+    /// Creates a pod sandbox, or returns the existing one for the same `(pod_uid, attempt)`.
+    #[doc(alias = "RunPodSandbox")]
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox>;
 
-    /// Kills what runs in it at once and gives its resources back; how the containers ended stays to be seen.
+    /// Kills a sandbox's containers immediately and releases its resources. Their exit statuses
+    /// remain available.
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()>;
 
-    /// Stops it if need be, and forgets it with all its containers. Logs stay.
+    /// Stops a sandbox if necessary, and removes it with all its containers. Logs are kept.
     async fn remove_sandbox(&self, id: &SandboxId) -> Result<()>;
 
-    /// Prepares a container; the same one again for the same name and attempt.
+    /// Creates a container, or returns the existing one for the same name and attempt.
     async fn create(&self, sandbox: &SandboxId, config: &ContainerConfig) -> Result<ContainerId>;
 
-    /// Starts its program. One that runs or ran is left alone.
+    /// Starts a container. Does nothing if it is running or has exited.
     ///
     /// # Errors
-    /// [`ErrorKind::CannotRun`]; the container is then `Exited` with code 128 and reason `StartError`.
+    /// [`ErrorKind::CannotRun`]; the container is then `Exited` with code 128 and reason
+    /// `StartError`.
     async fn start(&self, id: &ContainerId) -> Result<()>;
 
-    /// Begins to stop it: the stop signal now, a kill of all its processes after `grace`. Returns at once; the exit is
-    /// seen in the view. A second call can only make the time shorter. One that never started is `Exited` at once.
+    /// Sends the stop signal now, and kills all the container's processes after `grace`.
+    ///
+    /// Returns without waiting; the exit appears in the pod's status. A second call can only
+    /// shorten the grace period. A container that was never started becomes `Exited` immediately.
     async fn stop(&self, id: &ContainerId, grace: Duration) -> Result<()>;
 
-    /// Kills it if need be, and forgets it. Its log stays.
+    /// Kills a container if necessary, and removes it. Its log is kept.
     async fn remove(&self, id: &ContainerId) -> Result<()>;
 
-    /// Changes limits in place; fields that are `None` stay as they are.
+    /// Updates a container's limits in place. Fields that are `None` are left unchanged.
     ///
     /// # Errors
     /// [`ErrorKind::Unsupported`] unless [`Capabilities::resize`].
@@ -76,20 +103,25 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
         ))
     }
 
-    /// One pod as it is now; an empty view for one that is not known.
+    /// Returns the current status of a pod, which is empty for an unknown pod.
+    #[doc(alias = "pod_status")]
     async fn view(&self, pod_uid: &str) -> Result<PodStatus>;
 
-    /// All pods as they are now, also those that an earlier agent left.
+    /// Returns the current status of all pods, including those left by a previous agent.
+    #[doc(alias = "pod_statuses")]
     async fn views(&self) -> Result<Vec<PodStatus>>;
 
-    /// Says when to look again. Each call is a subscription of its own and begins with [`Hint::Resync`], which also comes
-    /// when hints were lost. Hints for one pod may be joined into one.
+    /// Subscribes to notifications that a pod's status may have changed.
+    ///
+    /// Each subscription starts with [`Hint::Resync`], which is also sent if hints were lost. Hints
+    /// for one pod may be coalesced.
     fn hints(&self) -> BoxStream<'static, Hint>;
 
-    /// Runs a program in a running container to its end.
+    /// Runs a command in a running container and waits for it to exit.
     ///
     /// # Errors
-    /// [`ErrorKind::Timeout`] after `limit`: the program was then killed. [`ErrorKind::CannotRun`] when it is missing.
+    /// [`ErrorKind::Timeout`] after `limit`, in which case the process is killed.
+    /// [`ErrorKind::CannotRun`] if the executable is missing.
     async fn exec_sync(
         &self,
         id: &ContainerId,
@@ -97,7 +129,7 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
         limit: Duration,
     ) -> Result<ExecOutput>;
 
-    /// Opens bytes both ways: to a new program, to the container's own, or to a port.
+    /// Opens a bidirectional stream for exec, attach or port-forward.
     async fn open(&self, request: StreamRequest) -> Result<Session>;
 
     /// Opens a TCP connection to `address` from the sandbox's network namespace, which is the
@@ -114,41 +146,51 @@ pub trait ContainerRuntime: Debug + Send + Sync + 'static {
         Err(Error::new(kind, "dial from", &sandbox.0))
     }
 
-    /// Begins a new log file at the container's log path, after the caller renamed the old one.
+    /// Opens a new file at the container's log path, after the caller has rotated the old one.
     async fn reopen_log(&self, id: &ContainerId) -> Result<()>;
 
-    /// What running containers use: of one pod, or of all.
+    /// Returns the resource usage of running containers, for one pod or for all pods.
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>>;
 
-    /// Its images, if it has any.
+    /// Returns the runtime's image service, if it has one.
     fn images(&self) -> Option<&dyn ImageService> {
         None
     }
 }
 
-/// What a runtime can do, so that an agent refuses a pod when it comes, never half-way.
+/// The features that a runtime supports. The agent uses them to reject a pod at admission rather
+/// than partway through starting it.
+///
+/// ```
+/// use luthier_runtime::{Capabilities, Feature, NetworkOwner};
+///
+/// let capabilities =
+///     Capabilities::new("example", NetworkOwner::Host).with_features("", [Feature::MemoryLimit]);
+/// assert!(capabilities.supports("nginx", Feature::MemoryLimit));
+/// assert!(capabilities.check("nginx", [Feature::Seccomp]).is_err());
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// Its name, as nodes and container ids show it.
+    /// The runtime's name, as shown in the node's status and in container IDs.
     pub name: String,
-    /// Who gives sandboxes their network.
+    /// The component that sets up sandbox networks.
     pub network: NetworkOwner,
-    /// `exec_sync`, and sessions for exec and attach.
+    /// Whether `exec_sync` and exec and attach sessions are supported.
     pub exec: bool,
-    /// Terminals.
+    /// Whether TTYs are supported.
     pub tty: bool,
-    /// Sessions to ports.
+    /// Whether port-forward sessions are supported.
     pub port_forward: bool,
-    /// [`ContainerRuntime::update`].
+    /// Whether [`ContainerRuntime::update`] is supported.
     pub resize: bool,
-    /// Containers have a root file system of their own, with mounts at their paths.
+    /// Whether containers have their own root file system, with mounts at their target paths.
     pub own_root: bool,
-    /// Limits hold for each container as a whole, not only for each process.
+    /// Whether limits apply to a container as a whole, rather than to each process.
     pub limits: bool,
-    /// Containers outlive the agent, and a new one finds them.
+    /// Whether containers outlive the agent and are adopted by its successor.
     pub adopts_after_restart: bool,
-    /// How image names begin that it takes; an empty one is any.
+    /// The accepted image name prefixes. An empty prefix matches any image.
     pub images: Vec<String>,
     /// Whether [`SandboxConfig::share_pids`] is supported.
     pub shared_pids: bool,
@@ -162,7 +204,8 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// None but a network. Set the fields for what there is.
+    /// Creates capabilities with no optional operations. Set the fields for those that are
+    /// supported.
     pub fn new(name: impl Into<String>, network: NetworkOwner) -> Self {
         Self {
             name: name.into(),
@@ -257,34 +300,34 @@ impl Capabilities {
     }
 }
 
-/// Who gives sandboxes their network.
+/// The component that sets up a sandbox's network.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NetworkOwner {
-    /// The runtime itself: sandboxes come with addresses.
+    /// The runtime: sandboxes are returned with their IP addresses.
     Runtime,
-    /// The caller: sandboxes come with an empty place.
+    /// The caller: sandboxes are returned with an empty network namespace to attach.
     Agent,
-    /// Nobody: pods use the node's network, and their ports are the node's.
+    /// Neither: pods use the node's network and ports.
     Host,
 }
 
-/// How a runtime feels.
+/// The readiness, version and limitations of a runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RuntimeStatus {
     /// Whether containers can be started.
     pub ready: bool,
-    /// Why not, for people.
+    /// The human-readable reason if the runtime is not ready.
     pub message: String,
-    /// Its version.
+    /// The runtime's version.
     pub version: String,
-    /// What the machine refuses, and so is clamped or left out, a sentence each.
+    /// The features that are clamped or unavailable on this machine, one sentence each.
     pub limitations: Vec<String>,
 }
 
 impl RuntimeStatus {
-    /// All is well.
+    /// Creates the status of a ready runtime without limitations.
     pub fn ready(version: impl Into<String>) -> Self {
         Self {
             ready: true,
@@ -294,13 +337,14 @@ impl RuntimeStatus {
     }
 }
 
-/// What follows from the verbs.
+/// Convenience methods forevery [`ContainerRuntime`].
 #[async_trait]
 pub trait ContainerRuntimeExt: ContainerRuntime {
-    /// Looks at a pod at every hint until `f` finds what it looks for.
+    /// Calls `f` with the pod's status after each hint, until it returns a value.
     ///
     /// # Errors
-    /// That of a view, or [`ErrorKind::Unavailable`] when hints end.
+    /// The error of [`view`](ContainerRuntime::view), or [`ErrorKind::Unavailable`] if the hint
+    /// stream ends.
     async fn until<T: Send>(
         &self,
         pod_uid: &str,

@@ -1,7 +1,9 @@
+//! The configuration and network of a pod sandbox.
+
 use crate::{Resources, options::options};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
-/// A sandbox's name, chosen by the runtime; unique on the node and never used twice.
+/// A sandbox ID. The runtime chooses it; it is unique on the node and never reused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SandboxId(pub String);
 
@@ -12,36 +14,45 @@ impl std::fmt::Display for SandboxId {
 }
 
 options! {
-    /// The place that a pod's containers share. `(pod_uid, attempt)` names it.
+    /// The configuration of a pod sandbox, the environment that a pod's containers share.
+    /// `(pod_uid, attempt)` identifies it.
+    ///
+    /// ```
+    /// use luthier_runtime::{Feature, SandboxConfig};
+    ///
+    /// let config = SandboxConfig::new("pod-uid", 0u32).with_name("web").with_share_pids(true);
+    /// assert!(config.features().contains(&Feature::SharedPids));
+    /// ```
     SandboxConfig(
         /// The pod's UID.
         pod_uid: String,
-        /// Counts the sandboxes of one pod, from 0.
+        /// The attempt number among this pod's sandboxes, starting at 0.
         attempt: u32,
     ) {
         /// The pod's namespace.
         namespace / with_namespace: String,
         /// The pod's name.
         name / with_name: String,
-        /// What `hostname` says inside; the node's own when empty or with the host's network.
+        /// The pod's hostname. The node's is used if this is empty or `host_network` is set.
         hostname / with_hostname: String,
-        /// Kept and given back in views.
+        /// Labels, which are stored and returned in the sandbox's status.
         labels / with_labels: BTreeMap<String, String>,
-        /// Kept and given back in views.
+        /// Annotations, which are stored and returned in the sandbox's status.
         annotations / with_annotations: BTreeMap<String, String>,
-        /// Uses the node's network.
+        /// Whether the pod uses the node's network namespace.
         host_network / with_host_network: bool,
-        /// Sees the node's processes.
+        /// Whether the pod uses the node's PID namespace.
         host_pid / with_host_pid: bool,
-        /// Shares the node's System V IPC and message queues.
+        /// Whether the pod uses the node's IPC namespace.
         host_ipc / with_host_ipc: bool,
-        /// The folder in which containers' logs lie; made when missing. No logs when empty.
+        /// The directory for container logs, created if missing. If empty, no logs are written.
         log_directory / with_log_directory: PathBuf,
-        /// The control group below which the pod's own is made, relative to the runtime's own, such as `burstable/pod1234`.
+        /// The parent of the pod's cgroup, relative to the runtime's root cgroup, such as
+        /// `burstable/pod1234`.
         cgroup_parent / with_cgroup_parent: String,
-        /// Kernel parameters of the pod's own namespaces.
+        /// The sysctls to set in the pod's namespaces.
         sysctls / with_sysctls: BTreeMap<String, String>,
-        /// What `/etc/resolv.conf` says inside; the node's own when `None`.
+        /// The content of the pod's `/etc/resolv.conf`, or `None` for the node's.
         dns / with_dns: Option<Dns>,
         /// Whether the containers share one PID namespace (`shareProcessNamespace`). Needs
         /// [`Capabilities::shared_pids`](crate::Capabilities), and excludes `host_pid`.
@@ -79,18 +90,23 @@ impl IdRange {
 }
 
 /// The content of a `resolv.conf`.
+///
+/// ```
+/// let dns = luthier_runtime::Dns { servers: vec!["10.43.0.10".into()], ..Default::default() };
+/// assert_eq!(dns.render(), "nameserver 10.43.0.10\n");
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dns {
-    /// Name servers.
+    /// The addresses of the name servers.
     pub servers: Vec<String>,
-    /// Search domains.
+    /// The search domains.
     pub searches: Vec<String>,
-    /// Options, such as `ndots:5`.
+    /// The resolver options, such as `ndots:5`.
     pub options: Vec<String>,
 }
 
 impl Dns {
-    /// As a `resolv.conf`.
+    /// Returns the text of the `resolv.conf` file.
     pub fn render(&self) -> String {
         let mut text = String::new();
         for server in &self.servers {
@@ -105,25 +121,25 @@ impl Dns {
     }
 }
 
-/// What came into being, and what is owed before the first container may start.
+/// A created sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sandbox {
-    /// Its name.
+    /// The sandbox's ID.
     pub id: SandboxId,
-    /// Where its network comes from.
+    /// The state of its network. The caller may have to attach it before starting a container.
     pub network: SandboxNetwork,
 }
 
-/// Where a sandbox's network comes from.
+/// The network of a sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SandboxNetwork {
-    /// The node's own.
+    /// The sandbox uses the node's network.
     Host,
-    /// The runtime saw to it; the first address is the pod's main one.
+    /// The runtime has set up the network. The first address is the pod's primary IP.
     Done(Vec<IpAddr>),
-    /// An empty network namespace at this path, which the caller has to fill.
+    /// The path of an empty network namespace, which the caller must attach.
     AttachTo(PathBuf),
-    /// A simulated place of this name, which the caller has to fill.
+    /// The name of a simulated network namespace, which the caller must attach.
     Simulated(String),
 }

@@ -1,14 +1,16 @@
-//! The shim: a small process of our own beside each pod that outlives the agent.
+//! The shim: a small per-pod process that outlives the agent.
 //!
 //! It holds the pod's namespaces, starts its containers, holds their pipes, writes their logs,
-//! keeps their exit codes and kills what they leave behind. It has one thread and no runtime. An
-//! agent talks to it over a socket in the pod's folder, and a new agent finds it there.
+//! records their exit codes and kills their leftover processes. It is single-threaded and has no
+//! async runtime. The agent connects to a socket in the pod's directory, and reconnects there after
+//! a restart.
 //!
-//! The program that embeds a runtime is its own shim: it calls [`run_if_asked`] first thing in `main`.
+//! A program that embeds a runtime serves as its own shim by calling [`run_if_asked`] at the start
+//! of `main`.
 
-mod answers;
 mod connection;
 mod container;
+mod handlers;
 mod host;
 mod init;
 pub(crate) mod log;
@@ -43,31 +45,37 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What a shim calls itself: its first argument. The second is its pod's folder.
+/// The `argv[0]` of a shim. Its `argv[1]` is the pod's directory.
 pub(crate) const NAME: &str = "luthier-shim";
 
 /// The highest signal number, `SIGRTMAX`.
 pub(crate) const LAST_SIGNAL: i32 = 64;
 
-/// Which program is the shim. As root it is executed through a read-only mount that no process can
-/// make writable, because containers can reach its `/proc/PID/exe`.
+/// The shim executable. As root it is executed through a read-only mount that no process can make
+/// writable, because containers can reach its `/proc/PID/exe`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Shim {
-    /// This very program, which calls [`run_if_asked`] first thing in `main`.
+    /// The current executable, which must call [`run_if_asked`] at the start of `main`.
     #[default]
     Reexec,
-    /// Another one that does so. A small one saves memory in each pod.
+    /// Another executable that calls [`run_if_asked`]. A small one saves memory in each pod.
     Path(PathBuf),
 }
 
-/// Becomes a shim, and does not return, if this process was started as one. Otherwise returns at once.
+/// Runs the shim and exits if this process was started as a shim. Otherwise returns immediately.
 ///
-/// Call it first thing in `main`, before there is any thread.
+/// Call it at the start of `main`, before any thread is spawned.
+///
+/// ```
+/// luthier_runtime::shim::run_if_asked();
+/// // Only a process that is not a shim gets here
+/// assert_ne!(std::env::args().next().as_deref(), Some("luthier-shim"));
+/// ```
 pub fn run_if_asked() {
     run_with(Vec::new);
 }
 
-/// As [`run_if_asked`], for a shim that can start other kinds of containers than programs of the host.
+/// Runs the shim like [`run_if_asked`], with launchers for containers other than host programs.
 pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
     let mut args = std::env::args_os();
     if args.next().is_none_or(|name| name != NAME) {
@@ -91,7 +99,7 @@ fn become_shim(
     // What the agent inherited without close-on-exec would reach host programs
     os::close_inherited();
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    os::go_on_in_child()?;
+    os::daemonize()?;
     nix::unistd::setsid()?;
     // Containers and their mount points must not depend on the agent's umask
     umask(Mode::from_bits_truncate(0o022));
@@ -112,53 +120,55 @@ fn become_shim(
     supervisor::run(dir, listener, all)
 }
 
-/// Starts containers of one kind, inside the shim.
+/// The part of a shim that starts the processes of one type of container.
 ///
-/// Each process that it starts must be a child of this one, lead a session of its own, and have called
-/// [`reset_signals`] before its program begins.
+/// Each started process must be a child of the shim, lead its own session, and call
+/// [`reset_signals`] before it executes its program.
 pub trait Launcher: Debug {
-    /// Told apart by this; [`PreparedContainer::kind`](crate::PreparedContainer) names it.
+    /// Returns the name by which [`PreparedContainer::kind`](crate::PreparedContainer) selects this
+    /// launcher.
     fn kind(&self) -> &'static str;
 
-    /// Starts the container's own program.
+    /// Starts the container's main process.
     ///
     /// # Errors
-    /// Why it cannot be started, for people.
-    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String>;
+    /// A human-readable reason why the process cannot be started.
+    fn start(&mut self, context: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String>;
 
-    /// Starts another program in the container whose first process is `main`.
+    /// Starts an additional process in the container whose main process has the PID `main`.
     ///
     /// # Errors
-    /// Why it cannot be started, for people.
+    /// A human-readable reason why the process cannot be started.
     fn exec(
         &mut self,
-        place: &LaunchContext<'_>,
+        context: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
     ) -> Result<StartedProcess, String>;
 
-    /// Gives back what [`start`](Self::start) took, once all processes have ended. Also called when a start failed.
-    fn clean(&mut self, place: &LaunchContext<'_>) {
-        let _ = place;
+    /// Releases the resources of [`start`](Self::start), after all processes have exited or the
+    /// start has failed.
+    fn clean(&mut self, context: &LaunchContext<'_>) {
+        let _ = context;
     }
 }
 
-/// What a [`Launcher`] is told of a container.
+/// The description of a container that a [`Launcher`] receives.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct LaunchContext<'a> {
-    /// The container's id.
+    /// The container's ID.
     pub id: &'a str,
-    /// A folder of its own.
+    /// The container's own directory.
     pub dir: &'a Path,
-    /// What was [prepared](crate::PreparedContainer::spec).
+    /// The [`spec`](crate::PreparedContainer::spec) that the backend prepared.
     pub spec: &'a str,
-    /// The control group that its processes join before their programs begin. It exists.
+    /// The existing cgroup that each process must join before it executes its program.
     pub group: Option<&'a Cgroup>,
     /// See [`set_oom_score`].
     pub oom_score_adj: Option<i32>,
-    /// In bytes; each process keeps to it by itself where there is no group.
+    /// The memory limit in bytes. Without a cgroup it applies to each process separately.
     pub memory_limit: Option<u64>,
     /// The pod's namespaces.
     pub namespaces: &'a Namespaces,
@@ -166,29 +176,29 @@ pub struct LaunchContext<'a> {
     pub pid_namespace: Option<BorrowedFd<'a>>,
 }
 
-/// What standard input, output and error are to be.
+/// The standard streams of a new process.
 #[derive(Debug)]
 pub enum Io {
-    /// These.
+    /// The descriptors for stdin, stdout and stderr.
     Pipes([OwnedFd; 3]),
-    /// A terminal that the launcher makes.
+    /// A PTY that the launcher allocates.
     Terminal,
 }
 
-/// A process that runs.
+/// A process that a [`Launcher`] has started.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StartedProcess {
-    /// Its number.
+    /// The process ID.
     pub pid: i32,
-    /// The outer end of its terminal, if it was to have one.
+    /// The PTY master, if a terminal was requested.
     pub terminal: Option<OwnedFd>,
-    /// What the machine refused, for people.
+    /// Human-readable notes on settings that could not be applied.
     pub notices: Vec<String>,
 }
 
 impl StartedProcess {
-    /// Without a notice.
+    /// Creates a value without notices.
     pub fn new(pid: i32, terminal: Option<OwnedFd>) -> Self {
         Self {
             pid,
@@ -198,10 +208,11 @@ impl StartedProcess {
     }
 }
 
-/// Gives a new process the signals that programs expect: none blocked, none ignored. For launchers, between fork and exec.
+/// Unblocks all signals and restores their default actions. Launchers call it between fork and
+/// exec.
 ///
 /// # Errors
-/// The system's.
+/// The error of the failed system call.
 pub fn reset_signals() -> std::io::Result<()> {
     SigSet::empty().thread_set_mask()?;
     let fixed = [Signal::SIGKILL as i32, Signal::SIGSTOP as i32];
@@ -209,10 +220,10 @@ pub fn reset_signals() -> std::io::Result<()> {
     all.try_for_each(os::default_action)
 }
 
-/// Whether containers can have mounts, processes, IPC and host names of their own on this machine.
+/// Checks that this process can create mount, PID, IPC and UTS namespaces.
 ///
 /// # Errors
-/// Why not.
+/// The error of `unshare`.
 pub fn may_isolate() -> std::io::Result<()> {
     use nix::sched::CloneFlags;
     os::may_unshare(
@@ -223,8 +234,8 @@ pub fn may_isolate() -> std::io::Result<()> {
     )
 }
 
-/// Says how soon a process is killed for want of memory, and answers what the machine refused. Without the right to it,
-/// no process can be made safer than it began.
+/// Sets a process's `oom_score_adj`, and returns a notice if the kernel refuses the value. Lowering
+/// the score requires privileges.
 pub fn set_oom_score(pid: i32, wanted: i32) -> Option<String> {
     let file = format!("/proc/{pid}/oom_score_adj");
     let wanted = wanted.clamp(-1000, 1000);

@@ -1,6 +1,8 @@
+//! An in-memory runtime for simulations and tests.
+
 mod images;
 mod program;
-mod verbs;
+mod runtime_impl;
 
 pub use program::Program;
 
@@ -17,18 +19,25 @@ use std::{
     time::Duration,
 };
 
-/// A runtime that starts nothing: containers are entries that behave as their [`Program`] says, in the time of an [`Env`].
+/// A runtime that starts no processes. Each container follows a [`Program`] on the clock of an
+/// [`Env`].
 ///
-/// A program run inside one succeeds once the container is ready; but `exit 3`, `sleep 5` and `say out err` do what they say.
-/// Made for clusters of thousands of pods in one process. A running container costs its view and no task. Clones are the
-/// same runtime. Give it a node of the `Env` of its own, and its containers outlive an agent that is killed.
+/// It is designed for clusters of thousands of pods in one process: a running container costs its
+/// status entry and no task. Clones share the same state. If the runtime has its own node of the
+/// `Env`, its containers outlive a killed agent.
+///
+/// An exec succeeds once the container is ready. Three commands are interpreted: `exit 3`,
+/// `sleep 5`, and `say out err`, which prints one word to each of stdout and stderr.
 ///
 /// ```
 /// use luthier_env::Env;
-/// use luthier_runtime::{ContainerConfig, ContainerRuntime, ContainerRuntimeExt, Program, SandboxConfig, Simulated};
+/// use luthier_runtime::{
+///     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, Program, SandboxConfig, Simulated,
+/// };
 /// use std::time::Duration;
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+/// #     .build().unwrap().block_on(async {
 /// let runtime = Simulated::new(Env::simulated(7)).with_programs(|c| match c.image.as_str() {
 ///     "job" => Program::new().with_exit(Duration::from_secs(60), 0),
 ///     _ => Program::new(),
@@ -58,19 +67,19 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Pods {
     next: u64,
-    /// Counts all changes; a pod's generation is the count at its last one.
+    /// A counter of all changes. A pod's generation is its value at that pod's last change.
     changes: u64,
     pods: BTreeMap<String, PodStatus>,
     sandboxes: BTreeMap<SandboxId, String>,
-    containers: BTreeMap<ContainerId, Running>,
+    containers: BTreeMap<ContainerId, SimulatedContainer>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct SimulatedContainer {
     pod: String,
     program: Program,
     started: Option<Mono>,
-    asked_to_stop: Option<Mono>,
+    stop_requested: Option<Mono>,
 }
 
 impl Debug for Simulated {
@@ -82,7 +91,8 @@ impl Debug for Simulated {
 }
 
 impl Simulated {
-    /// Sandboxes use the node's network; every container is [`Program::new`]; every image is there.
+    /// Creates a runtime whose sandboxes use the node's network, and whose containers all follow
+    /// [`Program::new`]. Any image can be pulled, unless its name contains `missing`.
     pub fn new(env: Env) -> Self {
         let mut capabilities = Capabilities::new("simulated", NetworkOwner::Host)
             .with_shared_pids(true)
@@ -97,7 +107,7 @@ impl Simulated {
         capabilities.adopts_after_restart = true;
         let images = Images {
             env: env.clone(),
-            there: Mutex::default(),
+            present: Mutex::default(),
         };
         Self {
             env,
@@ -108,7 +118,8 @@ impl Simulated {
         }
     }
 
-    /// Who gives sandboxes their network: with [`NetworkOwner::Agent`] they come as [`SandboxNetwork::Simulated`].
+    /// Sets the owner of sandbox networks. With [`NetworkOwner::Agent`], sandboxes are returned
+    /// with [`SandboxNetwork::Simulated`](crate::SandboxNetwork::Simulated).
     #[must_use]
     pub fn with_network(mut self, owner: NetworkOwner) -> Self {
         self.capabilities.network = owner;
@@ -127,7 +138,7 @@ impl Simulated {
         self
     }
 
-    /// Chooses how containers behave.
+    /// Sets the function that chooses each container's [`Program`].
     #[must_use]
     pub fn with_programs(
         mut self,
@@ -137,21 +148,21 @@ impl Simulated {
         self
     }
 
-    /// Ends a running container now, as if by itself. False if it does not run.
+    /// Makes a running container exit now with `code`. Returns `false` if it is not running.
     pub fn exit(&self, id: &ContainerId, code: i32) -> bool {
         self.inner.end(id, self.env.wall(), |started, now| {
             Exit::new(code, Some(started), now)
         })
     }
 
-    /// Changes how a container behaves from now on: its readiness and how it stops.
+    /// Replaces a container's program, which changes its readiness and its response to a stop.
     pub fn reprogram(&self, id: &ContainerId, program: Program) {
         if let Some(c) = self.inner.lock().containers.get_mut(id) {
             c.program = program;
         }
     }
 
-    /// Ends the container at `at`, unless it ended before.
+    /// Schedules the container's exit for `at`, unless it exits earlier.
     fn end_at(&self, id: &ContainerId, at: Mono, exit: fn(Wall, Wall, i32) -> Exit, code: i32) {
         let (env, inner, id) = (self.env.clone(), self.inner.clone(), id.clone());
         self.env
@@ -179,11 +190,12 @@ impl Inner {
         .unwrap_or(false)
     }
 
-    /// Lets `f` change a container; a true answer is a change that is told. `None` when there is no such container.
+    /// Applies `f` to a container, and sends a hint if `f` returns true. Returns `None` if the
+    /// container does not exist.
     fn change(
         &self,
         id: &ContainerId,
-        f: impl FnOnce(&mut ContainerStatus, &mut Running) -> bool,
+        f: impl FnOnce(&mut ContainerStatus, &mut SimulatedContainer) -> bool,
     ) -> Option<bool> {
         let mut guard = self.lock();
         let pods = &mut *guard;
@@ -212,30 +224,30 @@ fn out_of_memory(started: Wall, now: Wall, _: i32) -> Exit {
     killed(started, now, 0).with_oom()
 }
 
-fn missing(op: &'static str, id: &str) -> Error {
+fn not_found(op: &'static str, id: &str) -> Error {
     Error::new(ErrorKind::NotFound, op, id)
 }
 
-/// How long a program takes that is run in a container, and what comes of it.
-fn inside(command: &[String], ready: bool) -> (Duration, ExecOutput) {
+/// Returns the duration and the output of a simulated exec.
+fn simulate_exec(command: &[String], ready: bool) -> (Duration, ExecOutput) {
     let mut output = ExecOutput::default();
-    let mut takes = Duration::ZERO;
+    let mut duration = Duration::ZERO;
     let words: Vec<_> = command.iter().map(String::as_str).collect();
     match words[..] {
         ["exit", code] => output.code = code.parse().unwrap_or(1),
-        ["sleep", seconds] => takes = Duration::from_secs(seconds.parse().unwrap_or(0)),
+        ["sleep", seconds] => duration = Duration::from_secs(seconds.parse().unwrap_or(0)),
         ["say", out, err] => {
             output.stdout = format!("{out}\n").into();
             output.stderr = format!("{err}\n").into();
         }
         _ => output.code = i32::from(!ready),
     }
-    (takes, output)
+    (duration, output)
 }
 
-/// Waits a little, differently for each `what`, the same in each run of a seed.
-async fn latency(env: &Env, what: &str) {
-    let micros = 1000 + env.rng(what).below(19_000);
+/// Sleeps for 1 to 20 ms, drawn from the named random stream, so that a seed reproduces it.
+async fn latency(env: &Env, stream: &str) {
+    let micros = 1000 + env.rng(stream).below(19_000);
     env.sleep(Duration::from_micros(micros)).await;
 }
 

@@ -1,3 +1,5 @@
+//! Bidirectional streams for exec, attach and port-forward.
+
 use crate::{ContainerId, Error, Result, SandboxId};
 use bytes::Bytes;
 use std::{
@@ -6,92 +8,103 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// What to open a [`Session`] to.
+/// A request to open a [`Session`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StreamRequest {
-    /// A new program in a running container.
+    /// Runs a command in a running container.
     Exec {
-        /// Where.
+        /// The container to run the command in.
         container: ContainerId,
-        /// Program and arguments.
+        /// The executable and its arguments.
         command: Vec<String>,
-        /// Whether input will come; otherwise its standard input is empty.
+        /// Whether the caller sends input. Otherwise stdin is empty.
         stdin: bool,
-        /// On a terminal: all output is [`Output::Stdout`].
+        /// Whether to allocate a TTY, in which case all output is [`Output::Stdout`].
         tty: bool,
     },
-    /// The container's own program, from now on.
+    /// Attaches to a container's main process. Earlier output is not replayed.
     Attach {
-        /// Which.
+        /// The container to attach to.
         container: ContainerId,
-        /// Whether input will come.
+        /// Whether the caller sends input.
         stdin: bool,
     },
-    /// A connection to a port of the pod's loopback. Bytes come as [`Output::Stdout`].
+    /// Connects to a port on the pod's loopback address. Data arrives as [`Output::Stdout`].
     PortForward {
-        /// Which pod.
+        /// The pod's sandbox.
         sandbox: SandboxId,
-        /// TCP port.
+        /// The TCP port.
         port: u16,
     },
 }
 
-/// Bytes both ways, with a half-close, window sizes and an end that says how it ended.
+/// A bidirectional byte stream with half-close, terminal resizing and a final exit code.
 ///
-/// Implementors make one with [`Session::new`] and keep the other end. Both directions hold at most [`Session::CHANNEL_CAPACITY`]
-/// pieces; whoever is faster waits.
+/// A runtime creates one with [`Session::new`] and keeps the [`SessionPeer`]. Each direction
+/// buffers at most [`Session::CHANNEL_CAPACITY`] messages, and then the sender waits.
+///
+/// ```
+/// use luthier_runtime::{Output, Session};
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let (session, peer) = Session::new();
+/// peer.output.send(Output::Stdout("hi".into())).await.unwrap();
+/// peer.output.send(Output::End(Ok(0))).await.unwrap();
+/// assert_eq!(session.collect().await.unwrap(), (b"hi".to_vec(), vec![], 0));
+/// # });
+/// ```
 #[derive(Debug)]
 pub struct Session {
-    /// Towards the program.
+    /// The sender for input to the process.
     pub input: Input,
-    /// From the program.
+    /// The stream of output from the process.
     pub output: Outputs,
 }
 
 /// The runtime's end of a [`Session`].
 #[derive(Debug)]
 pub struct SessionPeer {
-    /// What comes from the caller; `None` once the caller closed or dropped its input.
+    /// The caller's input. It yields `None` once the caller has dropped its [`Input`].
     pub input: mpsc::Receiver<Command>,
-    /// What goes to the caller; fails once the caller is gone.
+    /// The sender for output. It fails once the caller has dropped its [`Outputs`].
     pub output: mpsc::Sender<Output>,
 }
 
-/// What a caller sends.
+/// A message from the caller to the process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Command {
-    /// For standard input, or the connection.
+    /// Data for stdin or for the forwarded connection.
     Data(Bytes),
-    /// No more data will come; sizes still may.
+    /// The end of the data. Resize messages may still follow.
     Close,
     /// The terminal has a new size, in characters.
     Resize {
-        /// Width.
+        /// The width in characters.
         columns: u16,
-        /// Height.
+        /// The height in characters.
         rows: u16,
     },
 }
 
-/// What a program sends.
+/// A message from the process to the caller.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Output {
-    /// Standard output, a terminal's output, or a connection's bytes.
+    /// Data from stdout, from a terminal or from the forwarded connection.
     Stdout(Bytes),
-    /// Standard error.
+    /// Data from stderr.
     Stderr(Bytes),
-    /// The last of a session: the exit code (0 for a connection that ended), or what broke.
+    /// The last message of a session: the exit code (0 for a closed connection), or an error.
     End(Result<i32>),
 }
 
 impl Session {
-    /// How many pieces wait in each direction.
+    /// The maximum number of buffered messages in each direction.
     pub const CHANNEL_CAPACITY: usize = 16;
 
-    /// A session and its far end.
+    /// Creates a session and the runtime's end of it.
     pub fn new() -> (Self, SessionPeer) {
         let (to, input) = mpsc::channel(Self::CHANNEL_CAPACITY);
         let (output, from) = mpsc::channel(Self::CHANNEL_CAPACITY);
@@ -104,19 +117,20 @@ impl Session {
         )
     }
 
-    /// One that ends at once.
+    /// Creates a session that ends immediately with the given result.
     pub fn ended(with: Result<i32>) -> Self {
-        let (session, far) = Self::new();
-        far.output
+        let (session, peer) = Self::new();
+        peer.output
             .try_send(Output::End(with))
-            .expect("the channel is empty");
+            .expect("a new channel has capacity");
         session
     }
 
-    /// Closes the input and collects what comes: standard output, standard error, exit code.
+    /// Closes the input, waits for the session to end, and returns stdout, stderr and the exit
+    /// code.
     ///
     /// # Errors
-    /// What broke the session.
+    /// The error that ended the session.
     pub async fn collect(mut self) -> Result<(Vec<u8>, Vec<u8>, i32)> {
         self.input.close().await;
         let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -133,33 +147,36 @@ impl Session {
     }
 }
 
-/// The caller's way in. Dropping all clones closes it. The program ends only when the [`Outputs`] are dropped too.
+/// The input half of a [`Session`]. Dropping all clones closes it. The process is terminated only
+/// when the [`Outputs`] are dropped too.
 #[derive(Clone, Debug)]
 pub struct Input(mpsc::Sender<Command>);
 
 impl Input {
-    /// Sends data; waits while the program does not read. False once the program takes no more.
+    /// Sends data, waiting while the buffer is full. Returns `false` once the process accepts no
+    /// more input.
     pub async fn send(&self, data: impl Into<Bytes>) -> bool {
         self.0.send(Command::Data(data.into())).await.is_ok()
     }
 
-    /// Says that no more data will come; output goes on.
+    /// Signals the end of the data. Output continues.
     pub async fn close(&self) {
         let _ = self.0.send(Command::Close).await;
     }
 
-    /// Tells a terminal its new size in characters.
+    /// Sets the terminal's size in characters.
     pub async fn resize(&self, columns: u16, rows: u16) {
         let _ = self.0.send(Command::Resize { columns, rows }).await;
     }
 }
 
-/// The program's output. A session that is whole ends with [`Output::End`]; one that just stops was cut off.
+/// The output half of a [`Session`]. It ends with [`Output::End`], unless the session was
+/// interrupted.
 #[derive(Debug)]
 pub struct Outputs(mpsc::Receiver<Output>);
 
 impl Outputs {
-    /// The next piece.
+    /// Returns the next message, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Output> {
         self.0.recv().await
     }
@@ -177,16 +194,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_session_carries_both_outputs_and_the_end() {
-        let (session, mut far) = Session::new();
+    async fn collect_returns_stdout_stderr_and_exit_code() {
+        let (session, mut peer) = Session::new();
         let program = async move {
-            assert_eq!(far.input.recv().await, Some(Command::Close));
+            assert_eq!(peer.input.recv().await, Some(Command::Close));
             for piece in [
                 Output::Stdout("a".into()),
                 Output::Stderr("b".into()),
                 Output::End(Ok(3)),
             ] {
-                far.output.send(piece).await.unwrap();
+                peer.output.send(piece).await.unwrap();
             }
         };
         let (got, ()) = tokio::join!(session.collect(), program);
@@ -194,9 +211,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_session_that_just_stops_is_an_error() {
-        let (session, far) = Session::new();
-        drop(far);
+    async fn collect_fails_if_the_peer_is_dropped_before_the_end() {
+        let (session, peer) = Session::new();
+        drop(peer);
         assert!(session.collect().await.is_err());
     }
 }

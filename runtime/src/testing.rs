@@ -1,88 +1,105 @@
-//! The contract of [`ContainerRuntime`] as clauses that any implementation can be held against.
+//! Contract tests for implementations of [`ContainerRuntime`].
 //!
-//! Give a [`Fixture`] to [`check`]; it answers a [`TestResult`] for each clause. A clause that needs what the fixture does
-//! not have is [`TestResult::NotClaimed`]. That each clause bites is shown by [`lying`]: the same fixture, whose runtime breaks it.
+//! Implement [`Fixture`] for your runtime, or use [`ShellFixture`], and pass it to [`verify`]. A
+//! test that needs something the fixture lacks is skipped. Each test is itself shown to fail on a
+//! deliberately faulty runtime.
+//!
+//! ```
+//! # #[cfg(feature = "simulated")]
+//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
+//! #     .build().unwrap().block_on(async {
+//! use luthier_runtime::testing::{SimulatedFixture, verify};
+//! use std::sync::Arc;
+//!
+//! verify(|| Arc::new(SimulatedFixture::new(1))).await.assert_passed();
+//! # });
+//! ```
 
+mod faulty;
 mod isolation;
-mod liar;
-#[cfg(feature = "simulated")]
-mod pretend;
 mod shell;
+#[cfg(feature = "simulated")]
+mod simulated;
 mod test_cases;
 
 #[allow(deprecated)]
 pub use crate::compat::testing::{Clause, Lie, Verdict, clauses, lying};
-pub use liar::{Fault, inject_fault};
-#[cfg(feature = "simulated")]
-pub use pretend::SimulatedFixture;
+pub use faulty::{Fault, inject_fault};
 pub use shell::ShellFixture;
+#[cfg(feature = "simulated")]
+pub use simulated::SimulatedFixture;
 pub use test_cases::test_cases;
 
 use crate::{ContainerConfig, ContainerId, ContainerRuntime, Error, SandboxConfig, SandboxId};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use luthier_env::Env;
+use luthier_env::{
+    Env,
+    contract::{Report, Status},
+};
 use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
-/// A runtime to hold against the contract, and how to make containers for it that behave in known ways.
+/// A runtime under test, and a factory for containers with known behaviour.
 #[async_trait]
 pub trait Fixture: Debug + Send + Sync {
-    /// Where time comes from.
+    /// Returns the environment whose clock the tests use.
     fn env(&self) -> &Env;
 
-    /// The runtime.
+    /// Returns the runtime under test.
     fn runtime(&self) -> Arc<dyn ContainerRuntime>;
 
-    /// Forgets the runtime as if its agent was killed, and gives what the next agent finds. `None` if nothing outlives it.
+    /// Drops the runtime as if the agent had been killed, and opens it again. Returns `None` if
+    /// containers do not survive a restart.
     async fn reopen(&self) -> Option<Arc<dyn ContainerRuntime>> {
         None
     }
 
-    /// A container that behaves so.
+    /// Returns the configuration of a container that runs `script`.
     fn container(&self, name: &str, script: Script) -> ContainerConfig;
 
     /// Returns a container that runs a script in a POSIX shell at `/bin/sh`, with `grep`, `head`,
-    /// `sleep` and `tr`. The `isolation` clauses need it, and a runtime that declares its
+    /// `sleep` and `tr`. The `isolation` tests need it, and a runtime that declares its
     /// [`Feature`](crate::Feature)s.
     fn shell(&self, name: &str, script: &str) -> Option<ContainerConfig> {
         let _ = (name, script);
         None
     }
 
-    /// A program, for containers that run, that behaves so.
+    /// Returns an exec command that runs `script`, or `None` if that is not supported.
     fn program(&self, script: Script) -> Option<Vec<String>>;
 
-    /// Waits until a container that was started has begun its [`Script`].
+    /// Waits until a started container is running its [`Script`].
     async fn begun(&self, pod_uid: &str, container: &str) {
         let _ = (pod_uid, container);
     }
 
-    /// A folder for logs, if the runtime writes them.
+    /// Returns the directory for logs, if the runtime writes them.
     fn logs(&self) -> Option<PathBuf> {
         None
     }
 }
 
-/// What a container or program does.
+/// The behaviour of a test container or exec command.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Script {
-    /// Runs until it is asked to end, then ends with code 0.
+    /// Runs until it receives the stop signal, then exits with code 0.
     Serve,
-    /// Runs until it is killed.
+    /// Ignores the stop signal, and runs until it is killed.
     Stubborn,
-    /// Ends at once with this code.
+    /// Exits immediately with this code.
     Exit(i32),
-    /// Writes the line `out` to standard output and `err` to standard error, then ends.
+    /// Writes the line `out` to stdout and `err` to stderr, then exits.
     Speak,
-    /// Gives back what it is sent, until its input is closed.
+    /// Copies stdin to stdout until EOF.
     Echo,
-    /// There is no such program.
+    /// Names an executable that does not exist.
     Missing,
 }
 
 impl Script {
-    /// The same as a program for a POSIX shell, which writes the line `begun` once it has begun to serve.
+    /// Returns the equivalent POSIX shell script. `Serve` and `Stubborn` print the line `begun`
+    /// once their signal handling is set up.
     pub fn shell(self) -> String {
         match self {
             Self::Serve => {
@@ -97,73 +114,90 @@ impl Script {
     }
 }
 
-/// One promise of the contract.
+/// One test of the contract.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TestCase {
-    /// What must hold.
+    /// The requirement that the test checks.
     pub name: &'static str,
-    /// What part of the contract it belongs to: `core`, `exec`, `streams`, `logs`, `restart`, `images`
-    /// or `isolation`.
+    /// The part of the contract: `core`, `exec`, `streams`, `logs`, `restart`, `images` or
+    /// `isolation`.
     pub level: &'static str,
-    /// How a runtime breaks it.
+    /// The injected fault that makes this test fail.
+    #[doc(alias = "fault")]
     pub lie: Fault,
-    run: fn(Arc<dyn Fixture>) -> BoxFuture<'static, Outcome>,
+    run: fn(Arc<dyn Fixture>) -> BoxFuture<'static, CaseResult>,
 }
 
-/// How an implementation stands to a clause.
+/// The result of a [`TestCase`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TestResult {
-    /// It holds.
+    /// The runtime meets the requirement.
     Passed,
-    /// It does not, for this reason.
+    /// The runtime violates the requirement, as the message describes.
     Failed(String),
-    /// The fixture does not have what it is about.
+    /// The test was skipped, because the fixture lacks a feature that it needs.
+    #[doc(alias = "Skipped")]
     NotClaimed,
 }
 
-/// What ends a clause early.
+/// The reason why a test returns early.
 #[derive(Debug)]
-enum Stop {
+enum EarlyExit {
     Failed(String),
     NotClaimed,
 }
-type Outcome = std::result::Result<(), Stop>;
+type CaseResult = std::result::Result<(), EarlyExit>;
 
-impl From<Error> for Stop {
+impl From<Error> for EarlyExit {
     fn from(e: Error) -> Self {
         Self::Failed(e.to_string())
     }
 }
 
-/// A clause may take this long.
-const LIMIT: Duration = Duration::from_secs(120);
+/// The maximum duration of one test.
+const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TestCase {
-    /// Holds the fixture's runtime against it.
+    /// Runs this test against the fixture's runtime.
     pub async fn check(&self, fixture: Arc<dyn Fixture>) -> TestResult {
         let env = fixture.env().clone();
-        match env.timeout(LIMIT, (self.run)(fixture)).await {
+        match env.timeout(CASE_TIMEOUT, (self.run)(fixture)).await {
             Ok(Ok(())) => TestResult::Passed,
-            Ok(Err(Stop::Failed(why))) => TestResult::Failed(why),
-            Ok(Err(Stop::NotClaimed)) => TestResult::NotClaimed,
-            Err(_) => TestResult::Failed(format!("not done after {LIMIT:?}")),
+            Ok(Err(EarlyExit::Failed(why))) => TestResult::Failed(why),
+            Ok(Err(EarlyExit::NotClaimed)) => TestResult::NotClaimed,
+            Err(_) => TestResult::Failed(format!("timed out after {CASE_TIMEOUT:?}")),
         }
     }
 }
 
-/// Holds a runtime against all clauses, one after the other. `fixture` is asked for a new one each time.
-pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCase, TestResult)> {
-    let mut verdicts = Vec::new();
-    for clause in test_cases() {
-        let verdict = clause.check(fixture()).await;
-        verdicts.push((clause, verdict));
-    }
-    verdicts
+/// Runs all contract tests in order and returns a report. Calls `fixture` once per test.
+///
+/// See the [module documentation](self) for an example.
+pub async fn verify(fixture: impl FnMut() -> Arc<dyn Fixture>) -> Report {
+    let status = |result| match result {
+        TestResult::Passed => Status::Passed,
+        TestResult::Failed(message) => Status::Failed(message),
+        TestResult::NotClaimed => Status::Skipped("not supported by the fixture".to_owned()),
+    };
+    let results = check(fixture).await.into_iter();
+    results
+        .map(|(case, result)| (case.name, status(result)))
+        .collect()
 }
 
-/// A sandbox of a pod `uid`, with a log folder of its own if there are logs.
-async fn sandbox(f: &dyn Fixture, uid: &str) -> std::result::Result<SandboxId, Stop> {
+/// Runs all contract tests like [`verify`], and returns each test with its result.
+pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCase, TestResult)> {
+    let mut results = Vec::new();
+    for case in test_cases() {
+        let result = case.check(fixture()).await;
+        results.push((case, result));
+    }
+    results
+}
+
+/// Creates a sandbox for the pod `uid`, with its own log directory if the runtime writes logs.
+async fn sandbox(f: &dyn Fixture, uid: &str) -> std::result::Result<SandboxId, EarlyExit> {
     let mut config = SandboxConfig::new(uid, 0u32).with_name(uid);
     if let Some(logs) = f.logs() {
         config.log_directory = logs.join(uid);
@@ -171,12 +205,12 @@ async fn sandbox(f: &dyn Fixture, uid: &str) -> std::result::Result<SandboxId, S
     Ok(f.runtime().create_sandbox(&config).await?.id)
 }
 
-/// A container in a sandbox of its own that was started and has begun.
+/// Starts a container in a new sandbox, and waits until a long-running script is ready.
 async fn running(
     f: &dyn Fixture,
     uid: &str,
     script: Script,
-) -> std::result::Result<(SandboxId, ContainerId), Stop> {
+) -> std::result::Result<(SandboxId, ContainerId), EarlyExit> {
     let (runtime, sandbox) = (f.runtime(), sandbox(f, uid).await?);
     let config = f.container("main", script);
     let id = runtime.create(&sandbox, &config).await?;

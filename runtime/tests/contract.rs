@@ -1,79 +1,83 @@
-//! Both runtimes of this crate against the contract, and the contract against liars.
+//! Runs the contract tests against both runtimes of this crate, and against injected faults.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod place;
+mod support {
+    pub(crate) mod test_node;
+}
 
 use luthier_runtime::{
     ContainerRuntime, ProcessRuntime,
     testing::{
         Fixture, ShellFixture, SimulatedFixture, TestCase, TestResult, check, inject_fault,
-        test_cases,
+        test_cases, verify,
     },
 };
-use place::Place;
 use std::sync::Arc;
+use support::test_node::TestNode;
 
-fn failures(verdicts: &[(TestCase, TestResult)]) -> Vec<String> {
-    let failed = verdicts
-        .iter()
-        .filter_map(|(clause, verdict)| match verdict {
-            TestResult::Failed(why) => Some(format!("{}: {why}", clause.name)),
-            _ => None,
-        });
+fn failures(results: &[(TestCase, TestResult)]) -> Vec<String> {
+    let failed = results.iter().filter_map(|(case, result)| match result {
+        TestResult::Failed(why) => Some(format!("{}: {why}", case.name)),
+        _ => None,
+    });
     failed.collect()
 }
 
-/// For `cargo xtask contract --table`.
-fn tell(implementation: &str, clause: &TestCase, verdict: &TestResult) {
-    let verdict = match verdict {
+/// Prints a result in the format that `cargo xtask contract --table` parses.
+fn print_result(implementation: &str, case: &TestCase, result: &TestResult) {
+    let result = match result {
         TestResult::Passed => "yes",
         TestResult::Failed(_) => "NO",
         TestResult::NotClaimed => "-",
     };
     eprintln!(
-        "CLAUSE ContainerRuntime | {implementation} | {verdict} | {}",
-        clause.name
+        "CLAUSE ContainerRuntime | {implementation} | {result} | {}",
+        case.name
     );
 }
 
-/// Holds the clause against a liar.
-async fn catch(clause: &TestCase, honest: Arc<dyn Fixture>) {
-    let verdict = clause.check(inject_fault(honest, clause.lie)).await;
-    let caught = matches!(verdict, TestResult::Failed(_));
-    let (name, lie) = (clause.name, clause.lie);
-    assert!(caught, "{name}: {lie:?} got away with {verdict:?}");
+/// Asserts that a test case fails once its fault is injected.
+async fn assert_fault_is_detected(case: &TestCase, fixture: Arc<dyn Fixture>) {
+    let result = case.check(inject_fault(fixture, case.lie)).await;
+    let caught = matches!(result, TestResult::Failed(_));
+    let (name, fault) = (case.name, case.lie);
+    assert!(
+        caught,
+        "{name}: the fault {fault:?} was not detected: {result:?}"
+    );
     eprintln!("CLAUSE ContainerRuntime | liar | caught | {name}");
 }
 
-fn claimed(verdicts: &[(TestCase, TestResult)]) -> usize {
-    let claimed = verdicts
-        .iter()
-        .filter(|(_, v)| *v != TestResult::NotClaimed);
-    claimed.count()
+fn count_run(results: &[(TestCase, TestResult)]) -> usize {
+    let run = results.iter().filter(|(_, v)| *v != TestResult::NotClaimed);
+    run.count()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_simulated_runtime_keeps_the_contract() {
-    let verdicts = check(|| Arc::new(SimulatedFixture::new(1))).await;
-    for (clause, verdict) in &verdicts {
-        tell("simulated", clause, verdict);
+async fn simulated_runtime_passes_the_contract() {
+    verify(|| Arc::new(SimulatedFixture::new(1)))
+        .await
+        .assert_passed();
+    let results = check(|| Arc::new(SimulatedFixture::new(1))).await;
+    for (case, result) in &results {
+        print_result("simulated", case, result);
     }
-    assert_eq!(failures(&verdicts), [""; 0]);
-    assert!(claimed(&verdicts) >= 22);
+    assert_eq!(failures(&results), [""; 0]);
+    assert!(count_run(&results) >= 22);
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_clause_of_the_contract_that_a_simulation_claims_catches_its_liar() {
-    for (clause, verdict) in check(|| Arc::new(SimulatedFixture::new(1))).await {
-        if verdict != TestResult::NotClaimed {
-            catch(&clause, Arc::new(SimulatedFixture::new(1))).await;
+async fn contract_tests_detect_faults_in_the_simulated_runtime() {
+    for (case, result) in check(|| Arc::new(SimulatedFixture::new(1))).await {
+        if result != TestResult::NotClaimed {
+            assert_fault_is_detected(&case, Arc::new(SimulatedFixture::new(1))).await;
         }
     }
 }
 
-async fn shells(place: &Place) -> Arc<dyn Fixture> {
-    let (env, options) = (place.env.clone(), place.options());
+async fn shell_fixture(node: &TestNode) -> Arc<dyn Fixture> {
+    let (env, options) = (node.env.clone(), node.options());
     let open = move || -> futures::future::BoxFuture<'static, _> {
         let (env, options) = (env.clone(), options.clone());
         Box::pin(async move {
@@ -81,25 +85,25 @@ async fn shells(place: &Place) -> Arc<dyn Fixture> {
             Ok(Arc::new(runtime) as Arc<dyn ContainerRuntime>)
         })
     };
-    let fixture = ShellFixture::new(place.env.clone(), "host:/bin/sh", place.logs(), open);
+    let fixture = ShellFixture::new(node.env.clone(), "host:/bin/sh", node.logs(), open);
     Arc::new(fixture.await.unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_process_runtime_keeps_the_contract() {
     let mut failed = Vec::new();
-    for clause in test_cases() {
-        let place = Place::new();
-        let verdict = clause.check(shells(&place).await).await;
-        tell("process", &clause, &verdict);
-        if verdict != TestResult::Passed {
-            failed.push((clause.name, verdict));
+    for case in test_cases() {
+        let node = TestNode::new();
+        let result = case.check(shell_fixture(&node).await).await;
+        print_result("process", &case, &result);
+        if result != TestResult::Passed {
+            failed.push((case.name, result));
         }
     }
     assert_eq!(failed, []);
 }
 
-/// What a simulation does not claim: with the test above, no clause is left out.
+/// Covers the test cases that the simulated runtime skips, so that every fault is injected once.
 #[test]
 fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
     let mut paused = tokio::runtime::Builder::new_current_thread();
@@ -107,12 +111,12 @@ fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
     let simulated = paused.block_on(check(|| Arc::new(SimulatedFixture::new(1))));
     let real = tokio::runtime::Runtime::new().unwrap();
     real.block_on(async {
-        for (clause, _) in simulated
+        for (case, _) in simulated
             .iter()
             .filter(|(_, v)| *v == TestResult::NotClaimed)
         {
-            let place = Place::new();
-            catch(clause, shells(&place).await).await;
+            let node = TestNode::new();
+            assert_fault_is_detected(case, shell_fixture(&node).await).await;
         }
     });
 }

@@ -1,18 +1,20 @@
-//! An agent that is killed again and again while it starts pods.
+//! Kills an agent repeatedly while it starts pods.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod place;
+mod support {
+    pub(crate) mod test_node;
+}
 
 use luthier_env::Env;
 use luthier_runtime::{
     ContainerConfig, ContainerRuntime, ProcessOptions, ProcessRuntime, SandboxConfig, Shim, State,
 };
-use place::Place;
 use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
+use support::test_node::TestNode;
 
 const PODS: usize = 8;
 
-/// Brings every pod to where it should be, from wherever an earlier agent left it.
+/// Starts every pod, resuming from the state that a previous agent left.
 async fn bring_up(runtime: &ProcessRuntime, starts: &Path) {
     for pod in (0..PODS).map(|i| format!("pod-{i}")) {
         let view = runtime.view(&pod).await.unwrap();
@@ -31,7 +33,7 @@ async fn bring_up(runtime: &ProcessRuntime, starts: &Path) {
     }
 }
 
-/// The agent's own process; as a test of its own it does nothing.
+/// The body of the agent subprocess. It does nothing when run as an ordinary test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent() {
     let Ok(run_dir) = std::env::var("TEST_RUN_DIR") else {
@@ -46,25 +48,25 @@ async fn agent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_started_twice_however_often_the_agent_is_killed() {
-    let place = Place::new();
+async fn no_container_starts_twice_when_the_agent_is_killed_repeatedly() {
+    let node = TestNode::new();
     let dir = tempfile::tempdir().unwrap();
     let starts = dir.path().join("starts");
-    let mut chance = place.env.rng("moments");
+    let mut rng = node.env.rng("moments");
     for _ in 0..20 {
         let mut agent = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "agent"])
-            .env("TEST_RUN_DIR", place.options().run_dir)
+            .env("TEST_RUN_DIR", node.options().run_dir)
             .env("TEST_STARTS", &starts)
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        let moment = Duration::from_millis(10 + chance.below(120));
-        place.env.sleep(moment).await;
+        let delay = Duration::from_millis(10 + rng.below(120));
+        node.env.sleep(delay).await;
         agent.kill().unwrap();
         agent.wait().unwrap();
     }
-    let runtime = place.open().await;
+    let runtime = node.open().await;
     bring_up(&runtime, &starts).await;
     let running: Vec<_> = runtime
         .views()
@@ -75,17 +77,17 @@ async fn nothing_is_started_twice_however_often_the_agent_is_killed() {
         .filter(|c| matches!(c.state, State::Running { .. }))
         .collect();
     assert_eq!(running.len(), PODS);
-    // Each has said so once it runs
-    let told = loop {
+    // Each container appends a line to the file when it starts
+    let counts = loop {
         let text = fs::read_to_string(&starts).unwrap_or_default();
-        let mut told = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for line in text.lines() {
-            *told.entry(line.to_owned()).or_insert(0) += 1;
+            *counts.entry(line.to_owned()).or_insert(0) += 1;
         }
-        if told.len() >= PODS {
-            break told;
+        if counts.len() >= PODS {
+            break counts;
         }
-        place.env.sleep(Duration::from_millis(2)).await;
+        node.env.sleep(Duration::from_millis(2)).await;
     };
-    assert!(told.values().all(|times| *times == 1), "{told:?}");
+    assert!(counts.values().all(|times| *times == 1), "{counts:?}");
 }

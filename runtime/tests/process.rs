@@ -1,26 +1,28 @@
-//! What the process runtime does beyond the contract.
+//! Tests of the process runtime beyond the contract.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod place;
+mod support {
+    pub(crate) mod test_node;
+}
 
 use luthier_runtime::{
     ContainerBackend, ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt,
     ErrorKind, Exit, Mount, Output, PrepareContext, PreparedContainer, ProcessRuntime, Resources,
     Result, SandboxConfig, SandboxId, SeLinux, Seccomp, StreamRequest,
 };
-use place::Place;
 use std::{fs, os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
+use support::test_node::TestNode;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Runs a shell script as a container of a pod `p`.
 async fn run(
-    place: &Place,
+    node: &TestNode,
     runtime: &ProcessRuntime,
     script: &str,
     with: impl FnOnce(ContainerConfig) -> ContainerConfig,
 ) -> Result<(SandboxId, ContainerId)> {
-    let pod = SandboxConfig::new("p", 0u32).with_log_directory(place.logs());
+    let pod = SandboxConfig::new("p", 0u32).with_log_directory(node.logs());
     let sandbox = runtime.create_sandbox(&pod).await?.id;
     let config = ContainerConfig::new("main", "host:/bin/sh")
         .with_args(["-c".to_owned(), script.to_owned()])
@@ -35,61 +37,61 @@ async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
     exit.await.unwrap()
 }
 
-/// What the container wrote, without times and stream names.
-fn said(place: &Place) -> Vec<String> {
-    let text = fs::read_to_string(place.logs().join("main.log")).unwrap_or_default();
+/// Returns the container's log lines, without timestamps and stream names.
+fn output(node: &TestNode) -> Vec<String> {
+    let text = fs::read_to_string(node.logs().join("main.log")).unwrap_or_default();
     let text = text.lines().map(|l| l.splitn(4, ' ').last().unwrap());
     text.map(str::to_owned).collect()
 }
 
-/// Waits until the container wrote so many lines.
-async fn lines(place: &Place, count: usize) -> Vec<String> {
+/// Waits until the container has logged at least `count` lines.
+async fn lines(node: &TestNode, count: usize) -> Vec<String> {
     loop {
-        let lines = said(place);
+        let lines = output(node);
         if lines.len() >= count {
             return lines;
         }
-        place.env.sleep(Duration::from_millis(2)).await;
+        node.env.sleep(Duration::from_millis(2)).await;
     }
 }
 
 fn is_alive(pid: &str) -> bool {
     let memory = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
-    // One that has given up its memory has ended, a moment before it is a zombie
+    // An exiting process releases its memory just before it becomes a zombie
     !memory.is_empty() && !memory.starts_with("0 ")
 }
 
-fn shim(place: &Place) -> i32 {
+fn shim(node: &TestNode) -> i32 {
     let all = fs::read_dir("/proc").unwrap().flatten();
     let mut shims = all.filter_map(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
         let (name, dir) = line.trim_end_matches('\0').split_once('\0')?;
-        let ours = name == "luthier-shim" && dir.starts_with(place.options().run_dir.to_str()?);
+        let ours = name == "luthier-shim" && dir.starts_with(node.options().run_dir.to_str()?);
         ours.then(|| entry.file_name().to_str()?.parse().ok())?
     });
-    shims.next().expect("there is a shim")
+    shims.next().expect("no shim process was found")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_program_leaves_in_the_background_ends_with_it() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn background_processes_are_killed_when_the_main_process_exits() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let script = "setsid sleep 1000 </dev/null >/dev/null 2>&1 & echo $!; exit 5";
-    let (_, id) = run(&place, &runtime, script, |c| c).await.unwrap();
+    let (_, id) = run(&node, &runtime, script, |c| c).await.unwrap();
     assert_eq!(ended(&runtime, &id).await.code, 5);
-    let pid = lines(&place, 1).await.remove(0);
-    assert!(!is_alive(&pid), "{pid} is still there");
+    let pid = lines(&node, 1).await.remove(0);
+    assert!(!is_alive(&pid), "{pid} is still running");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_shim_leaves_nothing_and_its_containers_are_told_as_lost() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn killed_shim_leaves_no_process_and_its_containers_report_unknown_status() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let script = "setsid sleep 1000 & echo $!; echo $$; wait";
-    let (sandbox, id) = run(&place, &runtime, script, |c| c).await.unwrap();
-    let pids = lines(&place, 2).await;
+    let (sandbox, id) = run(&node, &runtime, script, |c| c).await.unwrap();
+    let pids = lines(&node, 2).await;
     nix::sys::signal::kill(
-        nix::unistd::Pid::from_raw(shim(&place)),
+        nix::unistd::Pid::from_raw(shim(&node)),
         nix::sys::signal::Signal::SIGKILL,
     )
     .unwrap();
@@ -104,15 +106,15 @@ async fn a_killed_shim_leaves_nothing_and_its_containers_are_told_as_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_agent_finds_the_same_process() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn restarted_agent_adopts_the_running_process() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let script = "echo $$; read line; echo $line";
     let stdin = |c: ContainerConfig| c.with_stdin(true);
-    let (_, id) = run(&place, &runtime, script, stdin).await.unwrap();
-    let pid = lines(&place, 1).await.remove(0);
+    let (_, id) = run(&node, &runtime, script, stdin).await.unwrap();
+    let pid = lines(&node, 1).await.remove(0);
     drop(runtime);
-    let runtime = place.open().await;
+    let runtime = node.open().await;
     assert!(is_alive(&pid));
     let attach = StreamRequest::Attach {
         container: id.clone(),
@@ -121,14 +123,14 @@ async fn a_new_agent_finds_the_same_process() {
     let session = runtime.open(attach).await.unwrap();
     session.input.send("still here\n").await;
     assert_eq!(ended(&runtime, &id).await.code, 0);
-    assert_eq!(said(&place), [pid, "still here".into()]);
+    assert_eq!(output(&node), [pid, "still here".into()]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_terminal_is_one_with_a_size() {
-    let place = Place::new();
-    let runtime = place.open().await;
-    let (_, container) = run(&place, &runtime, "sleep 1000", |c| c).await.unwrap();
+async fn exec_with_tty_gets_a_resizable_terminal() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let (_, container) = run(&node, &runtime, "sleep 1000", |c| c).await.unwrap();
     let script = "read go; test -t 0 && test -t 1 && stty size; echo done >/dev/tty; exit 4";
     let exec = StreamRequest::Exec {
         container,
@@ -151,12 +153,12 @@ async fn a_terminal_is_one_with_a_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_may_have_a_terminal_itself() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn container_with_tty_is_resized_through_attach() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let tty = |c: ContainerConfig| c.with_tty(true).with_stdin(true);
     let script = "read go; stty size; exit 3";
-    let (_, container) = run(&place, &runtime, script, tty).await.unwrap();
+    let (_, container) = run(&node, &runtime, script, tty).await.unwrap();
     let attach = StreamRequest::Attach {
         container,
         stdin: true,
@@ -169,10 +171,10 @@ async fn a_container_may_have_a_terminal_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_a_session_ends_its_program() {
-    let place = Place::new();
-    let runtime = place.open().await;
-    let (_, id) = run(&place, &runtime, "sleep 1000", |c| c).await.unwrap();
+async fn dropping_an_exec_session_kills_its_process() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let (_, id) = run(&node, &runtime, "sleep 1000", |c| c).await.unwrap();
     let exec = StreamRequest::Exec {
         container: id.clone(),
         command: ["sh", "-c", "echo $$; sleep 1000"].map(Into::into).into(),
@@ -181,17 +183,17 @@ async fn who_leaves_a_session_ends_its_program() {
     };
     let mut session = runtime.open(exec).await.unwrap();
     let Some(Output::Stdout(pid)) = session.output.next().await else {
-        panic!("it says its number")
+        panic!("expected the process to print its PID")
     };
     let pid = std::str::from_utf8(&pid).unwrap().trim().to_owned();
     assert!(is_alive(&pid));
     drop(session);
     let gone = async {
         while is_alive(&pid) {
-            place.env.sleep(Duration::from_millis(2)).await;
+            node.env.sleep(Duration::from_millis(2)).await;
         }
     };
-    place.env.timeout(MINUTE, gone).await.unwrap();
+    node.env.timeout(MINUTE, gone).await.unwrap();
     assert!(
         runtime
             .view("p")
@@ -205,9 +207,9 @@ async fn who_leaves_a_session_ends_its_program() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn environment_folder_and_mounts_are_as_asked() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn host_program_gets_its_environment_working_directory_and_mounts() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "mounted").unwrap();
     let at = dir.path().to_str().unwrap().to_owned();
@@ -217,15 +219,15 @@ async fn environment_folder_and_mounts_are_as_asked() {
             .with_mounts([Mount::new(&at, "/etc/config")])
     };
     let script = "echo $A; pwd; cat $CONTAINER_SANDBOX_MOUNT_POINT/etc/config/file; echo; env | grep -c CARGO";
-    let (_, id) = run(&place, &runtime, script, with).await.unwrap();
+    let (_, id) = run(&node, &runtime, script, with).await.unwrap();
     ended(&runtime, &id).await;
-    assert_eq!(said(&place), ["one two", &at, "mounted", "0"]);
+    assert_eq!(output(&node), ["one two", &at, "mounted", "0"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn as_root_mounts_are_at_their_own_paths_and_the_host_does_not_see_them() {
-    let place = Place::new();
-    let runtime = place.open().await;
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let status = runtime.status().await.unwrap();
     if status
         .limitations
@@ -249,16 +251,16 @@ async fn as_root_mounts_are_at_their_own_paths_and_the_host_does_not_see_them() 
     };
     let script = "pwd; cat file /var/run/no/such/file /etc/hosts; (echo x >y) 2>/dev/null || echo refused; \
         echo new >/dev/no-such-log; test -f /var/run/no/such/deeper/file && test -c /dev/null && test -x /bin/sh && ls /proc/self/ns >/dev/null && echo all there; sleep 1000";
-    let (_, id) = run(&place, &runtime, script, with).await.unwrap();
-    let said = lines(&place, 6).await;
+    let (_, id) = run(&node, &runtime, script, with).await.unwrap();
+    let output = lines(&node, 6).await;
     assert_eq!(
-        said[..4],
+        output[..4],
         ["/no-such-root", "mounted", "mounted", "other hosts"]
     );
     for line in ["refused", "all there"] {
         assert!(
-            said.iter().any(|l| l == line),
-            "{line} is missing: {said:?}"
+            output.iter().any(|l| l == line),
+            "{line} is missing: {output:?}"
         );
     }
     assert_eq!(fs::read_to_string(&hosts).unwrap(), "new\n");
@@ -272,33 +274,33 @@ async fn as_root_mounts_are_at_their_own_paths_and_the_host_does_not_see_them() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_of_the_pod_can_be_reached() {
+async fn port_forward_copies_data_in_both_directions() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let place = Place::new();
-    let runtime = place.open().await;
-    let (sandbox, _) = run(&place, &runtime, "sleep 1000", |c| c).await.unwrap();
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let (sandbox, _) = run(&node, &runtime, "sleep 1000", |c| c).await.unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let request = StreamRequest::PortForward { sandbox, port };
     let session = runtime.open(request).await.unwrap();
     let server = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut asked = String::new();
-        stream.read_to_string(&mut asked).await.unwrap();
+        let mut request = String::new();
+        stream.read_to_string(&mut request).await.unwrap();
         stream
-            .write_all(asked.to_uppercase().as_bytes())
+            .write_all(request.to_uppercase().as_bytes())
             .await
             .unwrap();
     };
     session.input.send("hello").await;
-    let (answer, ()) = tokio::join!(session.collect(), server);
-    assert_eq!(answer.unwrap(), (b"HELLO".to_vec(), vec![], 0));
+    let (response, ()) = tokio::join!(session.collect(), server);
+    assert_eq!(response.unwrap(), (b"HELLO".to_vec(), vec![], 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_hold_for_the_container_as_a_whole_where_there_are_control_groups() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn cgroup_memory_limit_covers_all_processes_of_a_container() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     if !runtime.capabilities().limits {
         return;
     }
@@ -306,29 +308,29 @@ async fn limits_hold_for_the_container_as_a_whole_where_there_are_control_groups
     limits.memory_limit = Some(32 << 20);
     limits.pids_limit = Some(20);
     let limited = |c: ContainerConfig| c.with_resources(limits);
-    // A shell that keeps all it reads; its parent stays small and goes on
+    // The inner shell buffers all its input and is OOM-killed; the outer one continues
     let script = "sh -c 'x=$(head -c 200000000 /dev/zero | tr \"\\0\" x)'; echo $?; exit 2";
-    let (_, id) = run(&place, &runtime, script, limited).await.unwrap();
+    let (_, id) = run(&node, &runtime, script, limited).await.unwrap();
     let exit = ended(&runtime, &id).await;
     assert_eq!((exit.code, exit.oom, &*exit.reason), (2, true, "OOMKilled"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_change_while_the_container_runs() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn update_changes_the_limits_of_a_running_container() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     if !runtime.capabilities().resize {
         return;
     }
-    // It waits without starting a program
+    // The shell blocks without forking
     let script = "echo begun; read never";
     let stdin = |c: ContainerConfig| c.with_stdin(true);
-    let (_, id) = run(&place, &runtime, script, stdin).await.unwrap();
-    lines(&place, 1).await;
+    let (_, id) = run(&node, &runtime, script, stdin).await.unwrap();
+    lines(&node, 1).await;
     let mut limits = Resources::default();
     limits.pids_limit = Some(1);
     runtime.update(&id, &limits).await.unwrap();
-    // The shell that is run inside cannot start another program
+    // With a pids limit of 1, the exec's shell cannot fork
     let script = ["sh", "-c", "sleep 0 & wait"].map(str::to_owned);
     let refused = runtime.exec_sync(&id, &script, MINUTE).await;
     assert!(refused.is_err() || refused.unwrap().code != 0);
@@ -339,9 +341,9 @@ async fn limits_change_while_the_container_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_program_is_an_image_error() {
-    let place = Place::new();
-    let runtime = place.open().await;
+async fn missing_executable_is_an_image_error() {
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let pod = SandboxConfig::new("p", 0u32);
     let sandbox = runtime.create_sandbox(&pod).await.unwrap().id;
     for image in ["host:/no/such", "host:sh", "busybox"] {
@@ -353,35 +355,35 @@ async fn a_missing_program_is_an_image_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_programs_can_be_turned_off() {
-    let place = Place::new();
-    let options = place.options().with_deny_host_programs(true);
-    let runtime = ProcessRuntime::open(place.env.clone(), options);
+    let node = TestNode::new();
+    let options = node.options().with_deny_host_programs(true);
+    let runtime = ProcessRuntime::open(node.env.clone(), options);
     let runtime = runtime.await.unwrap();
-    let error = run(&place, &runtime, "true", |c| c).await.unwrap_err();
+    let error = run(&node, &runtime, "true", |c| c).await.unwrap_err();
     assert!(error.to_string().contains("turned off"), "{error}");
     assert!(runtime.capabilities().check("host:/bin/sh", []).is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restricted_host_program_with_a_generated_volume_runs_confined() {
-    let place = Place::new();
-    let runtime = place.open().await;
-    let token = Mount::new(place.logs(), "/run/token").with_read_only(true);
+    let node = TestNode::new();
+    let runtime = node.open().await;
+    let token = Mount::new(node.logs(), "/run/token").with_read_only(true);
     let restricted = |c: ContainerConfig| {
         c.with_drop_capabilities(["ALL".to_owned()])
             .with_seccomp(Seccomp::RuntimeDefault)
             .with_mounts([token.with_generated(true)])
     };
     let script = "grep -E '^(CapEff|Seccomp):' /proc/self/status";
-    let (_, id) = run(&place, &runtime, script, restricted).await.unwrap();
+    let (_, id) = run(&node, &runtime, script, restricted).await.unwrap();
     ended(&runtime, &id).await;
-    assert_eq!(said(&place), ["CapEff:\t0000000000000000", "Seccomp:\t2"]);
+    assert_eq!(output(&node), ["CapEff:\t0000000000000000", "Seccomp:\t2"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
-    let place = Place::new();
-    let runtime = place.open().await;
+    let node = TestNode::new();
+    let runtime = node.open().await;
     let mut cases: Vec<(_, fn(&mut ContainerConfig))> = vec![
         ("readOnlyRootFilesystem", |c| c.read_only_root = true),
         ("capabilities.drop", |c| {
@@ -399,17 +401,17 @@ async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
             change(&mut config);
             config
         };
-        let error = run(&place, &runtime, "true", with).await.unwrap_err();
+        let error = run(&node, &runtime, "true", with).await.unwrap_err();
         assert!(error.to_string().contains(field), "{error}");
     }
 }
 
-/// A kind whose containers need a newer shim than any.
+/// A backend whose containers need a newer shim than any that exists.
 #[derive(Debug)]
-struct Future;
+struct FutureBackend;
 
 #[async_trait::async_trait]
-impl ContainerBackend for Future {
+impl ContainerBackend for FutureBackend {
     fn takes(&self, image: &str) -> bool {
         image == "future"
     }
@@ -427,11 +429,11 @@ impl ContainerBackend for Future {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shim_that_is_too_old_rejects_a_new_container_and_is_stopped_for_a_restart() {
-    let place = Place::new();
-    let kinds = vec![std::sync::Arc::new(Future) as _];
-    let runtime = ProcessRuntime::open_with(place.env.clone(), place.options(), kinds);
+    let node = TestNode::new();
+    let kinds = vec![std::sync::Arc::new(FutureBackend) as _];
+    let runtime = ProcessRuntime::open_with(node.env.clone(), node.options(), kinds);
     let runtime = runtime.await.unwrap();
-    let (sandbox, _) = run(&place, &runtime, "sleep 1000", |c| c).await.unwrap();
+    let (sandbox, _) = run(&node, &runtime, "sleep 1000", |c| c).await.unwrap();
     for (attempt, stays) in [(0u32, true), (1, false)] {
         let config = ContainerConfig::new("other", "future").with_attempt(attempt);
         let error = runtime.create(&sandbox, &config).await.unwrap_err();
@@ -440,8 +442,8 @@ async fn shim_that_is_too_old_rejects_a_new_container_and_is_stopped_for_a_resta
     }
 }
 
-/// Runs all other tests in a process with fewer rights.
-async fn all_with(change: impl FnOnce(&Path) -> Command + Send + 'static) {
+/// Runs all other tests in a subprocess with reduced privileges.
+async fn rerun_tests_with(change: impl FnOnce(&Path) -> Command + Send + 'static) {
     let dir = tempfile::tempdir().unwrap();
     let copy = |from: &Path, name: &str| {
         let to = dir.path().join(name);
@@ -455,22 +457,22 @@ async fn all_with(change: impl FnOnce(&Path) -> Command + Send + 'static) {
     let env = luthier_env::Env::real();
     let output = env.blocking(move || {
         change(&test)
-            .args(["--skip", "fewer_rights", "--test-threads", "2"])
+            .args(["--skip", "suite_passes_unprivileged", "--test-threads", "2"])
             .env("TEST_SHIM", shim)
             .env("TMPDIR", dir.path())
             .current_dir("/")
             .output()
     });
     let output = output.await.unwrap().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}");
 }
 
-/// As another user there are no control groups and no mounts, and all must be as clean without.
+/// A non-root user has no cgroups or mounts, and cleanup must be complete without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_fewer_rights_as_another_user() {
+async fn suite_passes_unprivileged_as_non_root_user() {
     if nix::unistd::geteuid().is_root() {
-        all_with(|test| {
+        rerun_tests_with(|test| {
             let mut command = Command::new(test);
             command.uid(65534).gid(65534);
             command
@@ -479,12 +481,12 @@ async fn with_fewer_rights_as_another_user() {
     }
 }
 
-/// Root in somebody's container: control groups perhaps, but no namespaces.
+/// Imitates root in an unprivileged container, which may have cgroups but no namespaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_fewer_rights_as_root_without_namespaces() {
+async fn suite_passes_unprivileged_as_root_without_sys_admin() {
     let setpriv = Path::new("/usr/bin/setpriv");
     if nix::unistd::geteuid().is_root() && setpriv.exists() {
-        all_with(move |test| {
+        rerun_tests_with(move |test| {
             let mut command = Command::new(setpriv);
             command.arg("--bounding-set=-sys_admin").arg(test);
             command

@@ -3,8 +3,8 @@
 use crate::ContainerConfig;
 use serde::{Deserialize, Serialize};
 
-/// What containers may do unless told otherwise: the same as with containerd and Docker.
-const DEFAULT: [&str; 14] = [
+/// The default capabilities of a container, as in containerd and Docker.
+const DEFAULT_CAPABILITIES: [&str; 14] = [
     "AUDIT_WRITE",
     "CHOWN",
     "DAC_OVERRIDE",
@@ -21,8 +21,8 @@ const DEFAULT: [&str; 14] = [
     "SYS_CHROOT",
 ];
 
-/// All that Linux 6 knows, in the order of their numbers (capability.h).
-const ALL: [&str; 41] = [
+/// All capabilities of Linux 6, ordered by number (capability.h).
+const ALL_CAPABILITIES: [&str; 41] = [
     "CHOWN",
     "DAC_OVERRIDE",
     "DAC_READ_SEARCH",
@@ -81,7 +81,9 @@ impl CapabilitySet {
 
     /// Returns the set that containerd and Docker give a container by default.
     pub fn container_default() -> Self {
-        DEFAULT.iter().fold(Self(0), |set, name| set.with(name))
+        DEFAULT_CAPABILITIES
+            .iter()
+            .fold(Self(0), |set, name| set.with(name))
     }
 
     /// Applies a container's changes to this set, within `grantable`. The order is containerd's:
@@ -121,13 +123,13 @@ impl CapabilitySet {
 
     /// Lists its names, in the order of their numbers.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        let all = ALL.into_iter().enumerate();
+        let all = ALL_CAPABILITIES.into_iter().enumerate();
         all.filter_map(move |(number, name)| (self.0 >> number & 1 == 1).then_some(name))
     }
 }
 
 fn bit(name: &str) -> Option<u64> {
-    Some(1 << ALL.iter().position(|known| *known == name)?)
+    Some(1 << ALL_CAPABILITIES.iter().position(|known| *known == name)?)
 }
 
 /// Returns whether the list has `ALL`, and the bits of its other names.

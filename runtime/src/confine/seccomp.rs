@@ -41,7 +41,7 @@ pub struct SeccompFilter {
 #[derive(Debug)]
 struct Policy {
     default: Action,
-    /// The native one first.
+    /// The filtered ABIs, with the native one first.
     abis: Vec<Abi>,
     rules: Vec<Rule>,
     flags: u32,
@@ -130,8 +130,8 @@ impl SeccompFilter {
         compile::filter(&policy).map(Some)
     }
 
-    /// Installs it in the calling thread, for good. Unlike seccompiler's own function, this leaves
-    /// `no_new_privs` alone.
+    /// Installs the filter in the calling thread, irreversibly. Unlike seccompiler's function, this
+    /// does not set `no_new_privs`.
     ///
     /// # Errors
     /// `EACCES` unless the thread has `no_new_privs` or `CAP_SYS_ADMIN`.

@@ -1,8 +1,8 @@
-//! The agent's end of a shim's socket.
+//! The agent's client for a shim's socket.
 
 use crate::{
     os,
-    shim::wire::{Kind, Reply, Request, decode, encode_message},
+    shim::wire::{FrameKind, Reply, Request, decode, encode_message},
 };
 use std::{
     io::{self, ErrorKind, Write},
@@ -11,21 +11,22 @@ use std::{
     time::Duration,
 };
 
-/// A shim that takes longer to answer is stuck.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The time after which a shim that has not replied counts as stuck.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the shim of the pod in `dir` listens.
+/// Returns the socket path of the shim for the pod in `dir`.
 pub(super) fn socket(dir: &Path) -> PathBuf {
     dir.join("s")
 }
 
-/// Asks, and waits for the answer; descriptors may come with it. More may follow on the stream. Blocks.
+/// Sends a request and blocks until the reply arrives. Returns the reply, any attached descriptors,
+/// and the stream, on which more frames may follow.
 ///
 /// # Errors
-/// `ConnectionRefused` or `NotFound` when there is no shim any more.
+/// `ConnectionRefused` or `NotFound` if the shim has exited.
 pub(super) fn call(dir: &Path, request: &Request) -> io::Result<(Reply, Vec<OwnedFd>, UnixStream)> {
     let mut stream = UnixStream::connect(socket(dir))?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut bytes = Vec::new();
     encode_message(request, &mut bytes);
     stream.write_all(&bytes)?;
@@ -33,19 +34,19 @@ pub(super) fn call(dir: &Path, request: &Request) -> io::Result<(Reply, Vec<Owne
     let mut buffer = [0; 4096];
     loop {
         if let Some((kind, payload)) = decode(&mut inbox)? {
-            if kind != Kind::Message || !inbox.is_empty() {
-                let text = "the shim does not keep to the protocol";
+            if kind != FrameKind::Message || !inbox.is_empty() {
+                let text = "protocol error: unexpected frame from the shim";
                 return Err(io::Error::new(ErrorKind::InvalidData, text));
             }
             return Ok((serde_json::from_slice(&payload)?, fds, stream));
         }
-        // Never more than one frame, or what follows it would be lost
+        // Reads no further than this frame, because any later bytes would be lost
         let missing = match inbox.first_chunk::<5>() {
             None => 5 - inbox.len(),
             Some([_, len @ ..]) => 5 + u32::from_le_bytes(*len) as usize - inbox.len(),
         };
-        let piece = missing.min(buffer.len());
-        match os::receive(&stream, &mut buffer[..piece], &mut fds) {
+        let length = missing.min(buffer.len());
+        match os::receive(&stream, &mut buffer[..length], &mut fds) {
             Ok(0) => return Err(ErrorKind::ConnectionRefused.into()),
             Ok(n) => inbox.extend_from_slice(&buffer[..n]),
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -54,7 +55,7 @@ pub(super) fn call(dir: &Path, request: &Request) -> io::Result<(Reply, Vec<Owne
     }
 }
 
-/// Whether this error says that there is no shim.
+/// Returns whether the error means that the shim has exited.
 pub(super) fn is_gone(e: &io::Error) -> bool {
     matches!(
         e.kind(),

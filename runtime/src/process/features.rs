@@ -1,4 +1,4 @@
-//! Finds out which features containers can have on this machine.
+//! Detects which features containers can have on this machine.
 
 use crate::{
     Feature,
@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, io, path::Path};
 /// Creates a cgroup below `root`, and returns the limits that it offers.
 pub(super) fn probe_limits(root: &Path) -> io::Result<BTreeSet<Feature>> {
     let group = Cgroup::find(root.join("probe"));
-    let group = group.ok_or_else(|| io::Error::other("this machine has none"))?;
+    let group = group.ok_or_else(|| io::Error::other("no cgroup hierarchy is mounted"))?;
     group.create()?;
     let limits = group.enforceable();
     group.remove()?;
@@ -45,8 +45,8 @@ pub(super) fn of_host_programs(limits: &BTreeSet<Feature>, mounts: bool) -> BTre
         .collect()
 }
 
-/// Returns the features of the other kinds of containers. Limits and the pod's namespaces come from
-/// this runtime; any other feature needs each kind to declare it.
+/// Returns the features of containers from other backends. This runtime provides limits and the
+/// pod's namespaces; every backend must declare any other feature.
 pub(super) fn of_images(
     limits: &BTreeSet<Feature>,
     declared: &[Option<BTreeSet<Feature>>],
@@ -55,7 +55,7 @@ pub(super) fn of_images(
     all.filter(|feature| match feature {
         Feature::MemoryLimit | Feature::CpuLimit | Feature::PidsLimit => limits.contains(feature),
         Feature::PodLimits => !limits.is_empty(),
-        _ => declared.iter().all(|of_kind| match of_kind {
+        _ => declared.iter().all(|of_backend| match of_backend {
             Some(features) => features.contains(feature),
             None => feature.is_assumed(),
         }),

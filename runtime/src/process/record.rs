@@ -1,5 +1,5 @@
-//! What the agent leaves on disk about a pod, so that the next agent finds it: `sandbox.json`, and for each container a
-//! folder with `record.json`. Fields may be added, never taken away.
+//! The on-disk records from which a restarted agent adopts its pods: `sandbox.json`, and a
+//! directory with `record.json` for each container. Fields may be added but never removed.
 
 use crate::{ContainerConfig, Dns, IdRange, SandboxConfig};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -11,12 +11,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A sandbox as it was asked for.
+/// The persisted configuration of a sandbox.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SandboxRecord {
     pub(super) created: u64,
-    /// The control group of the pod; none when empty.
+    /// The pod's cgroup, or empty for none.
     pub(super) group: PathBuf,
     /// Whether the shim created the pod's namespaces with the sandbox.
     pub(super) isolated: bool,
@@ -95,7 +95,8 @@ impl SandboxRecord {
     }
 }
 
-/// What views say of a container, and how it is stopped. How it is started is in `launch.json`, for the shim.
+/// The persisted metadata and stop signal of a container. The shim reads the start parameters from
+/// `launch.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ContainerRecord {
@@ -126,7 +127,7 @@ impl ContainerRecord {
     }
 }
 
-/// Makes a folder that only its owner may look into, and its parents.
+/// Creates a directory and its parents with mode 0700.
 pub(super) fn private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -134,7 +135,7 @@ pub(super) fn private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// Writes a file that only its owner may read, whole or not at all.
+/// Atomically writes `value` as JSON to a file with mode 0600.
 pub(super) fn store(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new);
@@ -147,7 +148,7 @@ pub(super) fn store(path: &Path, value: &impl Serialize) -> io::Result<()> {
     fs::rename(new, path)
 }
 
-/// Reads what [`store`] wrote; `None` if there is nothing.
+/// Reads a file written by [`store`]. Returns `None` if it does not exist.
 pub(super) fn load<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -156,24 +157,24 @@ pub(super) fn load<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// The folders in a folder, by name.
-pub(super) fn folders(path: &Path) -> Vec<(String, PathBuf)> {
+/// Returns the names and paths of the subdirectories of `path`, sorted by name.
+pub(super) fn subdirectories(path: &Path) -> Vec<(String, PathBuf)> {
     let all = fs::read_dir(path).into_iter().flatten().flatten();
-    let folders = all.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
-    let mut named: Vec<_> = folders
+    let subdirectories = all.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
+    let mut named: Vec<_> = subdirectories
         .filter_map(|e| Some((e.file_name().into_string().ok()?, e.path())))
         .collect();
     named.sort();
     named
 }
 
-/// Removes a pod's folder, with the mount of its network namespace.
+/// Removes a pod's directory, with the mount of its network namespace.
 pub(super) fn remove_pod(dir: &Path) -> io::Result<()> {
     super::netns::unpin(dir);
     remove(dir)
 }
 
-/// Removes a folder; one that is gone is no error.
+/// Removes a directory recursively. Succeeds if it does not exist.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(e) if e.kind() != ErrorKind::NotFound => Err(e),

@@ -1,9 +1,9 @@
-//! Sessions: a caller's bytes to and from pipes, terminals, the shim and ports.
+//! Copies data between a [`Session`](crate::Session) and pipes, terminals, the shim or a port.
 
 use super::client;
 use crate::{
     Command, Error, ErrorKind, Output, SessionPeer, os,
-    shim::wire::{Kind, Reply, decode, encode},
+    shim::wire::{FrameKind, Reply, decode, encode},
 };
 use bytes::Bytes;
 use std::{
@@ -18,23 +18,24 @@ use tokio::{
     sync::mpsc,
 };
 
-/// How much is read at once.
-const PIECE: usize = 32 << 10;
+/// The maximum size of one read.
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
-fn broken(what: &'static str, e: io::Error) -> Output {
+fn read_error(what: &'static str, e: io::Error) -> Output {
     Output::End(Err(Error::failed("read", what, e)))
 }
 
-/// A program whose pipes (output, error, perhaps input) or terminal came with the shim's answer on `stream`.
-pub(super) async fn program(far: SessionPeer, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream) {
-    let output = far.output.clone();
-    if let Err(e) = run_program(far, fds, tty, stream).await {
-        let _ = output.send(broken("program", e)).await;
+/// Serves an exec session. `fds` are the process's terminal, or its stdout, stderr and optional
+/// stdin pipes. The shim reports the exit on `stream`.
+pub(super) async fn program(peer: SessionPeer, fds: Vec<OwnedFd>, tty: bool, stream: UnixStream) {
+    let output = peer.output.clone();
+    if let Err(e) = run_program(peer, fds, tty, stream).await {
+        let _ = output.send(read_error("program", e)).await;
     }
 }
 
 async fn run_program(
-    far: SessionPeer,
+    peer: SessionPeer,
     fds: Vec<OwnedFd>,
     tty: bool,
     stream: UnixStream,
@@ -43,7 +44,7 @@ async fn run_program(
     let mut stream = tokio::net::UnixStream::from_std(stream)?;
     let mut files = Vec::new();
     for fd in fds {
-        files.push(Arc::new(os::waited_for(File::from(fd))?));
+        files.push(Arc::new(os::register_async(File::from(fd))?));
     }
     let out = files.first().cloned();
     let err = files.get(1).cloned();
@@ -53,7 +54,7 @@ async fn run_program(
         files.get(2).cloned()
     };
     drop(files);
-    let SessionPeer { input, output } = far;
+    let SessionPeer { input, output } = peer;
     let ended = async {
         let (mut inbox, mut buffer) = (Vec::new(), [0; 4096]);
         loop {
@@ -64,7 +65,11 @@ async fn run_program(
                 };
             }
             match stream.read(&mut buffer).await? {
-                0 => return Err(io::Error::other("the shim ended")),
+                0 => {
+                    return Err(io::Error::other(
+                        "the shim closed the connection before the process exited",
+                    ));
+                }
                 n => inbox.extend_from_slice(&buffer[..n]),
             }
         }
@@ -83,21 +88,22 @@ async fn run_program(
     };
     let code = luthier_env::select! {
         code = ended => code?,
-        // The caller left: closing the stream kills the program
+        // The caller has disconnected. Closing the stream kills the process.
         () = output.closed() => return Ok(()),
         () = reading => return Ok(()),
         () = writing => return Ok(()),
     };
-    // What it wrote before it ended is in the pipes. What others, who hold them open, may still write is not waited for.
+    // Drains the output written before the exit, without waiting for other processes that hold the
+    // pipes open
     for (fd, wrap) in [
         (out, Output::Stdout as fn(Bytes) -> Output),
         (err, Output::Stderr),
     ] {
         let Some(fd) = fd else { continue };
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         while let Ok(n @ 1..) = fd.get_ref().read(&mut buffer) {
-            let piece = Bytes::copy_from_slice(&buffer[..n]);
-            if output.send(wrap(piece)).await.is_err() {
+            let chunk = Bytes::copy_from_slice(&buffer[..n]);
+            if output.send(wrap(chunk)).await.is_err() {
                 return Ok(());
             }
         }
@@ -106,27 +112,29 @@ async fn run_program(
     Ok(())
 }
 
-/// Gives all that comes out of a descriptor to the caller.
+/// Forwards all output of a descriptor to the caller.
 async fn forward(
     from: Option<&AsyncFd<File>>,
     to: &mpsc::Sender<Output>,
     wrap: fn(Bytes) -> Output,
 ) {
     let Some(from) = from else { return };
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
-        // Taken only when there is room for it: what is read is never lost
-        let Ok(room) = to.reserve().await else { return };
+        // Reserves capacity before reading, so that cancellation loses no data
+        let Ok(permit) = to.reserve().await else {
+            return;
+        };
         let read = from.async_io(tokio::io::Interest::READABLE, |mut f| f.read(&mut buffer));
         match read.await {
-            Ok(n @ 1..) => room.send(wrap(Bytes::copy_from_slice(&buffer[..n]))),
-            // A terminal whose inner end is closed says EIO
+            Ok(n @ 1..) => permit.send(wrap(Bytes::copy_from_slice(&buffer[..n]))),
+            // A PTY master returns EIO once its slave is closed
             Ok(_) | Err(_) => return,
         }
     }
 }
 
-/// Gives all that the caller sends to a descriptor. Closing it is its end.
+/// Writes the caller's input to a descriptor, and closes the descriptor to signal EOF.
 async fn feed(mut from: mpsc::Receiver<Command>, to: Option<Arc<AsyncFd<File>>>, tty: bool) {
     let mut to = to;
     while let Some(command) = from.recv().await {
@@ -145,7 +153,7 @@ async fn feed(mut from: mpsc::Receiver<Command>, to: Option<Arc<AsyncFd<File>>>,
                 }
             }
             (Command::Resize { columns, rows }, Some(fd)) if tty => {
-                let _ = os::set_window(fd.get_ref(), columns, rows);
+                let _ = os::set_window_size(fd.get_ref(), columns, rows);
             }
             (Command::Close, _) if !tty => to = None,
             _ => {}
@@ -153,31 +161,35 @@ async fn feed(mut from: mpsc::Receiver<Command>, to: Option<Arc<AsyncFd<File>>>,
     }
 }
 
-/// The input and output of a container's own program, which the shim passes on over `stream`.
-pub(super) async fn attached(far: SessionPeer, stream: UnixStream) {
-    let SessionPeer { input, output } = far;
+/// Serves an attach session. The shim relays the main process's input and output over `stream`.
+pub(super) async fn attached(peer: SessionPeer, stream: UnixStream) {
+    let SessionPeer { input, output } = peer;
     let run = async {
         stream.set_nonblocking(true)?;
         let (mut from, to) = tokio::net::UnixStream::from_std(stream)?.into_split();
         let reading = async {
-            let (mut inbox, mut buffer) = (Vec::new(), vec![0; PIECE]);
+            let (mut inbox, mut buffer) = (Vec::new(), vec![0; READ_BUFFER_BYTES]);
             loop {
                 while let Some((kind, payload)) = decode(&mut inbox)? {
-                    let piece = match kind {
-                        Kind::Stdout => Output::Stdout(payload.into()),
-                        Kind::Stderr => Output::Stderr(payload.into()),
-                        Kind::Message => match serde_json::from_slice(&payload)? {
+                    let chunk = match kind {
+                        FrameKind::Stdout => Output::Stdout(payload.into()),
+                        FrameKind::Stderr => Output::Stderr(payload.into()),
+                        FrameKind::Message => match serde_json::from_slice(&payload)? {
                             Reply::Exited { code } => return Ok(code),
                             other => return Err(io::Error::other(format!("{other:?}"))),
                         },
                         _ => continue,
                     };
-                    if output.send(piece).await.is_err() {
+                    if output.send(chunk).await.is_err() {
                         return Ok(0);
                     }
                 }
                 match from.read(&mut buffer).await? {
-                    0 => return Err(io::Error::other("cut off: it was read too slowly")),
+                    0 => {
+                        return Err(io::Error::other(
+                            "the shim closed the attach stream: its output was read too slowly",
+                        ));
+                    }
                     n => inbox.extend_from_slice(&buffer[..n]),
                 }
             }
@@ -194,7 +206,7 @@ pub(super) async fn attached(far: SessionPeer, stream: UnixStream) {
     };
     let end = match run.await {
         Ok(code) => Output::End(Ok(code)),
-        Err(e) => broken("container", e),
+        Err(e) => read_error("container", e),
     };
     let _ = output.send(end).await;
 }
@@ -203,11 +215,11 @@ async fn send_input(mut from: mpsc::Receiver<Command>, mut to: OwnedWriteHalf) {
     let mut frame = Vec::new();
     while let Some(command) = from.recv().await {
         match command {
-            Command::Data(data) => encode(Kind::Input, &data, &mut frame),
-            Command::Close => encode(Kind::Close, &[], &mut frame),
+            Command::Data(data) => encode(FrameKind::Input, &data, &mut frame),
+            Command::Close => encode(FrameKind::Close, &[], &mut frame),
             Command::Resize { columns, rows } => {
                 let size = [columns.to_le_bytes(), rows.to_le_bytes()].concat();
-                encode(Kind::Resize, &size, &mut frame);
+                encode(FrameKind::Resize, &size, &mut frame);
             }
         }
         if to.write_all(&frame).await.is_err() {
@@ -215,26 +227,26 @@ async fn send_input(mut from: mpsc::Receiver<Command>, mut to: OwnedWriteHalf) {
         }
         frame.clear();
     }
-    // The write half stays open: closing it would end the session, but output goes on
+    // Keeps the write half open: closing it would end the session while output continues
     std::future::pending::<()>().await;
 }
 
 /// Copies bytes between a session and a connection.
-pub(super) async fn pump(far: SessionPeer, stream: TcpStream) {
-    let SessionPeer { mut input, output } = far;
+pub(super) async fn pump(peer: SessionPeer, stream: TcpStream) {
+    let SessionPeer { mut input, output } = peer;
     let (mut from, mut to) = stream.into_split();
     let reading = async {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             match from.read(&mut buffer).await {
                 Ok(0) => return Output::End(Ok(0)),
                 Ok(n) => {
-                    let piece = Bytes::copy_from_slice(&buffer[..n]);
-                    if output.send(Output::Stdout(piece)).await.is_err() {
+                    let chunk = Bytes::copy_from_slice(&buffer[..n]);
+                    if output.send(Output::Stdout(chunk)).await.is_err() {
                         return Output::End(Ok(0));
                     }
                 }
-                Err(e) => return broken("connection", e),
+                Err(e) => return read_error("connection", e),
             }
         }
     };
@@ -260,20 +272,20 @@ pub(super) async fn pump(far: SessionPeer, stream: TcpStream) {
     let _ = output.send(end).await;
 }
 
-/// What went wrong when asking a shim, in a runtime's words.
-pub(super) fn refused(op: &'static str, subject: &str, reply: Reply) -> Error {
+/// Converts a shim's failure reply to an error.
+pub(super) fn reply_error(op: &'static str, subject: &str, reply: Reply) -> Error {
     let kind = match reply {
         Reply::NotFound => ErrorKind::NotFound,
         Reply::WrongState(why) => ErrorKind::WrongState(why),
         Reply::CannotRun(why) => ErrorKind::CannotRun(why),
         Reply::Failed(why) => ErrorKind::Failed(why),
-        other => ErrorKind::Failed(format!("unexpected answer of the shim: {other:?}")),
+        other => ErrorKind::Failed(format!("unexpected reply from the shim: {other:?}")),
     };
     Error::new(kind, op, subject)
 }
 
-/// What went wrong when there was no answer.
-pub(super) fn unanswered(op: &'static str, subject: &str, e: io::Error) -> Error {
+/// Converts a failure to reach the shim to an error.
+pub(super) fn connection_error(op: &'static str, subject: &str, e: io::Error) -> Error {
     match client::is_gone(&e) {
         true => Error::new(ErrorKind::Unavailable, op, subject).with_source(e),
         false => Error::failed(op, subject, e),

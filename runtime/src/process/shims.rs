@@ -1,9 +1,9 @@
-//! The agent's connections to its shims: what they tell, and what is done when one has ended.
+//! The agent's connections to its shims: requests, status watches, adoption and cleanup.
 
 use super::{
-    ProcessRuntime, client, leftovers, missing, netns, record,
+    ProcessRuntime, cleanup, client, netns, not_found, record,
     record::{ContainerRecord, SandboxRecord},
-    session::{refused, unanswered},
+    session::{connection_error, reply_error},
     table::Entry,
 };
 use crate::{
@@ -19,8 +19,8 @@ use std::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 impl ProcessRuntime {
-    /// Asks a pod's shim, and takes in the statuses that it answers.
-    pub(super) async fn ask(
+    /// Sends a request to a pod's shim, and applies the statuses in its reply.
+    pub(super) async fn call_shim(
         &self,
         op: &'static str,
         sandbox: &SandboxId,
@@ -28,27 +28,27 @@ impl ProcessRuntime {
         request: Request,
     ) -> Result<(Vec<OwnedFd>, UnixStream)> {
         let dir = self.table().get(sandbox).map(|e| e.dir.clone());
-        let dir = dir.ok_or_else(|| missing(op, &sandbox.0))?;
+        let dir = dir.ok_or_else(|| not_found(op, &sandbox.0))?;
         match self.blocking(move || client::call(&dir, &request)).await {
             Ok((Reply::Done(statuses), fds, stream)) => {
-                self.take_in(sandbox, statuses);
+                self.apply_statuses(sandbox, statuses);
                 Ok((fds, stream))
             }
             Ok((reply, ..)) => {
-                // How it ended is to be seen at once, too
+                // Makes the exit of a failed start visible before the call returns
                 self.refresh(sandbox).await;
-                Err(refused(op, subject, reply))
+                Err(reply_error(op, subject, reply))
             }
             Err(e) => {
                 if client::is_gone(&e) {
-                    self.bury(sandbox).await;
+                    self.clean_up_after_shim(sandbox).await;
                 }
-                Err(unanswered(op, subject, e))
+                Err(connection_error(op, subject, e))
             }
         }
     }
 
-    pub(super) fn take_in(&self, id: &SandboxId, statuses: Statuses) {
+    pub(super) fn apply_statuses(&self, id: &SandboxId, statuses: Statuses) {
         self.change(id, |entry| {
             let newer = entry.ready && statuses.generation > entry.statuses.generation;
             if newer {
@@ -62,13 +62,13 @@ impl ProcessRuntime {
         let Some(dir) = self.table().get(id).map(|e| e.dir.clone()) else {
             return;
         };
-        let answer = self.blocking(move || client::call(&dir, &Request::Watch));
-        if let Ok((Reply::Done(statuses), ..)) = answer.await {
-            self.take_in(id, statuses);
+        let response = self.blocking(move || client::call(&dir, &Request::Watch));
+        if let Ok((Reply::Done(statuses), ..)) = response.await {
+            self.apply_statuses(id, statuses);
         }
     }
 
-    /// Takes in what a shim tells for as long as it lives, then sees to what it left.
+    /// Spawns a task that applies a shim's status updates, and cleans up when the shim exits.
     pub(super) fn watch(&self, id: SandboxId, dir: &Path) {
         let (weak, socket) = (Arc::downgrade(&self.inner), client::socket(dir));
         let task = async move {
@@ -84,7 +84,7 @@ impl ProcessRuntime {
                         if let (Some(this), Ok(Reply::Done(statuses))) =
                             (this(), serde_json::from_slice(&payload))
                         {
-                            this.take_in(&id, statuses);
+                            this.apply_statuses(&id, statuses);
                         }
                     }
                     match stream.read(&mut buffer).await? {
@@ -94,10 +94,10 @@ impl ProcessRuntime {
                 }
             };
             if let Err(e) = listen.await {
-                tracing::debug!(sandbox = %id, error = %e, "the shim's connection broke");
+                tracing::debug!(sandbox = %id, error = %e, "lost the connection to the shim");
             }
             if let Some(this) = this() {
-                this.bury(&id).await;
+                this.clean_up_after_shim(&id).await;
             }
         };
         self.inner
@@ -106,17 +106,24 @@ impl ProcessRuntime {
             .detach();
     }
 
-    /// The shim has ended: ends what it left, and says how its containers ended.
-    pub(super) async fn bury(&self, id: &SandboxId) {
-        let known = |e: &Entry| (e.burial.clone(), e.dir.clone(), e.record.group.clone());
-        let Some((burial, dir, group)) = self.table().get(id).map(known) else {
+    /// Kills a pod's remaining processes, records the final statuses and marks the sandbox not
+    /// ready.
+    pub(super) async fn clean_up_after_shim(&self, id: &SandboxId) {
+        let known = |e: &Entry| {
+            (
+                e.cleanup_lock.clone(),
+                e.dir.clone(),
+                e.record.group.clone(),
+            )
+        };
+        let Some((cleanup_lock, dir, group)) = self.table().get(id).map(known) else {
             return;
         };
-        let _burial = burial.lock().await;
+        let _guard = cleanup_lock.lock().await;
         if self.table().get(id).is_none_or(|e| !e.ready) {
             return;
         }
-        let statuses = leftovers::settle(&self.inner.env, &dir, &group).await;
+        let statuses = cleanup::clean_up_pod(&self.inner.env, &dir, &group).await;
         self.change(id, |entry| {
             entry.ready = false;
             entry.statuses = statuses;
@@ -125,16 +132,16 @@ impl ProcessRuntime {
     }
 
     pub(super) async fn adopt(&self) {
-        for (name, dir) in record::folders(&self.inner.options.run_dir) {
+        for (name, dir) in record::subdirectories(&self.inner.options.run_dir) {
             let id = SandboxId(name);
             let Ok(Some(record)) = record::load::<SandboxRecord>(&dir.join("sandbox.json")) else {
-                // Its making was cut short
-                leftovers::settle(&self.inner.env, &dir, Path::new("")).await;
+                // The sandbox's creation was interrupted
+                cleanup::clean_up_pod(&self.inner.env, &dir, Path::new("")).await;
                 let _ = record::remove_pod(&dir);
                 continue;
             };
             let mut entry = Entry::new(record, dir.clone());
-            for (name, dir) in record::folders(&dir.join("containers")) {
+            for (name, dir) in record::subdirectories(&dir.join("containers")) {
                 match record::load::<ContainerRecord>(&dir.join("record.json")) {
                     Ok(Some(record)) => {
                         entry.containers.insert(ContainerId(name), record);
@@ -145,17 +152,17 @@ impl ProcessRuntime {
             let own_network = entry.record.own_network;
             self.table().insert(id.clone(), entry);
             let shim = dir.clone();
-            let answer = self.blocking(move || client::call(&shim, &Request::Watch));
-            match answer.await {
+            let response = self.blocking(move || client::call(&shim, &Request::Watch));
+            match response.await {
                 Ok((Reply::Done(statuses), ..)) => {
-                    self.take_in(&id, statuses);
+                    self.apply_statuses(&id, statuses);
                     let at = dir.clone();
                     if own_network && let Err(e) = self.blocking(move || netns::pin(&at)).await {
                         tracing::warn!(sandbox = %id, error = %e, "cannot mount the network namespace");
                     }
                     self.watch(id, &dir);
                 }
-                _ => self.bury(&id).await,
+                _ => self.clean_up_after_shim(&id).await,
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the agent knows of its pods: records that it wrote, and the statuses that shims tell.
+//! The agent's in-memory state of its pods: its own records and the statuses reported by shims.
 
 use super::{
     netns,
@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 #[derive(Debug, Default)]
 pub(super) struct Table {
     sandboxes: BTreeMap<SandboxId, Entry>,
-    /// Counts all changes; a pod's generation is the count at its last one.
+    /// A counter of all changes. A pod's generation is its value at that pod's last change.
     changes: u64,
     generations: BTreeMap<String, u64>,
 }
@@ -28,8 +28,8 @@ pub(super) struct Entry {
     pub(super) ready: bool,
     pub(super) containers: BTreeMap<ContainerId, ContainerRecord>,
     pub(super) statuses: Statuses,
-    /// Held by whoever sees to what the shim left.
-    pub(super) burial: Arc<tokio::sync::Mutex<()>>,
+    /// The lock held while cleaning up after the shim.
+    pub(super) cleanup_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Entry {
@@ -41,7 +41,7 @@ impl Entry {
             ready: true,
             containers: BTreeMap::new(),
             statuses: Statuses::default(),
-            burial: Arc::default(),
+            cleanup_lock: Arc::default(),
         }
     }
 
@@ -79,7 +79,7 @@ impl Table {
         all.find(|(_, e)| e.containers.contains_key(container))
     }
 
-    /// All sandboxes of a pod, or of all.
+    /// Returns the sandboxes of one pod, or of all pods.
     pub(super) fn entries(
         &self,
         pod_uid: Option<&str>,
@@ -103,7 +103,8 @@ impl Table {
         Some(entry)
     }
 
-    /// Lets `f` change a sandbox, if it is there. A true answer is a change, and gives the pod's UID.
+    /// Applies `f` to a sandbox, if it exists. If `f` returns true, advances the pod's generation
+    /// and returns its UID.
     pub(super) fn change(
         &mut self,
         id: &SandboxId,

@@ -1,4 +1,6 @@
-use super::wire::{Kind, Reply, decode, encode, encode_message};
+//! A buffered, non-blocking connection from the agent to the shim.
+
+use super::wire::{FrameKind, Reply, decode, encode, encode_message};
 use crate::os;
 use nix::poll::PollFlags;
 use std::{
@@ -9,33 +11,33 @@ use std::{
     },
 };
 
-/// Somebody who does not read is cut off when this many bytes wait for him.
-const PATIENCE: usize = 1 << 20;
+/// The maximum number of unsent bytes. A client that falls further behind is disconnected.
+const MAX_OUTBOX_BYTES: usize = 1 << 20;
 
-/// One agent's connection. Nothing here ever waits.
+/// A non-blocking connection from the agent.
 #[derive(Debug)]
 pub(super) struct Connection {
     stream: UnixStream,
     pub(super) role: Role,
     inbox: Vec<u8>,
     outbox: Vec<u8>,
-    /// Closes once all is sent.
-    last: bool,
+    /// Whether to close the connection once the outbox is empty.
+    close_when_flushed: bool,
     broken: bool,
 }
 
-/// What a connection turned out to be for.
+/// The purpose of a connection, set by its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Single requests.
+    /// Carries single requests and their replies.
     Requests,
-    /// Gets the statuses whenever their generation passes this one.
+    /// Receives the statuses whenever their generation exceeds this one.
     Watch(u64),
-    /// Owns the program with this number.
+    /// Owns the exec process with this PID.
     Exec(i32),
-    /// Joined a container's input and output.
+    /// Carries a container's input and output.
     Attached { id: String, stdin: bool },
-    /// Waits for the end.
+    /// Waits for the shim to shut down.
     Shutdown,
 }
 
@@ -47,7 +49,7 @@ impl Connection {
             role: Role::Requests,
             inbox: Vec::new(),
             outbox: Vec::new(),
-            last: false,
+            close_when_flushed: false,
             broken: false,
         })
     }
@@ -56,15 +58,15 @@ impl Connection {
         self.stream.as_fd()
     }
 
-    /// What to wait for.
+    /// Returns the events to poll for.
     pub(super) fn interest(&self, reading: bool) -> PollFlags {
         let mut flags = PollFlags::empty();
-        flags.set(PollFlags::POLLIN, reading && !self.last);
+        flags.set(PollFlags::POLLIN, reading && !self.close_when_flushed);
         flags.set(PollFlags::POLLOUT, !self.outbox.is_empty());
         flags
     }
 
-    /// Reads what is there. Frames are then taken with [`next`](Self::next).
+    /// Buffers the available input. Call [`next`](Self::next) to get the frames.
     pub(super) fn fill(&mut self) {
         let mut buffer = [0; 16 << 10];
         match self.stream.read(&mut buffer) {
@@ -75,7 +77,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn next(&mut self) -> Option<(Kind, Vec<u8>)> {
+    pub(super) fn next(&mut self) -> Option<(FrameKind, Vec<u8>)> {
         decode(&mut self.inbox).unwrap_or_else(|_| {
             self.broken = true;
             None
@@ -87,7 +89,7 @@ impl Connection {
         self.flush();
     }
 
-    /// The first answer to a request, with descriptors.
+    /// Sends the first reply to a request, with descriptors attached.
     pub(super) fn reply_with(&mut self, reply: &Reply, fds: &[OwnedFd]) {
         let mut bytes = Vec::new();
         encode_message(reply, &mut bytes);
@@ -97,8 +99,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn data(&mut self, kind: Kind, payload: &[u8]) {
-        if self.outbox.len() > PATIENCE {
+    pub(super) fn data(&mut self, kind: FrameKind, payload: &[u8]) {
+        if self.outbox.len() > MAX_OUTBOX_BYTES {
             self.broken = true;
             return;
         }
@@ -106,9 +108,9 @@ impl Connection {
         self.flush();
     }
 
-    /// Nothing more will come: it closes once all is sent.
+    /// Closes the connection once all buffered output is sent.
     pub(super) fn finish(&mut self) {
-        self.last = true;
+        self.close_when_flushed = true;
     }
 
     pub(super) fn flush(&mut self) {
@@ -126,11 +128,11 @@ impl Connection {
         self.outbox.is_empty()
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.broken || self.last && self.outbox.is_empty()
+    pub(super) fn is_closed(&self) -> bool {
+        self.broken || self.close_when_flushed && self.outbox.is_empty()
     }
 
-    /// Sends what is left, waiting for a slow reader a little.
+    /// Sends the remaining output, blocking for up to a second per write.
     pub(super) fn drain(mut self) {
         let _ = self.stream.set_nonblocking(false);
         let limit = Some(std::time::Duration::from_secs(1));

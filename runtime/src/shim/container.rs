@@ -1,11 +1,13 @@
+//! The shim's state of one container.
+
 use super::{
     LaunchContext, Launcher, Namespaces,
     log::{Log, Stream},
-    wire::{Ended, Launch, Status},
+    wire::{ExitRecord, Launch, Status},
 };
 use crate::{
     cgroup::Cgroup,
-    marked::{kill_all, marked},
+    marker::{kill_all, marked_processes},
     os,
 };
 use nix::{errno::Errno, sched::CloneFlags, unistd};
@@ -17,7 +19,7 @@ use std::{
     time::Instant,
 };
 
-/// A container that was started.
+/// A container that the shim was requested to start or stop.
 #[derive(Debug)]
 pub(super) struct Container {
     pub(super) id: String,
@@ -25,17 +27,17 @@ pub(super) struct Container {
     pub(super) launch: Launch,
     pub(super) status: Status,
     pub(super) group: Option<Cgroup>,
-    /// Standard output and error, or a terminal and nothing.
+    /// The stdout and stderr pipes, or a PTY master and `None`.
     pub(super) outputs: [Option<OwnedFd>; 2],
     pub(super) input: Option<OwnedFd>,
-    /// Input that the program did not take yet.
+    /// Input that has not been written to the process yet.
     pub(super) waiting_input: Vec<u8>,
-    /// Closes the input once the program took what waits.
+    /// Whether to close stdin once `waiting_input` is written.
     pub(super) close_input: bool,
     pub(super) log: Log,
     pub(super) kill_at: Option<Instant>,
-    /// Its first process ended: exit code and signal.
-    pub(super) died: Option<(i32, Option<i32>)>,
+    /// The exit code and signal of the main process, once it has exited.
+    pub(super) main_exit: Option<(i32, Option<i32>)>,
     pub(super) namespaces: Arc<Namespaces>,
     /// The PID namespace of [`Launch::pid_target`].
     pub(super) target_pids: Option<OwnedFd>,
@@ -55,13 +57,13 @@ impl Container {
             close_input: false,
             log: Log::default(),
             kill_at: None,
-            died: None,
+            main_exit: None,
             namespaces: Arc::default(),
             target_pids: None,
         }
     }
 
-    pub(super) fn place(&self) -> LaunchContext<'_> {
+    pub(super) fn context(&self) -> LaunchContext<'_> {
         LaunchContext {
             id: &self.id,
             dir: &self.dir,
@@ -95,8 +97,13 @@ impl Container {
         Ok(())
     }
 
-    /// Reads an output, logs it and hands it to `each`. At the end of the output it is closed.
-    pub(super) fn read(&mut self, which: usize, now: u64, each: &mut dyn FnMut(Stream, &[u8])) {
+    /// Reads from an output, logs the data and passes it to `on_output`. Closes the output at EOF.
+    pub(super) fn read(
+        &mut self,
+        which: usize,
+        now: u64,
+        on_output: &mut dyn FnMut(Stream, &[u8]),
+    ) {
         let Some(fd) = &self.outputs[which] else {
             return;
         };
@@ -105,15 +112,15 @@ impl Container {
         match unistd::read(fd, &mut buffer) {
             Ok(n) if n > 0 => {
                 self.log.write(stream, now, &buffer[..n]);
-                each(stream, &buffer[..n]);
+                on_output(stream, &buffer[..n]);
             }
             Err(Errno::EAGAIN | Errno::EINTR) => {}
-            // A terminal whose inner end is closed says EIO
+            // A PTY master returns EIO once its slave is closed
             Ok(_) | Err(_) => self.outputs[which] = None,
         }
     }
 
-    /// Gives the program what waits for it.
+    /// Writes buffered input to the process, without blocking.
     pub(super) fn feed(&mut self) {
         while let Some(fd) = self
             .input
@@ -133,20 +140,21 @@ impl Container {
         }
     }
 
-    /// All its processes, also those that left its session.
+    /// Returns the PIDs of all the container's processes, including those that left its session.
     fn members(&self) -> Vec<i32> {
         match &self.group {
             Some(group) => group.members(),
-            None => marked(&self.dir),
+            None => marked_processes(&self.dir),
         }
     }
 
-    /// After its first process ended: kills the rest, and true once there is none and all is read and given back.
-    pub(super) fn bury(
+    /// Cleans up after the main process has exited: kills the other processes, drains the outputs
+    /// and releases the resources. Returns `false` if it must be called again.
+    pub(super) fn finalize(
         &mut self,
         launchers: &mut [Box<dyn Launcher>],
         now: u64,
-        each: &mut dyn FnMut(Stream, &[u8]),
+        on_output: &mut dyn FnMut(Stream, &[u8]),
     ) -> bool {
         let left = self.members();
         if !left.is_empty() {
@@ -154,12 +162,12 @@ impl Container {
             return false;
         }
         for which in [0, 1] {
-            // Nobody writes any more: what is there is all there will be
+            // No writer remains, so the buffered output is complete
             while self.outputs[which].is_some() {
                 let mut more = false;
                 self.read(which, now, &mut |stream, bytes| {
                     more = true;
-                    each(stream, bytes);
+                    on_output(stream, bytes);
                 });
                 if !more {
                     self.outputs[which] = None;
@@ -175,33 +183,33 @@ impl Container {
         self.kill_at = None;
         let kind = self.launch.kind.clone();
         if let Some(launcher) = launchers.iter_mut().find(|l| l.kind() == kind) {
-            launcher.clean(&self.place());
+            launcher.clean(&self.context());
         }
-        let (code, signal) = self.died.unwrap_or((137, Some(9)));
-        self.status.ended = Some(Ended {
+        let (code, signal) = self.main_exit.unwrap_or((137, Some(9)));
+        self.status.ended = Some(ExitRecord {
             at: now,
             code,
             signal,
             oom,
-            ..Ended::default()
+            ..ExitRecord::default()
         });
         true
     }
 
-    /// Its start failed for this reason.
-    pub(super) fn could_not_start(&mut self, now: u64, why: &str) {
+    /// Records a failed start as an exit with code 128.
+    pub(super) fn record_start_failure(&mut self, now: u64, why: &str) {
         self.log.finish(now);
         self.outputs = [None, None];
         self.input = None;
         if let Some(group) = &self.group {
             let _ = group.remove();
         }
-        self.status.ended = Some(Ended {
+        self.status.ended = Some(ExitRecord {
             at: now,
             code: 128,
             reason: "StartError".into(),
             message: why.to_owned(),
-            ..Ended::default()
+            ..ExitRecord::default()
         });
     }
 }
@@ -212,7 +220,8 @@ pub(super) fn read_launch(dir: &Path) -> std::io::Result<Launch> {
     serde_json::from_slice(&text).map_err(|e| std::io::Error::new(ErrorKind::InvalidData, e))
 }
 
-/// Pipes for a program: its ends, and ours, which never wait. Without `stdin` the input is empty.
+/// Creates a process's pipes. Returns its three ends, and the shim's non-blocking ends for input
+/// and output. Without `stdin`, the process reads from `/dev/null`.
 pub(super) fn pipes(stdin: bool) -> std::io::Result<([OwnedFd; 3], Option<OwnedFd>, [OwnedFd; 2])> {
     let (stdin_inner, stdin_outer): (OwnedFd, _) = if stdin {
         let (inner, outer) = std::io::pipe()?;
@@ -224,7 +233,7 @@ pub(super) fn pipes(stdin: bool) -> std::io::Result<([OwnedFd; 3], Option<OwnedF
     let (err, err_inner) = std::io::pipe()?;
     let ours: [OwnedFd; 2] = [out.into(), err.into()];
     for fd in ours.iter().chain(&stdin_outer) {
-        os::never_wait(fd)?;
+        os::set_nonblocking(fd)?;
     }
     Ok((
         [stdin_inner, out_inner.into(), err_inner.into()],

@@ -1,10 +1,12 @@
+//! The launcher for host programs.
+
 use super::{
     HostMount, Io, LaunchContext, Launcher, StartedProcess, chown_pipes, mounts, privileges,
     reset_signals, set_oom_score,
 };
 use crate::{
     confine::{CapabilitySet, SeccompFilter},
-    marked::MARK,
+    marker::MARKER_VARIABLE,
     os,
 };
 use nix::{
@@ -19,14 +21,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Starts programs of the host.
+/// The launcher for host programs.
 #[derive(Debug)]
 pub(super) struct Host;
 
-/// What [`Host`] needs to know.
+/// The input of the [`Host`] launcher.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct HostSpec {
-    /// Program and arguments.
+    /// The executable and its arguments.
     pub(crate) command: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) cwd: PathBuf,
@@ -34,24 +36,24 @@ pub(crate) struct HostSpec {
     pub(crate) gid: Option<u32>,
     pub(crate) groups: Vec<u32>,
     pub(crate) no_new_privileges: bool,
-    /// Only where a mount namespace may be made.
+    /// The volumes. Empty if a mount namespace cannot be created.
     #[serde(default)]
     pub(crate) mounts: Vec<HostMount>,
-    /// The agent's own when `None`.
+    /// The capabilities, or `None` for the agent's.
     #[serde(default)]
     pub(crate) capabilities: Option<CapabilitySet>,
     #[serde(default)]
     pub(crate) seccomp: Option<SeccompFilter>,
 }
 
-/// Which files a program sees.
-enum Files {
-    /// The host's.
+/// The mount namespace of a new process.
+enum MountNamespace {
+    /// The host's namespace.
     Host,
-    /// The host's with mounts of its own.
+    /// A copy of the host's namespace, with the volumes mounted.
     New,
-    /// Those of a process that runs.
-    Of(File),
+    /// The namespace of a running process.
+    Existing(File),
 }
 
 impl Launcher for Host {
@@ -59,43 +61,45 @@ impl Launcher for Host {
         "host"
     }
 
-    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
-        let spec = read(place)?;
-        let files = match spec.mounts.is_empty() {
-            true => Files::Host,
-            false => Files::New,
+    fn start(&mut self, context: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
+        let spec = read(context)?;
+        let namespace = match spec.mounts.is_empty() {
+            true => MountNamespace::Host,
+            false => MountNamespace::New,
         };
-        run(place, &spec, &spec.command, files, io)
+        run(context, &spec, &spec.command, namespace, io)
     }
 
     fn exec(
         &mut self,
-        place: &LaunchContext<'_>,
+        context: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
     ) -> Result<StartedProcess, String> {
-        let spec = read(place)?;
-        let files = match spec.mounts.is_empty() {
-            true => Files::Host,
+        let spec = read(context)?;
+        let namespace = match spec.mounts.is_empty() {
+            true => MountNamespace::Host,
             false => {
                 let own = File::open(format!("/proc/{main}/ns/mnt"));
-                Files::Of(own.map_err(|e| format!("its mounts: {e}"))?)
+                MountNamespace::Existing(
+                    own.map_err(|e| format!("open the container's mount namespace: {e}"))?,
+                )
             }
         };
-        run(place, &spec, command, files, io)
+        run(context, &spec, command, namespace, io)
     }
 }
 
-fn read(place: &LaunchContext<'_>) -> Result<HostSpec, String> {
-    serde_json::from_str(place.spec).map_err(|e| format!("bad spec: {e}"))
+fn read(context: &LaunchContext<'_>) -> Result<HostSpec, String> {
+    serde_json::from_str(context.spec).map_err(|e| format!("invalid launch spec: {e}"))
 }
 
 fn run(
-    place: &LaunchContext<'_>,
+    context: &LaunchContext<'_>,
     spec: &HostSpec,
     command: &[String],
-    files: Files,
+    namespace: MountNamespace,
     io: Io,
 ) -> Result<StartedProcess, String> {
     let (program, args) = command.split_first().ok_or("no program given")?;
@@ -103,7 +107,7 @@ fn run(
     new.args(args)
         .env_clear()
         .envs(spec.env.iter().map(|(k, v)| (k, v)))
-        .env(MARK, place.dir);
+        .env(MARKER_VARIABLE, context.dir);
     let mut terminal = None;
     let on_terminal = matches!(io, Io::Terminal);
     if on_terminal && !spec.env.iter().any(|(name, _)| name == "TERM") {
@@ -112,7 +116,7 @@ fn run(
     let streams = match io {
         Io::Pipes(pipes) => pipes,
         Io::Terminal => {
-            let (outer, inner) = open_terminal().map_err(|e| format!("no terminal: {e}"))?;
+            let (outer, inner) = open_terminal().map_err(|e| format!("open a terminal: {e}"))?;
             terminal = Some(outer);
             inner
         }
@@ -122,22 +126,22 @@ fn run(
             true => fchown(&streams[0], Some(uid), None),
             false => chown_pipes(&streams, uid),
         };
-        given.map_err(|e| format!("give the standard streams to user {uid}: {e}"))?;
+        given.map_err(|e| format!("chown the standard streams to user {uid}: {e}"))?;
     }
     let [stdin, stdout, stderr] = streams;
     new.stdin(Stdio::from(stdin)).stdout(stdout).stderr(stderr);
-    let (group, oom, spec_) = (place.group.cloned(), place.oom_score_adj, spec.clone());
-    let (why, scratch) = (place.dir.join("why"), place.dir.join("scratch"));
-    let _ = fs::remove_file(&why);
-    let reason = why.clone();
-    // Without a group, each process keeps to the limit by itself
-    let memory = place.memory_limit.filter(|_| group.is_none());
+    let (group, oom, child_spec) = (context.group.cloned(), context.oom_score_adj, spec.clone());
+    let (error_file, scratch) = (context.dir.join("why"), context.dir.join("scratch"));
+    let _ = fs::remove_file(&error_file);
+    let child_error_file = error_file.clone();
+    // Without a cgroup, an rlimit applies the limit to each process
+    let memory = context.memory_limit.filter(|_| group.is_none());
     let ours = CapabilitySet::effective();
     os::before_exec(&mut new, move || {
         reset_signals()?;
         nix::unistd::setsid()?;
         if on_terminal {
-            os::take_terminal()?;
+            os::set_controlling_terminal()?;
         }
         if let Some(group) = &group {
             group.join(0)?;
@@ -146,27 +150,29 @@ fn run(
             setrlimit(Resource::RLIMIT_DATA, bytes, bytes)?;
         }
         if let Some(score) = oom {
-            // What is refused is told from outside
+            // The parent repeats this call and reports a refusal
             let _ = set_oom_score(nix::unistd::getpid().as_raw(), score);
         }
-        let files = match &files {
-            Files::Host => Ok(()),
-            Files::New => mounts::enter(&spec_.mounts, &scratch),
-            Files::Of(own) => setns(own, CloneFlags::CLONE_NEWNS).map_err(Into::into),
+        let namespace = match &namespace {
+            MountNamespace::Host => Ok(()),
+            MountNamespace::New => mounts::enter(&child_spec.mounts, &scratch),
+            MountNamespace::Existing(own) => {
+                setns(own, CloneFlags::CLONE_NEWNS).map_err(Into::into)
+            }
         };
-        let cwd = files.and_then(|()| {
-            std::env::set_current_dir(&spec_.cwd).map_err(|e| {
-                let text = format!("working directory {}: {e}", spec_.cwd.display());
+        let cwd = namespace.and_then(|()| {
+            std::env::set_current_dir(&child_spec.cwd).map_err(|e| {
+                let text = format!("working directory {}: {e}", child_spec.cwd.display());
                 std::io::Error::new(e.kind(), text)
             })
         });
-        // Only a number gets out of here by itself
-        cwd.inspect_err(|e| drop(fs::write(&reason, e.to_string())))?;
-        privileges::confine(&spec_, ours)
+        // Only an errno reaches the parent, so the message is passed through a file
+        cwd.inspect_err(|e| drop(fs::write(&child_error_file, e.to_string())))?;
+        privileges::confine(&child_spec, ours)
     });
     let child = new.spawn().map_err(|e| {
-        let reason = fs::read_to_string(&why);
-        reason.unwrap_or_else(|_| format!("{program}: {e}"))
+        let message = fs::read_to_string(&error_file);
+        message.unwrap_or_else(|_| format!("{program}: {e}"))
     })?;
     let mut started = StartedProcess::new(child.id() as i32, terminal);
     if let Some(score) = oom {
@@ -175,10 +181,10 @@ fn run(
     Ok(started)
 }
 
-/// The outer end, and the inner one three times.
+/// Opens a PTY. Returns the master, and three descriptors of the slave.
 fn open_terminal() -> std::io::Result<(OwnedFd, [OwnedFd; 3])> {
     let pair = nix::pty::openpty(None, None)?;
-    // Clones are closed at exec, unlike what openpty gives: a forgotten end would keep the terminal alive
+    // Unlike openpty's descriptors, clones are close-on-exec. A leaked end would keep the PTY open.
     let inner = || pair.slave.try_clone();
     Ok((pair.master.try_clone()?, [inner()?, inner()?, inner()?]))
 }

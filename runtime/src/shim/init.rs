@@ -1,8 +1,9 @@
 //! Process 1 of a pod's shared PID namespace. It keeps the namespace alive and reaps orphans.
 //!
 //! Containers see this process, and one with `CAP_SYS_PTRACE` can follow its `/proc/1/root` and
-//! `/proc/1/fd`. So it keeps no directory, descriptor or privilege of the node. Such a container can
-//! also run code in it, outside its own seccomp and device filters, so it may do nothing but wait.
+//! `/proc/1/fd`. So it keeps no directory, descriptor or privilege of the node. Such a container
+//! can also run code in it, outside its own seccomp and device filters, so it may do nothing but
+//! wait.
 
 use super::namespaces::become_user;
 use crate::{confine::SeccompFilter, os};
@@ -18,7 +19,7 @@ use std::io::{self, Read, Write};
 const UID: u32 = 65535;
 const READY: &str = "ready";
 /// The system calls that it needs to report, to close its descriptors and to wait.
-const CALLS: [&str; 6] = [
+const ALLOWED_SYSCALLS: [&str; 6] = [
     "write",
     "close",
     "close_range",
@@ -52,7 +53,7 @@ pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
 }
 
 fn confine(uid: u32) -> io::Result<()> {
-    let filter = SeccompFilter::allowing(&CALLS).map_err(io::Error::other)?;
+    let filter = SeccompFilter::allowing(&ALLOWED_SYSCALLS).map_err(io::Error::other)?;
     setsid()?;
     prctl::set_name(c"pause")?;
     // The kernel then reaps its children

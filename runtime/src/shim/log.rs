@@ -1,11 +1,11 @@
-//! Container logs as Kubernetes' runtimes write them: `time stream P|F text`, where P is a piece of a longer line.
+//! Container logs in the CRI format: `time stream P|F text`, where `P` marks a partial line.
 
 use std::{fs::File, io::Write, path::PathBuf};
 
-/// A line that is longer is written in pieces of this many bytes.
-const PIECE: usize = 16 << 10;
+/// The maximum length of an entry's text. Longer lines are split into partial entries.
+const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// A log file and what is not written yet of each stream.
+/// A log file, and the incomplete last line of each stream.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     path: PathBuf,
@@ -13,7 +13,7 @@ pub(crate) struct Log {
     rest: [Vec<u8>; 2],
 }
 
-/// Which output.
+/// An output stream of a container.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stream {
     Stdout,
@@ -21,7 +21,7 @@ pub(crate) enum Stream {
 }
 
 impl Log {
-    /// A log at `path`, or none when it is empty.
+    /// Opens the log at `path`. If the path is empty, output is discarded.
     pub(crate) fn open(path: PathBuf) -> std::io::Result<Self> {
         let mut log = Self {
             path,
@@ -31,7 +31,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Goes on in a new file at the same path, if the old one was renamed.
+    /// Opens the path again, which creates a new file if the old one was rotated.
     pub(crate) fn reopen(&mut self) -> std::io::Result<()> {
         use std::os::unix::fs::OpenOptionsExt;
         if self.path.as_os_str().is_empty() {
@@ -45,7 +45,7 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the whole lines of what came at `now` (nanoseconds since 1970), and keeps the rest.
+    /// Writes the complete lines with the timestamp `now` (Unix nanoseconds), and buffers the rest.
     pub(crate) fn write(&mut self, stream: Stream, now: u64, bytes: &[u8]) {
         if self.file.is_none() {
             return;
@@ -57,7 +57,7 @@ impl Log {
         self.put(&lines);
     }
 
-    /// Writes what is left.
+    /// Writes the buffered partial lines and closes the file.
     pub(crate) fn finish(&mut self, now: u64) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             let rest = std::mem::take(&mut self.rest[stream as usize]);
@@ -75,22 +75,23 @@ impl Log {
     }
 }
 
-/// The entries for what is whole in `text`, and how much of it that was. With `all`, the rest counts as a line too.
+/// Returns the log entries for the complete lines in `text`, and the number of bytes consumed. With
+/// `all`, an unterminated last line is included.
 fn lines(stream: Stream, now: u64, text: &[u8], all: bool) -> (Vec<u8>, usize) {
     let name = match stream {
         Stream::Stdout => "stdout",
         Stream::Stderr => "stderr",
     };
-    let head = format!("{} {name} ", stamp(now));
+    let head = format!("{} {name} ", format_timestamp(now));
     let (mut out, mut used) = (Vec::new(), 0);
     while used < text.len() {
         let rest = &text[used..];
-        let window = &rest[..rest.len().min(PIECE)];
+        let window = &rest[..rest.len().min(MAX_LINE_BYTES)];
         let (len, skip, mark) = match window.iter().position(|b| *b == b'\n') {
             Some(end) => (end, 1, "F "),
-            // The newline right after a full piece belongs to it
-            None if rest.get(PIECE) == Some(&b'\n') => (PIECE, 1, "F "),
-            None if rest.len() > PIECE => (PIECE, 0, "P "),
+            // A newline directly after a maximum-length entry ends that entry
+            None if rest.get(MAX_LINE_BYTES) == Some(&b'\n') => (MAX_LINE_BYTES, 1, "F "),
+            None if rest.len() > MAX_LINE_BYTES => (MAX_LINE_BYTES, 0, "P "),
             None if all => (rest.len(), 0, "F "),
             None => break,
         };
@@ -103,8 +104,8 @@ fn lines(stream: Stream, now: u64, text: &[u8], all: bool) -> (Vec<u8>, usize) {
     (out, used)
 }
 
-/// RFC 3339 in UTC with nine digits of a second, for nanoseconds since 1970.
-pub(crate) fn stamp(wall: u64) -> String {
+/// Formats Unix nanoseconds as RFC 3339 in UTC, with nine fractional digits.
+pub(crate) fn format_timestamp(wall: u64) -> String {
     let (secs, nanos) = (wall / 1_000_000_000, wall % 1_000_000_000);
     let (days, secs) = ((secs / 86_400) as i64, secs % 86_400);
     // Days to a date: howardhinnant.github.io/date_algorithms.html#civil_from_days
@@ -126,32 +127,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_rfc_3339() {
-        assert_eq!(stamp(0), "1970-01-01T00:00:00.000000000Z");
+    fn timestamps_are_rfc_3339() {
+        assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000000000Z");
         assert_eq!(
-            stamp(1_709_210_096_123_456_789),
+            format_timestamp(1_709_210_096_123_456_789),
             "2024-02-29T12:34:56.123456789Z"
         );
         assert_eq!(
-            stamp(1_767_225_599_999_999_999),
+            format_timestamp(1_767_225_599_999_999_999),
             "2025-12-31T23:59:59.999999999Z"
         );
     }
 
     #[test]
-    fn lines_wait_for_their_end_and_long_ones_are_cut() {
+    fn partial_lines_are_buffered_and_long_lines_split() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut log = Log::open(path.clone()).unwrap();
         log.write(Stream::Stdout, 0, b"one\ntw");
         log.write(Stream::Stderr, 0, b"bad\n");
         log.write(Stream::Stdout, 0, b"o\n");
-        log.write(Stream::Stdout, 0, &[b'x'; PIECE + 1]);
+        log.write(Stream::Stdout, 0, &[b'x'; MAX_LINE_BYTES + 1]);
         log.write(Stream::Stdout, 0, b"\n\nlast");
         log.finish(0);
         let text = std::fs::read_to_string(path).unwrap();
         let at = "1970-01-01T00:00:00.000000000Z";
-        let long = "x".repeat(PIECE);
+        let long = "x".repeat(MAX_LINE_BYTES);
         let want = [
             format!("{at} stdout F one"),
             format!("{at} stderr F bad"),
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_log_is_left_alone_after_reopening() {
+    fn reopen_after_rotation_writes_to_a_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut log = Log::open(path.clone()).unwrap();

@@ -1,8 +1,9 @@
-//! Mounts for a program that otherwise has the host's files.
+//! Volume mounts for host programs.
 //!
-//! They are made in a mount namespace of its own, so the host does not see them. A mount point that the host does not have
-//! must not be made there either: the folder in which it is missing is then covered by an empty one, to which all that is
-//! in it is bound back. What others put into that folder itself later is not seen; what they change further below is.
+//! They are created in a private mount namespace, so the host does not see them. A missing mount
+//! point must not be created on the host either. Instead, its nearest existing ancestor is covered
+//! with a tmpfs, into which all the ancestor's entries are bind-mounted. Entries that the host
+//! later adds to that directory are not visible; changes further down are.
 
 use crate::os;
 use nix::{
@@ -24,7 +25,7 @@ use std::{
 
 const NONE: Option<&str> = None;
 
-/// A file or folder of the host, to be seen at another path too.
+/// A bind mount of a host file or directory at another path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostMount {
     pub(crate) from: PathBuf,
@@ -34,12 +35,13 @@ pub(crate) struct HostMount {
     pub(crate) recursive_read_only: bool,
 }
 
-/// Gives this process a mount namespace of its own with these in it. `scratch` is an empty folder.
+/// Moves this process into a new mount namespace with `mounts`. `scratch` must be an empty
+/// directory.
 pub(super) fn enter(mounts: &[HostMount], scratch: &Path) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     let mut covered = Vec::new();
-    // Opened before any is mounted, since that may be in the way
+    // All sources are opened first, because an earlier mount may hide a later source
     let sources = mounts.iter().map(|m| {
         // Opening a FIFO for reading would wait, and a socket cannot be opened
         let opened = open(&m.from, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
@@ -48,13 +50,13 @@ pub(super) fn enter(mounts: &[HostMount], scratch: &Path) -> io::Result<()> {
     });
     let sources = sources.collect::<io::Result<Vec<_>>>()?;
     for (m, source) in mounts.iter().zip(&sources) {
-        put(m, source, scratch, &mut covered)
+        mount_one(m, source, scratch, &mut covered)
             .map_err(|e| io::Error::new(e.kind(), format!("mount at {}: {e}", m.to.display())))?;
     }
     Ok(())
 }
 
-fn put(
+fn mount_one(
     m: &HostMount,
     source: &fs::File,
     scratch: &Path,
@@ -81,48 +83,49 @@ fn put(
     Ok(())
 }
 
-/// The path where something can be mounted so that it is seen at `wanted`. `covered` lists the folders that are ours.
+/// Returns the real path of the mount point for `wanted`, creating it if it is missing. `covered`
+/// lists the directories that are private to this namespace.
 fn mount_point(
     wanted: &Path,
-    is_folder: bool,
+    is_dir: bool,
     scratch: &Path,
     covered: &mut Vec<PathBuf>,
 ) -> io::Result<PathBuf> {
     match fs::metadata(wanted) {
-        Ok(m) if m.is_dir() == is_folder => return fs::canonicalize(wanted),
+        Ok(m) if m.is_dir() == is_dir => return fs::canonicalize(wanted),
         Ok(_) => {
-            let why = "a file and a folder cannot be mounted on each other";
+            let why = "cannot mount a file on a directory, or a directory on a file";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) => return Err(e),
     }
-    let there = |p: &&Path| p.is_dir();
-    let above = wanted.ancestors().skip(1).find(there);
-    let above = above.unwrap_or(Path::new("/"));
-    let missing = wanted.strip_prefix(above).unwrap_or(wanted);
-    let above = fs::canonicalize(above)?;
-    if !covered.contains(&above) {
-        cover(&above, scratch)?;
-        covered.push(above.clone());
+    let exists = |p: &&Path| p.is_dir();
+    let ancestor = wanted.ancestors().skip(1).find(exists);
+    let ancestor = ancestor.unwrap_or(Path::new("/"));
+    let missing = wanted.strip_prefix(ancestor).unwrap_or(wanted);
+    let ancestor = fs::canonicalize(ancestor)?;
+    if !covered.contains(&ancestor) {
+        cover(&ancestor, scratch)?;
+        covered.push(ancestor.clone());
     }
-    let at = above.join(missing);
-    let folders = if is_folder { Some(&*at) } else { at.parent() };
-    if let Some(folders) = folders {
-        fs::create_dir_all(folders)?;
-        let new = folders.ancestors().take_while(|f| **f != above);
+    let at = ancestor.join(missing);
+    let directories = if is_dir { Some(&*at) } else { at.parent() };
+    if let Some(directories) = directories {
+        fs::create_dir_all(directories)?;
+        let new = directories.ancestors().take_while(|f| **f != ancestor);
         covered.extend(new.map(Path::to_owned));
     }
-    if !is_folder {
+    if !is_dir {
         // Never through a dangling link, which may lie in a volume
         fs::File::create_new(&at)?;
     }
     Ok(at)
 }
 
-/// Puts an empty folder over `folder`, and binds to it all that is there.
-fn cover(folder: &Path, scratch: &Path) -> io::Result<()> {
-    let is = fs::metadata(folder)?;
+/// Covers `directory` with a tmpfs that has bind mounts of all its entries.
+fn cover(directory: &Path, scratch: &Path) -> io::Result<()> {
+    let metadata = fs::metadata(directory)?;
     let options = "size=16m,mode=755";
     mount(
         Some("luthier"),
@@ -131,7 +134,7 @@ fn cover(folder: &Path, scratch: &Path) -> io::Result<()> {
         MsFlags::empty(),
         Some(options),
     )?;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let (from, to) = (entry.path(), scratch.join(entry.file_name()));
         let kind = entry.file_type()?;
@@ -151,13 +154,22 @@ fn cover(folder: &Path, scratch: &Path) -> io::Result<()> {
             NONE,
         )?;
     }
-    chown(scratch, Some(is.uid()), Some(is.gid()))?;
-    fs::set_permissions(scratch, fs::Permissions::from_mode(is.mode() & 0o7777))?;
-    if folder != Path::new("/") {
-        return Ok(mount(Some(scratch), folder, NONE, MsFlags::MS_MOVE, NONE)?);
+    chown(scratch, Some(metadata.uid()), Some(metadata.gid()))?;
+    fs::set_permissions(
+        scratch,
+        fs::Permissions::from_mode(metadata.mode() & 0o7777),
+    )?;
+    if directory != Path::new("/") {
+        return Ok(mount(
+            Some(scratch),
+            directory,
+            NONE,
+            MsFlags::MS_MOVE,
+            NONE,
+        )?);
     }
-    // Whoever is at the root does not see what is put over it, until he enters it. The old one stays mounted below, and with
-    // it what was opened there.
+    // A mount over the root becomes visible only after a chroot into it. The old root stays mounted
+    // underneath, so the opened sources remain valid.
     std::env::set_current_dir(scratch)?;
     mount(Some("."), "/", NONE, MsFlags::MS_MOVE, NONE)?;
     chroot(".")?;

@@ -18,7 +18,7 @@ use std::{
     path::Path,
 };
 
-/// The namespaces that a pod's containers share. It has none of those that are the node's.
+/// The namespaces that a pod's containers share. Namespaces shared with the node are not included.
 #[derive(Debug, Default)]
 pub struct Namespaces {
     created: bool,
@@ -50,7 +50,7 @@ impl Namespaces {
     /// it starts from now on are in them. Idempotent.
     ///
     /// # Errors
-    /// That of `setns`.
+    /// The error of `setns`.
     pub fn join(&self) -> io::Result<()> {
         let inherited =
             CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
@@ -76,7 +76,7 @@ impl Namespaces {
         self.init
     }
 
-    /// Creates them. The shim itself never enters the user namespace: it needs the node's
+    /// Creates the namespaces. The shim itself never enters the user namespace: it needs the node's
     /// privileges for mounts and cgroups.
     pub(super) fn create(isolation: &Isolation) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
@@ -106,7 +106,9 @@ impl Namespaces {
             // The child has at most one message under way, and sends it in one call
             let length = os::receive(socket, &mut buffer, &mut fds)?;
             let report = serde_json::from_slice(&buffer[..length]);
-            match report.map_err(|_| io::Error::other("the process that creates them died"))? {
+            match report.map_err(|_| {
+                io::Error::other("the process that creates the namespaces exited unexpectedly")
+            })? {
                 Report::NeedsIdMaps => {
                     let (first, count) = isolation.ids.unwrap_or_default();
                     for map in ["uid_map", "gid_map"] {
@@ -146,7 +148,8 @@ fn create_in_child(isolation: &Isolation, mut socket: &UnixStream) -> io::Result
     for (kind, name) in wanted(isolation) {
         unshare(kind).map_err(context(format_args!("unshare {name}")))?;
         if kind == CloneFlags::CLONE_NEWUSER {
-            // The other namespaces' files in /proc and /sys belong to whoever is root by then
+            // The other namespaces' files in /proc and /sys are owned by the user that is mapped to
+            // root when they are created
             report(socket, &Report::NeedsIdMaps, &[])?;
             socket.read_exact(&mut [0])?;
             become_user(0)?;

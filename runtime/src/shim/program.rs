@@ -28,7 +28,8 @@ use std::{
 #[derive(Debug)]
 pub(crate) struct ShimProgram {
     path: PathBuf,
-    /// False without the privilege to isolate: programs then have the node's files anyway.
+    /// Whether to protect the file. False without the privilege to isolate, because programs then
+    /// have access to the node's files anyway.
     seal: bool,
     /// Opened for the first shim and shared by all, so it outlasts a replacement of the file.
     sealed: Mutex<Option<File>>,
@@ -44,7 +45,7 @@ impl ShimProgram {
         Self { path, seal, sealed }
     }
 
-    /// Starts a shim that serves `listener` for the pod whose folder is `dir`. It is nobody's child.
+    /// Starts a daemonized shim that serves `listener` for the pod in `dir`.
     pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> io::Result<()> {
         let name = self.path.display();
         let program = self.executable();

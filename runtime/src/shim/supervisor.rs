@@ -1,14 +1,14 @@
-//! The shim's one loop: signals, sockets, pipes and deadlines of one pod.
+//! The shim's event loop, which polls the signals, sockets, pipes and deadlines of one pod.
 
 use super::{
     Launcher, Namespaces,
     connection::{Connection, Role},
     container::Container,
     log::Stream,
-    wire::{Kind, Reply, Statuses, VERSION},
+    wire::{FrameKind, Reply, Statuses, VERSION},
 };
 use crate::{
-    marked::kill_all,
+    marker::kill_all,
     os,
     procfs::{Stat, processes},
 };
@@ -34,8 +34,8 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-/// How long to wait before looking again whether killed processes are gone.
-const SOON: Duration = Duration::from_millis(2);
+/// The interval between checks that killed processes have exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(super) struct Supervisor {
@@ -54,7 +54,7 @@ pub(super) struct Supervisor {
     pub(super) pending_sysctls: Vec<(String, String)>,
 }
 
-/// Whose descriptor is ready.
+/// The source of a poll event.
 #[derive(Copy, Clone)]
 enum Ready {
     Listener,
@@ -64,7 +64,7 @@ enum Ready {
     Connection(u64, PollFlags),
 }
 
-/// Serves one pod until it is told to shut down.
+/// Serves one pod until the shim shuts down.
 pub(super) fn run(
     dir: &Path,
     listener: UnixListener,
@@ -89,13 +89,13 @@ pub(super) fn run(
         pending_sysctls: Vec::new(),
     };
     loop {
-        let pause = s.look_after();
+        let timeout = s.enforce_deadlines_and_finalize();
         s.save();
-        s.tell();
+        s.notify_watchers();
         if s.stopping && s.is_empty() {
-            return s.end();
+            return s.shut_down();
         }
-        for ready in s.wait(&listener, &signals, pause)? {
+        for ready in s.wait(&listener, &signals, timeout)? {
             match ready {
                 Ready::Listener => {
                     while let Ok((stream, _)) = listener.accept() {
@@ -115,14 +115,15 @@ pub(super) fn run(
 }
 
 impl Supervisor {
-    /// Waits until something is ready, at most for `pause`. Outputs come before requests, which may change the list.
+    /// Polls for events, for at most `timeout`. Output events are ordered before requests, which
+    /// may change the list of containers.
     fn wait(
         &self,
         listener: &UnixListener,
         signals: &SignalFd,
-        pause: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> std::io::Result<Vec<Ready>> {
-        let mut who = vec![Ready::Listener, Ready::Child];
+        let mut sources = vec![Ready::Listener, Ready::Child];
         let mut fds = vec![
             PollFd::new(listener.as_fd(), PollFlags::POLLIN),
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
@@ -130,17 +131,17 @@ impl Supervisor {
         for (i, c) in self.containers.iter().enumerate() {
             for (which, fd) in c.outputs.iter().enumerate() {
                 if let Some(fd) = fd {
-                    who.push(Ready::Output(i, which));
+                    sources.push(Ready::Output(i, which));
                     fds.push(PollFd::new(fd.as_fd(), PollFlags::POLLIN));
                 }
             }
             if let Some(fd) = c.input.as_ref().filter(|_| !c.waiting_input.is_empty()) {
-                who.push(Ready::Input(i));
+                sources.push(Ready::Input(i));
                 fds.push(PollFd::new(fd.as_fd(), PollFlags::POLLOUT));
             }
         }
         for (id, c) in &self.connections {
-            // Whoever types faster than the program reads has to wait
+            // Backpressure: stops reading from a client while the container's input is buffered
             let reading = match &c.role {
                 Role::Attached { id, .. } => {
                     let container = self.containers.iter().find(|c| c.id == *id);
@@ -148,49 +149,51 @@ impl Supervisor {
                 }
                 _ => true,
             };
-            who.push(Ready::Connection(*id, PollFlags::empty()));
+            sources.push(Ready::Connection(*id, PollFlags::empty()));
             fds.push(PollFd::new(c.fd(), c.interest(reading)));
         }
-        let pause = match pause {
-            // Rounded up: a deadline that is nearly there must not spin
+        let timeout = match timeout {
+            // Rounded up, so that an imminent deadline does not cause a busy loop
             Some(d) => {
                 PollTimeout::try_from(d + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
             }
             None => PollTimeout::NONE,
         };
-        match poll(&mut fds, pause) {
+        match poll(&mut fds, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(e) => return Err(e.into()),
         }
         let flags = fds
             .iter()
             .map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
-        Ok(who
+        Ok(sources
             .into_iter()
             .zip(flags)
             .filter(|(_, flags)| !flags.is_empty())
-            .map(|(who, flags)| match who {
+            .map(|(source, flags)| match source {
                 Ready::Connection(id, _) => Ready::Connection(id, flags),
                 other => other,
             })
             .collect())
     }
 
-    /// Kills whose time has come and buries who died. Answers when to look again.
-    fn look_after(&mut self) -> Option<Duration> {
+    /// Kills containers whose grace period has expired, and finalizes those that have exited.
+    /// Returns the time until the next check, if one is needed.
+    fn enforce_deadlines_and_finalize(&mut self) -> Option<Duration> {
         let (now, wall) = clocks();
-        let mut pause: Option<Duration> = None;
-        let mut sooner = |d: Duration| pause = Some(pause.map_or(d, |p| p.min(d)));
+        let mut timeout: Option<Duration> = None;
+        let mut wake_within = |d: Duration| timeout = Some(timeout.map_or(d, |p| p.min(d)));
         for c in &mut self.containers {
             if !c.is_running() {
                 continue;
             }
-            if c.died.is_some() {
+            if c.main_exit.is_some() {
                 let connections = &mut self.connections;
                 let id = c.id.clone();
-                let mut each = |stream, bytes: &[u8]| pass_on(connections, &id, stream, bytes);
-                if !c.bury(&mut self.launchers, wall, &mut each) {
-                    sooner(SOON);
+                let mut on_output =
+                    |stream, bytes: &[u8]| forward_to_attached(connections, &id, stream, bytes);
+                if !c.finalize(&mut self.launchers, wall, &mut on_output) {
+                    wake_within(POLL_INTERVAL);
                     continue;
                 }
                 self.generation += 1;
@@ -205,26 +208,26 @@ impl Supervisor {
                 let _ = kill(Pid::from_raw(c.status.pid), Signal::SIGKILL);
                 c.kill_at = None;
             } else if let Some(at) = c.kill_at {
-                sooner(at - now);
+                wake_within(at - now);
             }
         }
         let running = self.containers.iter().any(Container::is_running);
         if self.stopping && !running && !self.is_empty() {
-            // What containers left behind became our children
+            // The shim is a subreaper, so leftover processes have become its children
             kill_all(&children());
-            sooner(SOON);
+            wake_within(POLL_INTERVAL);
         }
-        pause
+        timeout
     }
 
-    /// Nothing runs any more, and no process is left.
+    /// Returns whether no container is running and no child process remains.
     fn is_empty(&self) -> bool {
         !self.containers.iter().any(Container::is_running)
             && waitpid(None, Some(WaitPidFlag::WNOHANG)) == Err(Errno::ECHILD)
     }
 
-    /// Writes the statuses down. Invariant: no agent gets statuses that are not on disk: if this process is killed, the next
-    /// agent must know them too.
+    /// Persists the statuses. They must be on disk before an agent receives them, so that the next
+    /// agent finds them even if the shim is killed.
     pub(super) fn save(&mut self) {
         if self.saved == self.generation {
             return;
@@ -234,15 +237,15 @@ impl Supervisor {
             self.dir.join("statuses.new"),
         );
         let text = serde_json::to_vec(&self.statuses()).unwrap_or_default();
-        // A full disk must not end the pod. It is tried again with the next change.
+        // A full disk must not terminate the pod. The next call retries the write.
         match fs::write(&new, text).and_then(|()| fs::rename(new, file)) {
             Ok(()) => self.saved = self.generation,
             Err(e) => eprintln!("statuses.json: {e}"),
         }
     }
 
-    /// Tells those who watch what they do not know yet, and lets go of who left.
-    fn tell(&mut self) {
+    /// Sends new statuses to watchers, and drops closed connections.
+    fn notify_watchers(&mut self) {
         let statuses = self.statuses();
         let generation = self.generation;
         for connection in self.connections.values_mut() {
@@ -254,12 +257,12 @@ impl Supervisor {
             }
         }
         self.connections.retain(|_, c| {
-            let over = c.is_over();
-            if let (true, Role::Exec(pid)) = (over, &c.role) {
-                // It leads a session of its own, so this is it and what it started
+            let closed = c.is_closed();
+            if let (true, Role::Exec(pid)) = (closed, &c.role) {
+                // The exec process leads its own process group, so this kills its children too
                 let _ = kill(Pid::from_raw(-pid), Signal::SIGKILL);
             }
-            !over
+            !closed
         });
     }
 
@@ -273,7 +276,7 @@ impl Supervisor {
         }
     }
 
-    fn end(mut self) -> std::io::Result<()> {
+    fn shut_down(mut self) -> std::io::Result<()> {
         self.finished = true;
         self.generation += 1;
         self.save();
@@ -287,7 +290,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Takes in all children that ended.
+    /// Reaps all exited children and records their exit codes.
     fn reap(&mut self) {
         while let Some((pid, status)) = os::reap_child() {
             let signal = status.signal();
@@ -299,7 +302,7 @@ impl Supervisor {
                 .iter_mut()
                 .find(|c| c.status.pid == pid && c.is_running());
             if let Some(container) = main {
-                container.died = Some((code, signal));
+                container.main_exit = Some((code, signal));
             }
             for connection in self.connections.values_mut() {
                 if connection.role == Role::Exec(pid) {
@@ -315,21 +318,22 @@ impl Supervisor {
         let connections = &mut self.connections;
         let c = &mut self.containers[container];
         let id = c.id.clone();
-        let mut each = |stream, bytes: &[u8]| pass_on(connections, &id, stream, bytes);
-        c.read(which, clocks().1, &mut each);
+        let mut on_output =
+            |stream, bytes: &[u8]| forward_to_attached(connections, &id, stream, bytes);
+        c.read(which, clocks().1, &mut on_output);
     }
 }
 
-/// Gives output to all who are attached.
-fn pass_on(
+/// Sends a container's output to all attached clients.
+fn forward_to_attached(
     connections: &mut BTreeMap<u64, Connection>,
     container: &str,
     stream: Stream,
     bytes: &[u8],
 ) {
     let kind = match stream {
-        Stream::Stdout => Kind::Stdout,
-        Stream::Stderr => Kind::Stderr,
+        Stream::Stdout => FrameKind::Stdout,
+        Stream::Stderr => FrameKind::Stderr,
     };
     for connection in connections.values_mut() {
         if matches!(&connection.role, Role::Attached { id, .. } if id == container) {
@@ -338,7 +342,7 @@ fn pass_on(
     }
 }
 
-/// Our own children.
+/// Returns the PIDs of the shim's children.
 fn children() -> Vec<i32> {
     let own = std::process::id();
     if let Ok(list) = fs::read_to_string(format!("/proc/self/task/{own}/children")) {
@@ -349,10 +353,10 @@ fn children() -> Vec<i32> {
     processes().filter(is_child).collect()
 }
 
-/// Monotonic time, and wall time in nanoseconds since 1970.
+/// Returns the monotonic time, and the wall time in Unix nanoseconds.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a process of its own, which no simulation runs"
+    reason = "the shim is a separate process that is never simulated"
 )]
 pub(super) fn clocks() -> (Instant, u64) {
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);

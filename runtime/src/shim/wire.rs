@@ -1,41 +1,42 @@
-//! What agent and shim say to each other, and what the shim leaves on disk.
+//! The protocol between agent and shim, and the formats of the shim's files.
 //!
-//! Frames on a stream socket: a kind, the length of the payload in 4 bytes (little endian), the payload. Each connection
-//! begins with one [`Request`] and its [`Reply`]. A shim outlives the agent that started it, so a field may be added,
-//! never taken away, and what a shim of [`VERSION`] understands stays understood.
+//! A frame on the stream socket is a kind byte, a 4-byte little-endian payload length and the
+//! payload. Each connection starts with one [`Request`] and its [`Reply`]. Shims outlive an upgrade
+//! of the agent, so fields may be added but never removed, and every message of [`VERSION`] must
+//! stay valid.
 
 use crate::{Exit, State};
 use luthier_env::Wall;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, io, path::PathBuf};
 
-/// Raised when an older shim could misunderstand. Version 2 added [`Request::Isolate`],
-/// [`Request::NetworkNamespace`] and [`Launch::pid_target`]. Version 3 added seccomp filters,
-/// device filters and other restrictions to the launchers' specs.
+/// The protocol version, incremented when an older shim could misinterpret a message. Version 2
+/// added [`Request::Isolate`], [`Request::NetworkNamespace`] and [`Launch::pid_target`]. Version 3
+/// added seccomp filters, device filters and other restrictions to the launchers' specs.
 pub(crate) const VERSION: u32 = 3;
-/// No payload is longer.
-const LONGEST: usize = 16 << 20;
+/// The maximum size of a frame's payload.
+const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
-/// What a frame carries.
+/// The type of a frame's payload.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     /// A [`Request`] or [`Reply`] as JSON.
     Message = 0,
-    /// For standard input.
+    /// Data for stdin.
     Input = 1,
-    /// The end of standard input.
+    /// EOF on stdin.
     Close = 2,
-    /// Columns and rows, 2 bytes each.
+    /// A terminal size: columns and rows, 2 bytes each.
     Resize = 3,
-    /// From standard output.
+    /// Data from stdout.
     Stdout = 4,
-    /// From standard error.
+    /// Data from stderr.
     Stderr = 5,
 }
 
-impl Kind {
+impl FrameKind {
     fn from(byte: u8) -> Option<Self> {
-        use Kind::*;
+        use FrameKind::*;
         [Message, Input, Close, Resize, Stdout, Stderr]
             .into_iter()
             .find(|k| *k as u8 == byte)
@@ -43,7 +44,7 @@ impl Kind {
 }
 
 /// Appends a frame to `to`.
-pub(crate) fn encode(kind: Kind, payload: &[u8], to: &mut Vec<u8>) {
+pub(crate) fn encode(kind: FrameKind, payload: &[u8], to: &mut Vec<u8>) {
     to.push(kind as u8);
     to.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     to.extend_from_slice(payload);
@@ -51,18 +52,20 @@ pub(crate) fn encode(kind: Kind, payload: &[u8], to: &mut Vec<u8>) {
 
 /// Appends a message to `to`.
 pub(crate) fn encode_message(message: &impl Serialize, to: &mut Vec<u8>) {
-    let json = serde_json::to_vec(message).expect("messages are plain data");
-    encode(Kind::Message, &json, to);
+    let json = serde_json::to_vec(message).expect("a protocol message serializes to JSON");
+    encode(FrameKind::Message, &json, to);
 }
 
-/// Takes the first frame off `from`, if it is whole.
-pub(crate) fn decode(from: &mut Vec<u8>) -> io::Result<Option<(Kind, Vec<u8>)>> {
+/// Removes and returns the first frame of `from`, if it is complete.
+pub(crate) fn decode(from: &mut Vec<u8>) -> io::Result<Option<(FrameKind, Vec<u8>)>> {
     let Some(head) = from.first_chunk::<5>() else {
         return Ok(None);
     };
     let len = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
-    let kind = Kind::from(head[0]).filter(|_| len <= LONGEST);
-    let kind = kind.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "bad frame"))?;
+    let kind = FrameKind::from(head[0]).filter(|_| len <= MAX_PAYLOAD_BYTES);
+    let kind = kind.ok_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidData, "invalid frame kind or length")
+    })?;
     if from.len() < 5 + len {
         return Ok(None);
     }
@@ -71,34 +74,34 @@ pub(crate) fn decode(from: &mut Vec<u8>) -> io::Result<Option<(Kind, Vec<u8>)>> 
     Ok(Some((kind, payload)))
 }
 
-/// What an agent asks of a shim.
+/// A request from the agent to a shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// The pod's [`Statuses`], now and after each change.
+    /// Send the pod's [`Statuses`] now and after each change.
     Watch,
-    /// Start the container whose [`Launch`] lies in its folder. Does nothing for one that was started.
+    /// Start the container from the [`Launch`] in its directory. Idempotent.
     Start { id: String },
-    /// Ask it to end with this signal; kill it after the time.
+    /// Send `signal` to a container, and kill it after the grace period.
     Stop {
         id: String,
         signal: i32,
         grace_ms: u64,
     },
-    /// Forget one that ended.
+    /// Remove the status of an exited container.
     Forget { id: String },
-    /// Run another program in it. The reply carries its pipes or terminal; a second one follows when it ends. It is
-    /// killed when the connection closes.
+    /// Run a command in a container. The reply carries its pipes or terminal, and a second reply
+    /// reports its exit. The process is killed when the connection closes.
     Exec {
         id: String,
         command: Vec<String>,
         stdin: bool,
         tty: bool,
     },
-    /// Join its input and output; data frames follow.
+    /// Attach to a container's input and output. Data frames follow the reply.
     Attach { id: String, stdin: bool },
-    /// Open the log file anew.
+    /// Reopen a container's log file.
     ReopenLog { id: String },
-    /// Kill all, then end.
+    /// Kill all containers, then exit.
     Shutdown,
     /// Create the pod's namespaces. Sent once, before the first container starts.
     Isolate(Isolation),
@@ -125,57 +128,57 @@ pub(crate) struct Isolation {
     pub(crate) interface_sysctls: Vec<(String, String)>,
 }
 
-/// What a shim answers.
+/// A shim's reply to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// Done; this is how things are now.
+    /// The request succeeded. Carries the current statuses.
     Done(Statuses),
-    /// A program that ran beside the container's own ended.
+    /// The process of an exec or attach session has exited.
     Exited { code: i32 },
-    /// No such container.
+    /// The container does not exist.
     NotFound,
-    /// Not in its state.
+    /// The request is invalid in the current state.
     WrongState(String),
-    /// Its program could not be started.
+    /// The process could not be started.
     CannotRun(String),
-    /// Anything else.
+    /// Any other failure.
     Failed(String),
 }
 
-/// All containers that were started, and how they are. Also the shim's `statuses.json`.
+/// The statuses of all started containers. This is also the format of `statuses.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Statuses {
     pub(crate) version: u32,
-    /// Grows with each change.
+    /// A counter that increases with each change.
     pub(crate) generation: u64,
     pub(crate) containers: BTreeMap<String, Status>,
-    /// The shim ended by itself, and left no process.
+    /// Whether the shim shut down cleanly and left no process behind.
     #[serde(default)]
     pub(crate) finished: bool,
 }
 
-/// How a container is.
+/// The status of one container.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 pub(crate) struct Status {
-    /// Of its first process; 0 if it never ran.
+    /// The PID of the main process, or 0 if it never ran.
     pub(crate) pid: i32,
-    /// Nanoseconds since 1970.
+    /// The start time in Unix nanoseconds.
     pub(crate) started: Option<u64>,
-    pub(crate) ended: Option<Ended>,
-    /// What the machine refused.
+    pub(crate) ended: Option<ExitRecord>,
+    /// Notes on settings that could not be applied.
     #[serde(default)]
     pub(crate) notices: Vec<String>,
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
-pub(crate) struct Ended {
+pub(crate) struct ExitRecord {
     pub(crate) at: u64,
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
     #[serde(default)]
     pub(crate) oom: bool,
-    /// Empty unless it is not an ordinary end.
+    /// The reason for an abnormal exit, such as `StartError`. Otherwise empty.
     #[serde(default)]
     pub(crate) reason: String,
     #[serde(default)]
@@ -183,7 +186,7 @@ pub(crate) struct Ended {
 }
 
 impl Status {
-    /// As views say it.
+    /// Converts the status to the public [`State`].
     pub(crate) fn state(&self) -> State {
         let started = self.started.map(Wall);
         match (&self.ended, started) {
@@ -204,20 +207,20 @@ impl Status {
     }
 }
 
-/// All that a shim needs to start a container; `launch.json` in the container's folder.
+/// The parameters for starting a container, stored as `launch.json` in its directory.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) version: u32,
     /// The [`Launcher`](crate::shim::Launcher) that starts it.
     pub(crate) kind: String,
-    /// What that launcher needs.
+    /// The launcher's input.
     pub(crate) spec: String,
     pub(crate) stdin: bool,
     pub(crate) stdin_once: bool,
     pub(crate) tty: bool,
-    /// The log file; none when empty.
+    /// The log file, or empty for none.
     pub(crate) log: PathBuf,
-    /// The control group that is made for it; none when empty.
+    /// The cgroup to create for the container, or empty for none.
     pub(crate) group: PathBuf,
     pub(crate) limits: Limits,
     /// The container whose PID namespace it joins.
@@ -225,7 +228,7 @@ pub(crate) struct Launch {
     pub(crate) pid_target: Option<String>,
 }
 
-/// [`Resources`](crate::Resources) on the wire.
+/// The serialized form of [`Resources`](crate::Resources).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 pub(crate) struct Limits {
     pub(crate) cpu_shares: Option<u64>,
@@ -256,16 +259,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..8), cut in 1usize..20) {
+        fn frames_decode_from_chunks_of_any_size(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..8), cut in 1usize..20) {
             let mut bytes = Vec::new();
             for p in &payloads {
-                encode(Kind::Stdout, p, &mut bytes);
+                encode(FrameKind::Stdout, p, &mut bytes);
             }
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
             for piece in bytes.chunks(cut) {
                 buffer.extend_from_slice(piece);
                 while let Some((kind, payload)) = decode(&mut buffer).unwrap() {
-                    prop_assert_eq!(kind, Kind::Stdout);
+                    prop_assert_eq!(kind, FrameKind::Stdout);
                     got.push(payload);
                 }
             }
@@ -273,7 +276,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decode_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             while let Ok(Some(_)) = decode(&mut bytes) {}
         }
     }

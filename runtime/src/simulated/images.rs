@@ -1,3 +1,5 @@
+//! The image service of the simulated runtime.
+
 use super::latency;
 use crate::{Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest, Result};
 use async_trait::async_trait;
@@ -7,16 +9,16 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// Images whose name contains `missing` do not exist; all others do, and are there once pulled.
+/// An image service that can pull any image whose name does not contain `missing`.
 #[derive(Debug)]
 pub(super) struct Images {
     pub(super) env: Env,
-    pub(super) there: Mutex<BTreeSet<String>>,
+    pub(super) present: Mutex<BTreeSet<String>>,
 }
 
 impl Images {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.there.lock().unwrap_or_else(PoisonError::into_inner)
+        self.present.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -32,8 +34,8 @@ impl ImageService for Images {
         Ok(request.image.clone())
     }
     async fn status(&self, image: &str) -> Result<Option<Image>> {
-        let there = self.lock().contains(image);
-        Ok(there.then(|| Image::new(image).with_tags([image.to_owned()])))
+        let present = self.lock().contains(image);
+        Ok(present.then(|| Image::new(image).with_tags([image.to_owned()])))
     }
     async fn list(&self) -> Result<Vec<Image>> {
         let images = self.lock().clone();

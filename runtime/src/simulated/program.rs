@@ -1,20 +1,32 @@
+//! The scripted behaviour of simulated containers.
+
 use std::time::Duration;
 
-/// How a simulated container behaves.
+/// The behaviour of a simulated container.
+///
+/// ```
+/// use luthier_runtime::Program;
+/// use std::time::Duration;
+///
+/// // A job that never becomes ready and fails after five seconds
+/// let job = Program::new().with_ready_after(None).with_exit(Duration::from_secs(5), 1);
+/// assert_eq!(job.exit, Some((Duration::from_secs(5), 1)));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Program {
-    /// It exits by itself after this time with this code; `None` runs for ever.
+    /// The run time and the exit code, or `None` to run forever.
     pub exit: Option<(Duration, i32)>,
-    /// Its exit is for want of memory.
+    /// Whether the exit is an OOM kill.
     pub oom: bool,
-    /// From when on programs run in it succeed and its ports answer (HTTP 200 to whatever comes); `None` is never.
+    /// The delay until the container is ready, or `None` for never. Once it is ready, execs succeed
+    /// and its ports respond to any request with HTTP 200.
     pub ready_after: Option<Duration>,
-    /// How long it takes to end when asked, and with which code; `None` waits to be killed.
+    /// The shutdown time and the exit code after a stop signal, or `None` to ignore the signal.
     pub stop: Option<(Duration, i32)>,
-    /// Why it cannot be started.
+    /// The error message, if the start is to fail.
     pub cannot_run: Option<String>,
-    /// How long its start takes; drawn from 1 to 20 ms when `None`.
+    /// The duration of the start. If `None`, it is drawn from 1 to 20 ms.
     pub start_takes: Option<Duration>,
 }
 
@@ -25,7 +37,8 @@ impl Default for Program {
 }
 
 impl Program {
-    /// A server: ready at once, runs until it is asked to end, and then ends within 1 ms with code 0.
+    /// Creates the program of a server: it is ready immediately, runs until it is stopped, and then
+    /// exits within 1 ms with code 0.
     pub fn new() -> Self {
         Self {
             exit: None,
@@ -36,37 +49,37 @@ impl Program {
             start_takes: None,
         }
     }
-    /// Lets it exit by itself.
+    /// Makes the container exit with `code` after running for `after`.
     #[must_use]
     pub fn with_exit(mut self, after: Duration, code: i32) -> Self {
         self.exit = Some((after, code));
         self
     }
-    /// Lets it run out of memory after this time.
+    /// Makes the container get OOM-killed after running for `after`.
     #[must_use]
     pub fn with_oom(mut self, after: Duration) -> Self {
         (self.exit, self.oom) = (Some((after, 137)), true);
         self
     }
-    /// Sets from when on it is ready.
+    /// Sets the delay until the container is ready.
     #[must_use]
     pub fn with_ready_after(mut self, after: Option<Duration>) -> Self {
         self.ready_after = after;
         self
     }
-    /// Sets how it answers to being asked to end.
+    /// Sets the shutdown time and the exit code after a stop signal.
     #[must_use]
     pub fn with_stop(mut self, stop: Option<(Duration, i32)>) -> Self {
         self.stop = stop;
         self
     }
-    /// Lets its start fail.
+    /// Makes the start fail with this message.
     #[must_use]
     pub fn with_cannot_run(mut self, why: impl Into<String>) -> Self {
         self.cannot_run = Some(why.into());
         self
     }
-    /// Sets how long its start takes.
+    /// Sets the duration of the start.
     #[must_use]
     pub fn with_start_takes(mut self, time: Duration) -> Self {
         self.start_takes = Some(time);

@@ -33,7 +33,7 @@ async fn ten_thousand_pods_run_without_a_task_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_see_readiness_begin_and_end() {
+async fn exec_and_port_probes_succeed_only_while_ready() {
     let env = Env::simulated(1);
     let late = Program::new().with_ready_after(Some(Duration::from_secs(5)));
     let runtime = Simulated::new(env.clone()).with_programs(move |_| late.clone());
@@ -65,9 +65,9 @@ async fn probes_see_readiness_begin_and_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_container_that_runs_out_of_memory_says_so() {
-    let hog = Program::new().with_oom(Duration::from_secs(1));
-    let runtime = Simulated::new(Env::simulated(1)).with_programs(move |_| hog.clone());
+async fn container_out_of_memory_exits_as_oom_killed() {
+    let oom_program = Program::new().with_oom(Duration::from_secs(1));
+    let runtime = Simulated::new(Env::simulated(1)).with_programs(move |_| oom_program.clone());
     let (_, id) = container(&runtime, "a", "x").await;
     runtime.start(&id).await.unwrap();
     let exit = runtime

@@ -1,3 +1,5 @@
+//! The contract fixture for runtimes that run real processes.
+
 use super::{Fixture, Script};
 use crate::{ContainerConfig, ContainerRuntime, Result};
 use async_trait::async_trait;
@@ -13,7 +15,7 @@ use std::{
 type Runtime = Arc<dyn ContainerRuntime>;
 type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Runtime>> + Send + Sync>;
 
-/// For runtimes of real programs that have a POSIX shell and write logs: [`Script`]s are shell scripts.
+/// A [`Fixture`] that runs each [`Script`] in a POSIX shell. The runtime must write logs.
 pub struct ShellFixture {
     env: Env,
     image: String,
@@ -23,10 +25,11 @@ pub struct ShellFixture {
 }
 
 impl ShellFixture {
-    /// `image` has a shell at `/bin/sh`; `logs` is an empty folder; `open` gives a runtime, and gives it again to the next agent.
+    /// Creates a fixture. `image` must have a shell at `/bin/sh`, and `logs` must be an empty
+    /// directory. `open` opens the runtime, now and after each simulated agent restart.
     ///
     /// # Errors
-    /// Those of `open`.
+    /// The error of `open`.
     pub async fn new(
         env: Env,
         image: impl Into<String>,
@@ -60,7 +63,9 @@ impl Fixture for ShellFixture {
 
     fn runtime(&self) -> Runtime {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        current.clone().expect("there is one but while reopening")
+        current
+            .clone()
+            .expect("runtime() must not be called during reopen() or after it failed")
     }
 
     async fn reopen(&self) -> Option<Runtime> {

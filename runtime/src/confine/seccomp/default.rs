@@ -16,7 +16,7 @@ const NAMESPACE_FLAGS: i32 = libc::CLONE_NEWNS
 const PERSONALITIES: [u64; 5] = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// The kernel ignores the upper half of an `int`, so a comparison must too.
-const INT: u64 = 0xffff_ffff;
+const INT_MASK: u64 = 0xffff_ffff;
 
 pub(super) fn policy(native: Abi, granted: CapabilitySet) -> Policy {
     let is_admin = granted.contains("SYS_ADMIN");
@@ -30,8 +30,8 @@ pub(super) fn policy(native: Abi, granted: CapabilitySet) -> Policy {
             });
         };
         let first = |mask, value| vec![(0, MaskedEq(mask), value)];
-        let mut grounds = syscall.by_default.split(',');
-        if grounds.any(|ground| ground == "allow" || granted.contains(ground)) {
+        let mut requirements = syscall.by_default.split(',');
+        if requirements.any(|requirement| requirement == "allow" || granted.contains(requirement)) {
             add(Vec::new(), Action::ALLOW);
         }
         match syscall.name {
@@ -40,13 +40,13 @@ pub(super) fn policy(native: Abi, granted: CapabilitySet) -> Policy {
             "clone3" if !is_admin => add(Vec::new(), Action::ENOSYS),
             "personality" => {
                 for value in PERSONALITIES {
-                    add(first(INT, value), Action::ALLOW);
+                    add(first(INT_MASK, value), Action::ALLOW);
                 }
             }
             // No namespace confines these families
             "socket" => {
                 for family in [libc::AF_ALG, libc::AF_VSOCK] {
-                    add(first(INT, family as u64), Action::EPERM);
+                    add(first(INT_MASK, family as u64), Action::EPERM);
                 }
             }
             _ => {}

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 /// As in runc. Without it, kernels before 5.16 slow a filtered process with Spectre mitigations.
 pub(super) const DEFAULT_FLAGS: u32 = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW as u32;
 
-/// The most rules after each name was expanded.
+/// The maximum number of rules after expanding each entry's names.
 const MAX_RULES: usize = 8192;
 
 /// Go writes an empty list as `null`.

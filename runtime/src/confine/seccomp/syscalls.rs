@@ -58,7 +58,7 @@ pub(super) struct Syscall {
 }
 
 impl Syscall {
-    /// Returns all, sorted by name.
+    /// Returns all system calls, sorted by name.
     pub(super) fn all() -> &'static [Self] {
         static ALL: LazyLock<Vec<Syscall>> = LazyLock::new(|| {
             let lines = include_str!("syscalls.txt").lines();

@@ -1,6 +1,6 @@
-//! [`ContainerRuntime`] for [`ProcessRuntime`].
+//! The [`ContainerRuntime`] implementation of [`ProcessRuntime`].
 
-use super::{ProcessRuntime, leftovers, missing, netns, record, session};
+use super::{ProcessRuntime, cleanup, netns, not_found, record, session};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
     ExecOutput, Hint, ImageService, MAX_EXEC_OUTPUT_BYTES, Output, PodStats, PodStatus, Resources,
@@ -19,31 +19,31 @@ use std::{
 };
 
 impl ProcessRuntime {
-    /// Which sandbox a container is in, and its state.
-    pub(super) fn place(
+    /// Returns a container's sandbox ID, pod UID and state.
+    pub(super) fn locate(
         &self,
         op: &'static str,
         id: &ContainerId,
     ) -> Result<(SandboxId, String, State)> {
         let table = self.table();
-        let (sandbox, entry) = table.of(id).ok_or_else(|| missing(op, &id.0))?;
+        let (sandbox, entry) = table.of(id).ok_or_else(|| not_found(op, &id.0))?;
         let state = entry.status(id).state();
         Ok((sandbox.clone(), entry.config.pod_uid.clone(), state))
     }
 
-    /// Asks for a stream to or into a container.
+    /// Sends a request about a running container, and returns the reply's descriptors and stream.
     pub(super) async fn stream(
         &self,
         op: &'static str,
         id: &ContainerId,
         request: Request,
     ) -> Result<(Vec<OwnedFd>, UnixStream)> {
-        let (sandbox, _, state) = self.place(op, id)?;
+        let (sandbox, _, state) = self.locate(op, id)?;
         if !state.is_running() {
-            let kind = ErrorKind::WrongState("the container does not run".into());
+            let kind = ErrorKind::WrongState("the container is not running".into());
             return Err(Error::new(kind, op, &id.0));
         }
-        self.ask(op, &sandbox, &id.0, request).await
+        self.call_shim(op, &sandbox, &id.0, request).await
     }
 
     /// Connects from inside a sandbox to the first of `addresses` that accepts.
@@ -57,7 +57,7 @@ impl ProcessRuntime {
             .get(sandbox)
             .filter(|e| e.ready)
             .map(|e| e.network());
-        let network = network.ok_or_else(|| missing("connect from", &sandbox.0))?;
+        let network = network.ok_or_else(|| not_found("connect from", &sandbox.0))?;
         let mut first_error = None;
         for &address in addresses {
             let socket = match network.clone() {
@@ -93,16 +93,16 @@ impl ContainerRuntime for ProcessRuntime {
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
         let (this, config) = (self.clone(), config.clone());
         let uid = config.pod_uid.clone();
-        let work = async move { this.begin_sandbox(config).await };
-        self.in_turn("create the sandbox", &uid, work).await
+        let work = async move { this.run_sandbox(config).await };
+        self.with_pod_lock("create the sandbox", &uid, work).await
     }
 
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
         let uid = self.table().get(id).map(|e| e.config.pod_uid.clone());
         let Some(uid) = uid else { return Ok(()) };
         let (this, id) = (self.clone(), id.clone());
-        let work = async move { this.end_sandbox(id).await };
-        self.in_turn("stop the sandbox", &uid, work).await
+        let work = async move { this.shut_down_sandbox(id).await };
+        self.with_pod_lock("stop the sandbox", &uid, work).await
     }
 
     async fn remove_sandbox(&self, id: &SandboxId) -> Result<()> {
@@ -110,7 +110,7 @@ impl ContainerRuntime for ProcessRuntime {
         let Some(uid) = uid else { return Ok(()) };
         let (this, id, pod) = (self.clone(), id.clone(), uid.clone());
         let work = async move {
-            this.end_sandbox(id.clone()).await?;
+            this.shut_down_sandbox(id.clone()).await?;
             let Some(entry) = this.table().get(&id).cloned() else {
                 return Ok(());
             };
@@ -122,32 +122,34 @@ impl ContainerRuntime for ProcessRuntime {
             this.inner.hints.changed(&pod);
             Ok(())
         };
-        self.in_turn("remove the sandbox", &uid, work).await
+        self.with_pod_lock("remove the sandbox", &uid, work).await
     }
 
     async fn create(&self, sandbox: &SandboxId, config: &ContainerConfig) -> Result<ContainerId> {
         let uid = self.table().get(sandbox).map(|e| e.config.pod_uid.clone());
-        let uid = uid.ok_or_else(|| missing("create", &sandbox.0))?;
+        let uid = uid.ok_or_else(|| not_found("create", &sandbox.0))?;
         let (this, sandbox, config) = (self.clone(), sandbox.clone(), config.clone());
         let work = async move { this.prepare(sandbox, config).await };
-        self.in_turn("create", &uid, work).await
+        self.with_pod_lock("create", &uid, work).await
     }
 
     async fn start(&self, id: &ContainerId) -> Result<()> {
-        let (sandbox, uid, state) = self.place("start", id)?;
+        let (sandbox, uid, state) = self.locate("start", id)?;
         if state != State::Created {
             return Ok(());
         }
         let (this, id) = (self.clone(), id.clone());
         let work = async move {
             let request = Request::Start { id: id.0.clone() };
-            this.ask("start", &sandbox, &id.0, request).await.map(drop)
+            this.call_shim("start", &sandbox, &id.0, request)
+                .await
+                .map(drop)
         };
-        self.in_turn("start", &uid, work).await
+        self.with_pod_lock("start", &uid, work).await
     }
 
     async fn stop(&self, id: &ContainerId, grace: Duration) -> Result<()> {
-        let asked = {
+        let target = {
             let table = self.table();
             table.of(id).and_then(|(sandbox, entry)| {
                 let signal = entry.containers.get(id)?.stop_signal;
@@ -155,7 +157,7 @@ impl ContainerRuntime for ProcessRuntime {
                 (!ended).then(|| (sandbox.clone(), signal))
             })
         };
-        let Some((sandbox, signal)) = asked else {
+        let Some((sandbox, signal)) = target else {
             return Ok(());
         };
         let request = Request::Stop {
@@ -163,31 +165,29 @@ impl ContainerRuntime for ProcessRuntime {
             signal,
             grace_ms: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX),
         };
-        match self.ask("stop", &sandbox, &id.0, request).await {
+        match self.call_shim("stop", &sandbox, &id.0, request).await {
             Err(e) if e.kind != ErrorKind::Unavailable => Err(e),
             _ => Ok(()),
         }
     }
 
     async fn remove(&self, id: &ContainerId) -> Result<()> {
-        let Ok((_, uid, _)) = self.place("remove", id) else {
+        let Ok((_, uid, _)) = self.locate("remove", id) else {
             return Ok(());
         };
         let (this, id) = (self.clone(), id.clone());
-        let work = async move { this.forget(id).await };
-        self.in_turn("remove", &uid, work).await
+        let work = async move { this.remove_container(id).await };
+        self.with_pod_lock("remove", &uid, work).await
     }
 
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
-        let (sandbox, _, state) = self.place("update", id)?;
+        let (sandbox, _, state) = self.locate("update", id)?;
         let fail = |kind| Err(Error::new(kind, "update", &id.0));
         if !self.inner.capabilities.resize {
-            return fail(ErrorKind::Unsupported(
-                "limits without control groups".into(),
-            ));
+            return fail(ErrorKind::Unsupported("limits without cgroups".into()));
         }
         if !state.is_running() {
-            return fail(ErrorKind::WrongState("the container does not run".into()));
+            return fail(ErrorKind::WrongState("the container is not running".into()));
         }
         let group = self
             .table()
@@ -234,14 +234,14 @@ impl ContainerRuntime for ProcessRuntime {
         let run = async {
             let mut session = self.open(request).await?;
             let mut done = ExecOutput::default();
-            let keep = |kept: &mut Vec<u8>, piece: &[u8]| {
-                let room = MAX_EXEC_OUTPUT_BYTES - kept.len();
-                kept.extend_from_slice(&piece[..piece.len().min(room)]);
+            let keep = |kept: &mut Vec<u8>, chunk: &[u8]| {
+                let remaining = MAX_EXEC_OUTPUT_BYTES - kept.len();
+                kept.extend_from_slice(&chunk[..chunk.len().min(remaining)]);
             };
             while let Some(output) = session.output.next().await {
                 match output {
-                    Output::Stdout(piece) => keep(&mut done.stdout, &piece),
-                    Output::Stderr(piece) => keep(&mut done.stderr, &piece),
+                    Output::Stdout(chunk) => keep(&mut done.stdout, &chunk),
+                    Output::Stderr(chunk) => keep(&mut done.stderr, &chunk),
                     Output::End(code) => {
                         done.code = code?;
                         return Ok(done);
@@ -250,7 +250,7 @@ impl ContainerRuntime for ProcessRuntime {
             }
             Err(Error::new(ErrorKind::Unavailable, "exec", &id.0))
         };
-        // Leaving the session kills the program
+        // Dropping the session kills the process
         let done = self.inner.env.timeout(limit, run).await;
         done.map_err(|_| Error::new(ErrorKind::Timeout, "exec", &id.0))?
     }
@@ -271,8 +271,8 @@ impl ContainerRuntime for ProcessRuntime {
                     tty,
                 };
                 let (fds, stream) = self.stream("exec", &container, request).await?;
-                let (session, far) = Session::new();
-                let work = session::program(far, fds, tty, stream);
+                let (session, peer) = Session::new();
+                let work = session::program(peer, fds, tty, stream);
                 env.spawn(format!("exec in {container}"), work).detach();
                 Ok(session)
             }
@@ -282,8 +282,8 @@ impl ContainerRuntime for ProcessRuntime {
                     stdin,
                 };
                 let (_, stream) = self.stream("attach", &container, request).await?;
-                let (session, far) = Session::new();
-                let work = session::attached(far, stream);
+                let (session, peer) = Session::new();
+                let work = session::attached(peer, stream);
                 env.spawn(format!("attach to {container}"), work).detach();
                 Ok(session)
             }
@@ -293,8 +293,8 @@ impl ContainerRuntime for ProcessRuntime {
                     (Ipv6Addr::LOCALHOST, port).into(),
                 ];
                 let stream = self.connect(&sandbox, &localhost).await?;
-                let (session, far) = Session::new();
-                let work = session::pump(far, stream);
+                let (session, peer) = Session::new();
+                let work = session::pump(peer, stream);
                 env.spawn(format!("port {port} of {sandbox}"), work)
                     .detach();
                 Ok(session)
@@ -332,7 +332,7 @@ impl ContainerRuntime for ProcessRuntime {
         }
         let measured = self.blocking(move || {
             let measure = |(mut stats, dir, group): (ContainerStats, PathBuf, PathBuf)| {
-                let usage = leftovers::usage(&dir, &group);
+                let usage = cleanup::usage(&dir, &group);
                 stats.cpu_usage = usage.cpu;
                 stats.memory_working_set = usage.memory;
                 stats.pids = usage.pids;

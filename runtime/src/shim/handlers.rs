@@ -1,4 +1,4 @@
-//! What the shim does when an agent asks.
+//! The shim's request handlers.
 
 use super::{
     Io, Launcher, Namespaces, StartedProcess,
@@ -7,7 +7,7 @@ use super::{
     log::Log,
     namespaces::set_sysctls,
     supervisor::{Supervisor, clocks},
-    wire::{Isolation, Kind, Launch, Reply, Request, Statuses, VERSION},
+    wire::{FrameKind, Isolation, Launch, Reply, Request, Statuses, VERSION},
 };
 use crate::os;
 use nix::{poll::PollFlags, sched::CloneFlags};
@@ -24,35 +24,36 @@ impl Supervisor {
         }
         while let Some((kind, payload)) = connection.next() {
             match (kind, &connection.role) {
-                (Kind::Message, Role::Requests) => {
+                (FrameKind::Message, Role::Requests) => {
                     match serde_json::from_slice::<Request>(&payload) {
-                        Ok(request) => self.answer(&mut connection, request),
-                        // A newer agent asks for what this shim does not know yet
+                        Ok(request) => self.handle_request(&mut connection, request),
+                        // A newer agent may send a request that this shim does not support
                         Err(e) => connection.reply(&Reply::Failed(format!(
-                            "the shim of version {VERSION} does not understand: {e}"
+                            "the shim of version {VERSION} cannot decode the request: {e}"
                         ))),
                     }
                 }
                 (_, Role::Attached { id, stdin }) => {
                     let container = self.containers.iter_mut().find(|c| c.id == *id);
                     if let Some(container) = container {
-                        take_input(container, *stdin, kind, &payload);
+                        handle_input(container, *stdin, kind, &payload);
                     }
                 }
                 _ => {}
             }
         }
-        if let (true, Role::Attached { id, stdin: true }) = (connection.is_over(), &connection.role)
+        if let (true, Role::Attached { id, stdin: true }) =
+            (connection.is_closed(), &connection.role)
         {
             let container = self.containers.iter_mut().find(|c| c.id == *id);
             if let Some(container) = container {
-                take_input(container, true, Kind::Close, &[]);
+                handle_input(container, true, FrameKind::Close, &[]);
             }
         }
         self.connections.insert(id, connection);
     }
 
-    fn answer(&mut self, connection: &mut Connection, request: Request) {
+    fn handle_request(&mut self, connection: &mut Connection, request: Request) {
         let reply = match request {
             Request::Watch => {
                 connection.role = Role::Watch(0);
@@ -82,7 +83,7 @@ impl Supervisor {
             } => self.stop(&id, signal, Duration::from_millis(grace_ms)),
             Request::Forget { id } => match self.containers.iter().position(|c| c.id == id) {
                 Some(i) if self.containers[i].is_running() => {
-                    Reply::WrongState("it still runs".into())
+                    Reply::WrongState("the container is still running".into())
                 }
                 found => {
                     if let Some(i) = found {
@@ -121,14 +122,14 @@ impl Supervisor {
     fn running(&self, id: &str) -> Result<usize, Reply> {
         let found = self.containers.iter().position(|c| c.id == id);
         match found.ok_or(Reply::NotFound)? {
-            i if self.containers[i].is_running() && self.containers[i].died.is_none() => Ok(i),
-            _ => Err(Reply::WrongState("the container does not run".into())),
+            i if self.containers[i].is_running() && self.containers[i].main_exit.is_none() => Ok(i),
+            _ => Err(Reply::WrongState("the container is not running".into())),
         }
     }
 
     fn isolate(&mut self, isolation: Isolation) -> Reply {
         if self.namespaces.are_created() || !self.containers.is_empty() {
-            return Reply::WrongState("the pod's namespaces are already decided".into());
+            return Reply::WrongState("the pod's namespaces can no longer be changed".into());
         }
         // Otherwise host programs keep the node's host name and IPC, until a launcher joins
         let for_host_programs = isolation.network || !isolation.sysctls.is_empty();
@@ -191,10 +192,10 @@ impl Supervisor {
                 None
             }
             Err(why) => {
-                new.could_not_start(wall, &why);
+                new.record_start_failure(wall, &why);
                 let kind = new.launch.kind.clone();
                 if let Some(l) = self.launchers.iter_mut().find(|l| l.kind() == kind) {
-                    l.clean(&new.place());
+                    l.clean(&new.context());
                 }
                 Some(Reply::CannotRun(why))
             }
@@ -207,20 +208,20 @@ impl Supervisor {
         let (now, wall) = clocks();
         match self.containers.iter_mut().find(|c| c.id == id) {
             None => {
-                let mut never = Container::new(id, self.dir.clone(), Launch::default());
-                never.could_not_start(wall, "");
-                if let Some(end) = &mut never.status.ended {
+                let mut unstarted = Container::new(id, self.dir.clone(), Launch::default());
+                unstarted.record_start_failure(wall, "");
+                if let Some(end) = &mut unstarted.status.ended {
                     (end.code, end.signal) = (137, Some(9));
                     end.reason.clear();
                 }
-                self.containers.push(never);
+                self.containers.push(unstarted);
                 self.generation += 1;
             }
             Some(c) if c.is_running() => {
-                // A second stop can only make it shorter
+                // A second stop can only shorten the grace period
                 let first = c.kill_at.is_none();
                 c.kill_at = Some(c.kill_at.map_or(now + grace, |at| at.min(now + grace)));
-                if first && !grace.is_zero() && c.died.is_none() {
+                if first && !grace.is_zero() && c.main_exit.is_none() {
                     let _ = os::send_signal(c.status.pid, signal);
                 }
             }
@@ -245,20 +246,20 @@ impl Supervisor {
         let Some(launcher) = self.launchers.iter_mut().find(|l| l.kind() == kind) else {
             return connection.reply(&Reply::Failed(format!("no launcher for {kind}")));
         };
-        let place = container.place();
-        let mut begin = || -> Result<(i32, Vec<OwnedFd>), String> {
+        let context = container.context();
+        let mut spawn = || -> Result<(i32, Vec<OwnedFd>), String> {
             if tty {
-                let new = launcher.exec(&place, container.status.pid, command, Io::Terminal)?;
-                let terminal = new.terminal.ok_or("the launcher made no terminal")?;
-                os::never_wait(&terminal).map_err(|e| e.to_string())?;
+                let new = launcher.exec(&context, container.status.pid, command, Io::Terminal)?;
+                let terminal = new.terminal.ok_or("the launcher returned no terminal")?;
+                os::set_nonblocking(&terminal).map_err(|e| e.to_string())?;
                 return Ok((new.pid, vec![terminal]));
             }
             let (inner, input, outputs) = pipes(stdin).map_err(|e| e.to_string())?;
             let pipes = Io::Pipes(inner);
-            let new = launcher.exec(&place, container.status.pid, command, pipes)?;
+            let new = launcher.exec(&context, container.status.pid, command, pipes)?;
             Ok((new.pid, outputs.into_iter().chain(input).collect()))
         };
-        match begin() {
+        match spawn() {
             Ok((pid, fds)) => {
                 connection.role = Role::Exec(pid);
                 connection.reply_with(&Reply::Done(Statuses::default()), &fds);
@@ -268,7 +269,7 @@ impl Supervisor {
     }
 }
 
-/// Opens the log, makes group and pipes, and starts the program.
+/// Opens the log, creates the cgroup and the pipes, and starts the main process.
 fn launch_container(
     new: &mut Container,
     launchers: &mut [Box<dyn Launcher>],
@@ -281,10 +282,10 @@ fn launch_container(
     new.limit()?;
     let text = |e: std::io::Error| e.to_string();
     if new.launch.tty {
-        let started = launcher.start(&new.place(), Io::Terminal)?;
+        let started = launcher.start(&new.context(), Io::Terminal)?;
         let terminal = started.terminal.as_ref();
-        let terminal = terminal.ok_or("the launcher made no terminal")?;
-        os::never_wait(terminal).map_err(text)?;
+        let terminal = terminal.ok_or("the launcher returned no terminal")?;
+        os::set_nonblocking(terminal).map_err(text)?;
         new.input = match new.launch.stdin {
             true => Some(terminal.try_clone().map_err(text)?),
             false => None,
@@ -293,30 +294,30 @@ fn launch_container(
         return Ok(started);
     }
     let (inner, input, [out, err]) = pipes(new.launch.stdin).map_err(text)?;
-    let started = launcher.start(&new.place(), Io::Pipes(inner))?;
+    let started = launcher.start(&new.context(), Io::Pipes(inner))?;
     new.outputs = [Some(out), Some(err)];
     new.input = input;
     Ok(started)
 }
 
-/// What an attached caller sends to a container.
-fn take_input(container: &mut Container, stdin: bool, kind: Kind, payload: &[u8]) {
+/// Handles a frame that an attached client sent to a container.
+fn handle_input(container: &mut Container, stdin: bool, kind: FrameKind, payload: &[u8]) {
     match kind {
-        Kind::Input if stdin && container.input.is_some() => {
+        FrameKind::Input if stdin && container.input.is_some() => {
             container.waiting_input.extend_from_slice(payload);
             container.feed();
         }
-        Kind::Close if stdin && container.launch.stdin_once && !container.launch.tty => {
+        FrameKind::Close if stdin && container.launch.stdin_once && !container.launch.tty => {
             container.close_input = true;
             container.feed();
         }
-        Kind::Resize => {
+        FrameKind::Resize => {
             if let (Some(terminal), [c0, c1, r0, r1]) = (&container.outputs[0], payload) {
                 let size = (
                     u16::from_le_bytes([*c0, *c1]),
                     u16::from_le_bytes([*r0, *r1]),
                 );
-                let _ = os::set_window(terminal, size.0, size.1);
+                let _ = os::set_window_size(terminal, size.0, size.1);
             }
         }
         _ => {}

@@ -1,8 +1,8 @@
-//! Sandboxes and containers come and go. All of this is done in turn for each pod.
+//! Creation and removal of sandboxes and containers. Callers hold the pod's lock.
 
 use super::{
-    PrepareContext, PreparedContainer, ProcessRuntime, client, group_root, isolation, leftovers,
-    missing, netns, programs, record,
+    PrepareContext, PreparedContainer, ProcessRuntime, cgroup_root, cleanup, client, host_programs,
+    isolation, netns, not_found, record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
 };
@@ -23,15 +23,15 @@ use std::{
 };
 
 impl ProcessRuntime {
-    /// Gives back what was prepared in a container's folder, and removes it.
+    /// Releases the backends' resources for a container, and removes its directory.
     pub(super) async fn release(&self, dir: &Path) {
-        for kind in self.inner.kinds.iter() {
-            if let Err(e) = kind.release(dir).await {
-                tracing::warn!(dir = %dir.display(), error = %e, "cannot give back");
+        for backend in self.inner.backends.iter() {
+            if let Err(e) = backend.release(dir).await {
+                tracing::warn!(dir = %dir.display(), error = %e, "cannot release the container's resources");
             }
         }
         if let Err(e) = record::remove(dir) {
-            tracing::warn!(dir = %dir.display(), error = %e, "cannot remove");
+            tracing::warn!(dir = %dir.display(), error = %e, "cannot remove the container's directory");
         }
     }
 
@@ -41,7 +41,7 @@ impl ProcessRuntime {
         format!("{:016x}", u64::from_le_bytes(bytes))
     }
 
-    pub(super) async fn begin_sandbox(&self, config: SandboxConfig) -> Result<Sandbox> {
+    pub(super) async fn run_sandbox(&self, config: SandboxConfig) -> Result<Sandbox> {
         {
             let table = self.table();
             let known = table.find(&config.pod_uid, config.attempt);
@@ -53,8 +53,8 @@ impl ProcessRuntime {
         let id = SandboxId(self.fresh_id());
         let dir = self.inner.options.run_dir.join(&id.0);
         let group = match self.inner.capabilities.limits {
-            true => group_root(&self.inner.options.run_dir)
-                .join(inside(&config.cgroup_parent))
+            true => cgroup_root(&self.inner.options.run_dir)
+                .join(relative_path(&config.cgroup_parent))
                 .join(&id.0),
             false => PathBuf::new(),
         };
@@ -63,8 +63,10 @@ impl ProcessRuntime {
         let isolation = isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
             .map_err(reject)?;
         let mut limits = config.resources.features().into_iter();
-        // Limits are the same for every kind of image
-        if let Some(limit) = limits.find(|f| !inner.capabilities.supports(programs::SCHEME, *f)) {
+        // Limits are the same forevery kind of image
+        if let Some(limit) =
+            limits.find(|f| !inner.capabilities.supports(host_programs::SCHEME, *f))
+        {
             let what = format!("the pod's {limit}, without its cgroup controller");
             return Err(reject(ErrorKind::Unsupported(what)));
         }
@@ -72,7 +74,7 @@ impl ProcessRuntime {
         record.isolated = isolation.is_some();
         record.own_network = isolation.as_ref().is_some_and(|i| i.network);
         let (shim, at, kept) = (inner.shim.clone(), dir.clone(), record.clone());
-        let begun = self.blocking(move || {
+        let created = self.blocking(move || {
             private_dir(&at.join("containers"))?;
             if !config.log_directory.as_os_str().is_empty() {
                 std::fs::create_dir_all(&config.log_directory)?;
@@ -80,7 +82,8 @@ impl ProcessRuntime {
             if !config.resources.is_unlimited() && !kept.group.as_os_str().is_empty() {
                 limit_pod(&kept.group, &config.resources)?;
             }
-            // Whoever can connect finds the shim alive, or about to live: the socket is open before and as long as it is
+            // The shim inherits this socket, so a successful connect means that it is running or
+            // about to start
             let listener = UnixListener::bind(client::socket(&at))?;
             shim.start(&at, listener.into())?;
             let request = isolation.map_or(Request::Watch, Request::Isolate);
@@ -96,7 +99,7 @@ impl ProcessRuntime {
             store(&at.join("sandbox.json"), &kept)?;
             Ok(statuses)
         });
-        match begun.await {
+        match created.await {
             Ok(statuses) => {
                 let mut entry = Entry::new(record, dir.clone());
                 entry.statuses = statuses;
@@ -107,17 +110,17 @@ impl ProcessRuntime {
                 Ok(Sandbox { id, network })
             }
             Err(e) => {
-                let said = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
-                leftovers::settle(&self.inner.env, &dir, &record.group).await;
+                let shim_log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
+                cleanup::clean_up_pod(&self.inner.env, &dir, &record.group).await;
                 let _ = record::remove_pod(&dir);
-                let why = format!("{e} {said}").trim().to_owned();
+                let why = format!("{e} {shim_log}").trim().to_owned();
                 let error = Error::new(ErrorKind::Failed(why), "start the shim of", &id.0);
                 Err(error.with_source(e))
             }
         }
     }
 
-    pub(super) async fn end_sandbox(&self, id: SandboxId) -> Result<()> {
+    pub(super) async fn shut_down_sandbox(&self, id: SandboxId) -> Result<()> {
         let Some(dir) = self
             .table()
             .get(&id)
@@ -130,13 +133,13 @@ impl ProcessRuntime {
             .blocking(move || client::call(&dir, &Request::Shutdown))
             .await
         {
-            Ok((Reply::Done(statuses), ..)) => self.take_in(&id, statuses),
-            Ok((reply, ..)) => tracing::warn!(sandbox = %id, ?reply, "the shim does not stop"),
+            Ok((Reply::Done(statuses), ..)) => self.apply_statuses(&id, statuses),
+            Ok((reply, ..)) => tracing::warn!(sandbox = %id, ?reply, "cannot shut down the shim"),
             Err(e) if client::is_gone(&e) => {}
-            Err(e) => tracing::warn!(sandbox = %id, error = %e, "the shim does not stop"),
+            Err(e) => tracing::warn!(sandbox = %id, error = %e, "cannot shut down the shim"),
         }
-        // One that does not end by itself is killed
-        self.bury(&id).await;
+        // Kills the shim if it has not exited
+        self.clean_up_after_shim(&id).await;
         Ok(())
     }
 
@@ -146,7 +149,7 @@ impl ProcessRuntime {
         config: ContainerConfig,
     ) -> Result<ContainerId> {
         let entry = self.table().get(&sandbox).cloned();
-        let entry = entry.ok_or_else(|| missing("create", &sandbox.0))?;
+        let entry = entry.ok_or_else(|| not_found("create", &sandbox.0))?;
         let same = |(_, r): &(&ContainerId, &ContainerRecord)| {
             r.name == config.name && r.attempt == config.attempt
         };
@@ -170,10 +173,10 @@ impl ProcessRuntime {
         }
         self.check(&entry, &config)
             .map_err(|kind| Error::new(kind, "create", &config.name))?;
-        let kinds = self.inner.kinds.iter();
-        let kind = kinds.clone().find(|k| k.takes(&config.image));
-        let kind = kind.ok_or_else(|| {
-            let why = "no such kind of image here".into();
+        let backends = self.inner.backends.iter();
+        let backend = backends.clone().find(|b| b.takes(&config.image));
+        let backend = backend.ok_or_else(|| {
+            let why = "this node has no backend for the image".into();
             let kind = ErrorKind::Image(ImageFailure::NotFound, why);
             Error::new(kind, "create", &config.image)
         })?;
@@ -195,11 +198,11 @@ impl ProcessRuntime {
             isolated: entry.record.isolated,
             own_network: entry.record.own_network,
         };
-        let done = match kind.prepare(&preparing).await {
+        let done = match backend.prepare(&preparing).await {
             Ok(prepared) if prepared.min_shim_version > entry.statuses.version.max(1) => {
                 Err(self.retire_old_shim(&sandbox, &entry, &config).await)
             }
-            Ok(prepared) => self.write_down(&entry, &config, &dir, group.clone(), prepared),
+            Ok(prepared) => self.write_records(&entry, &config, &dir, group.clone(), prepared),
             Err(e) => Err(e),
         };
         match done {
@@ -247,7 +250,7 @@ impl ProcessRuntime {
             another restriction";
         let kind = if is_idle || config.attempt > 0 {
             tracing::warn!(%sandbox, pod = entry.config.name, "restarting the pod: {why}");
-            if let Err(e) = self.end_sandbox(sandbox.clone()).await {
+            if let Err(e) = self.shut_down_sandbox(sandbox.clone()).await {
                 return e;
             }
             ErrorKind::WrongState(format!("the sandbox was stopped: {why}"))
@@ -257,7 +260,7 @@ impl ProcessRuntime {
         Error::new(kind, "create", &config.name)
     }
 
-    pub(super) fn write_down(
+    pub(super) fn write_records(
         &self,
         entry: &Entry,
         config: &ContainerConfig,
@@ -300,15 +303,15 @@ impl ProcessRuntime {
                 std::fs::create_dir_all(parent)?;
             }
             store(&dir.join("launch.json"), &launch)?;
-            // Last: a folder without it was not finished
+            // Written last: a directory without this record counts as incomplete
             store(&dir.join("record.json"), &record)
         })();
         written.map_err(|e| Error::failed("create", &config.name, e))?;
         Ok(record)
     }
 
-    pub(super) async fn forget(&self, id: ContainerId) -> Result<()> {
-        let Ok((sandbox, uid, state)) = self.place("remove", &id) else {
+    pub(super) async fn remove_container(&self, id: ContainerId) -> Result<()> {
+        let Ok((sandbox, uid, state)) = self.locate("remove", &id) else {
             return Ok(());
         };
         if state.is_running() {
@@ -324,7 +327,7 @@ impl ProcessRuntime {
         let request = Request::Forget { id: id.0.clone() };
         let alive = self.table().get(&sandbox).is_some_and(|e| e.ready);
         if alive {
-            match self.ask("remove", &sandbox, &id.0, request).await {
+            match self.call_shim("remove", &sandbox, &id.0, request).await {
                 Ok(_) => {}
                 Err(e) if e.kind == ErrorKind::Unavailable => {}
                 Err(e) => return Err(e),
@@ -348,8 +351,8 @@ fn limit_pod(name: &Path, resources: &Resources) -> io::Result<()> {
     set.map(drop).map_err(io::Error::other)
 }
 
-/// A path without what would lead out of where it is put.
-fn inside(path: &str) -> PathBuf {
+/// Returns `path` without its root, `.` and `..` components, so that it cannot escape a parent.
+fn relative_path(path: &str) -> PathBuf {
     let parts = Path::new(path).components();
     parts
         .filter(|part| matches!(part, Component::Normal(_)))

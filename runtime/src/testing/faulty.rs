@@ -1,3 +1,5 @@
+//! Fault injection, which shows that each contract test can fail.
+
 use super::{Fixture, Script};
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, Error, ErrorKind, ExecOutput,
@@ -16,9 +18,10 @@ use std::{
     time::Duration,
 };
 
-/// A way to break one clause.
+/// A deliberate violation of the contract. Intended for this crate's own tests.
+#[doc(hidden)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each is the opposite of its clause")]
+#[allow(missing_docs, reason = "each negates the test case that names it")]
 #[non_exhaustive]
 pub enum Fault {
     SandboxTwice,
@@ -58,57 +61,60 @@ pub enum Fault {
     IgnoresPodLimits,
 }
 
-/// The same fixture, but its runtime tells one lie.
-pub fn inject_fault(fixture: Arc<dyn Fixture>, lie: Fault) -> Arc<dyn Fixture> {
-    let runtime = match lie {
-        // Told by the next agent
+/// Wraps a fixture so that its runtime has one fault. Intended for this crate's own tests.
+#[doc(hidden)]
+pub fn inject_fault(fixture: Arc<dyn Fixture>, fault: Fault) -> Arc<dyn Fixture> {
+    let runtime = match fault {
+        // This fault applies only to the reopened runtime
         Fault::Forgetful => fixture.runtime(),
-        _ => Arc::new(Liar::new(fixture.runtime(), lie)),
+        _ => Arc::new(FaultyRuntime::new(fixture.runtime(), fault)),
     };
-    Arc::new(LyingFixture {
+    Arc::new(FaultyFixture {
         fixture,
         runtime: Mutex::new(Some(runtime)),
-        lie,
+        fault,
     })
 }
 
 #[derive(Debug)]
-struct LyingFixture {
+struct FaultyFixture {
     fixture: Arc<dyn Fixture>,
     runtime: Mutex<Option<Arc<dyn ContainerRuntime>>>,
-    lie: Fault,
+    fault: Fault,
 }
 
-/// Another runtime, but for one lie.
+/// A wrapper that forwards to another runtime, except for one injected fault.
 #[derive(Debug)]
-struct Liar {
+struct FaultyRuntime {
     inner: Arc<dyn ContainerRuntime>,
-    lie: Fault,
+    fault: Fault,
     calls: AtomicU32,
 }
 
-impl Liar {
-    fn new(inner: Arc<dyn ContainerRuntime>, lie: Fault) -> Self {
+impl FaultyRuntime {
+    fn new(inner: Arc<dyn ContainerRuntime>, fault: Fault) -> Self {
         Self {
             inner,
-            lie,
+            fault,
             calls: AtomicU32::new(0),
         }
     }
 
-    fn lies(&self, lie: Fault) -> bool {
-        self.lie == lie
+    fn has_fault(&self, fault: Fault) -> bool {
+        self.fault == fault
     }
 }
 
 #[async_trait]
-impl Fixture for LyingFixture {
+impl Fixture for FaultyFixture {
     fn env(&self) -> &Env {
         self.fixture.env()
     }
     fn runtime(&self) -> Arc<dyn ContainerRuntime> {
         let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner);
-        runtime.clone().expect("there is one until it is reopened")
+        runtime
+            .clone()
+            .expect("runtime() must not be called after reopen()")
     }
     async fn reopen(&self) -> Option<Arc<dyn ContainerRuntime>> {
         let old = self
@@ -118,7 +124,7 @@ impl Fixture for LyingFixture {
             .take();
         drop(old);
         let next = self.fixture.reopen().await?;
-        Some(Arc::new(Liar::new(next, self.lie)))
+        Some(Arc::new(FaultyRuntime::new(next, self.fault)))
     }
     fn container(&self, name: &str, script: Script) -> ContainerConfig {
         self.fixture.container(name, script)
@@ -138,7 +144,7 @@ impl Fixture for LyingFixture {
 }
 
 #[async_trait]
-impl ContainerRuntime for Liar {
+impl ContainerRuntime for FaultyRuntime {
     fn capabilities(&self) -> &Capabilities {
         self.inner.capabilities()
     }
@@ -147,29 +153,29 @@ impl ContainerRuntime for Liar {
     }
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
         let mut config = config.clone();
-        if self.lies(Fault::SandboxTwice) {
+        if self.has_fault(Fault::SandboxTwice) {
             config.attempt += self.calls.fetch_add(1, Relaxed);
         }
-        if self.lies(Fault::IgnoresPodLimits) {
+        if self.has_fault(Fault::IgnoresPodLimits) {
             config.resources = Resources::default();
         }
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
-        match self.lies(Fault::SandboxRunsOn) {
+        match self.has_fault(Fault::SandboxRunsOn) {
             true => Ok(()),
             false => self.inner.stop_sandbox(id).await,
         }
     }
     async fn remove_sandbox(&self, id: &SandboxId) -> Result<()> {
-        if self.lies(Fault::ComplainsOfGone) && self.calls.fetch_add(1, Relaxed) > 0 {
+        if self.has_fault(Fault::ComplainsOfGone) && self.calls.fetch_add(1, Relaxed) > 0 {
             return Err(Error::new(ErrorKind::NotFound, "remove", &id.0));
         }
         self.inner.remove_sandbox(id).await
     }
     async fn create(&self, sandbox: &SandboxId, config: &ContainerConfig) -> Result<ContainerId> {
         let mut config = config.clone();
-        match self.lie {
+        match self.fault {
             Fault::ContainerTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
             Fault::TakesAnything => config.extensions.clear(),
             Fault::NoLog => config.log_path = PathBuf::new(),
@@ -192,13 +198,13 @@ impl ContainerRuntime for Liar {
     async fn start(&self, id: &ContainerId) -> Result<()> {
         self.calls.fetch_add(1, Relaxed);
         match self.inner.start(id).await {
-            Err(_) if self.lies(Fault::HidesFailure) => Ok(()),
+            Err(_) if self.has_fault(Fault::HidesFailure) => Ok(()),
             other => other,
         }
     }
     async fn stop(&self, id: &ContainerId, grace: Duration) -> Result<()> {
         let hour = Duration::from_secs(3600);
-        let grace = match self.lie {
+        let grace = match self.fault {
             Fault::KillsAtOnce => Duration::ZERO,
             Fault::NeverKills => hour,
             Fault::FirstStopOnly if self.calls.fetch_add(1, Relaxed) > 1 => return Ok(()),
@@ -215,7 +221,7 @@ impl ContainerRuntime for Liar {
     }
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         let mut view = self.inner.view(pod_uid).await?;
-        match self.lie {
+        match self.fault {
             Fault::SameGeneration => view.generation = 1,
             Fault::UnknownIsError if view.sandboxes.is_empty() => {
                 return Err(Error::new(ErrorKind::NotFound, "view", pod_uid));
@@ -225,8 +231,8 @@ impl ContainerRuntime for Liar {
         }
         for container in &mut view.containers {
             match &mut container.state {
-                State::Exited(exit) if self.lies(Fault::WrongCode) => exit.code = 0,
-                State::Running { started } if self.lies(Fault::StartsAgain) => {
+                State::Exited(exit) if self.has_fault(Fault::WrongCode) => exit.code = 0,
+                State::Running { started } if self.has_fault(Fault::StartsAgain) => {
                     *started = Wall(started.0 + u64::from(self.calls.load(Relaxed)));
                 }
                 _ => {}
@@ -235,13 +241,13 @@ impl ContainerRuntime for Liar {
         Ok(view)
     }
     async fn views(&self) -> Result<Vec<PodStatus>> {
-        match self.lies(Fault::HidesPods) {
+        match self.has_fault(Fault::HidesPods) {
             true => Ok(Vec::new()),
             false => self.inner.views().await,
         }
     }
     fn hints(&self) -> BoxStream<'static, Hint> {
-        match self.lies(Fault::Silent) {
+        match self.has_fault(Fault::Silent) {
             true => stream::once(async { Hint::Resync })
                 .chain(stream::pending())
                 .boxed(),
@@ -255,43 +261,43 @@ impl ContainerRuntime for Liar {
         limit: Duration,
     ) -> Result<ExecOutput> {
         match self.inner.exec_sync(id, command, limit).await {
-            Ok(_) if self.lies(Fault::ExecLies) => Ok(ExecOutput::default()),
-            Err(_) if matches!(self.lie, Fault::ExecUnlimited | Fault::ExecAnywhere) => {
+            Ok(_) if self.has_fault(Fault::ExecLies) => Ok(ExecOutput::default()),
+            Err(_) if matches!(self.fault, Fault::ExecUnlimited | Fault::ExecAnywhere) => {
                 Ok(ExecOutput::default())
             }
             other => other,
         }
     }
     async fn open(&self, request: StreamRequest) -> Result<Session> {
-        match (self.lie, &request) {
+        match (self.fault, &request) {
             (Fault::Deaf, StreamRequest::Exec { .. })
             | (Fault::DeafAttached, StreamRequest::Attach { .. }) => Ok(Session::ended(Ok(0))),
             _ => self.inner.open(request).await,
         }
     }
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
-        match self.lies(Fault::OldLog) {
+        match self.has_fault(Fault::OldLog) {
             true => Ok(()),
             false => self.inner.reopen_log(id).await,
         }
     }
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
-        match self.lies(Fault::NoStats) {
+        match self.has_fault(Fault::NoStats) {
             true => Ok(Vec::new()),
             false => self.inner.stats(pod_uid).await,
         }
     }
     fn images(&self) -> Option<&dyn ImageService> {
-        match self.lies(Fault::AnyImage) {
+        match self.has_fault(Fault::AnyImage) {
             true => Some(self),
             false => self.inner.images(),
         }
     }
 }
 
-/// Has every image.
+/// Reports every image as present.
 #[async_trait]
-impl ImageService for Liar {
+impl ImageService for FaultyRuntime {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
         Ok(request.image.clone())
     }

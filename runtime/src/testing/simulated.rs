@@ -1,10 +1,12 @@
+//! The contract fixture for the simulated runtime.
+
 use super::{Fixture, Script};
 use crate::{ContainerConfig, ContainerRuntime, Program, Simulated};
 use async_trait::async_trait;
 use luthier_env::Env;
 use std::{sync::Arc, time::Duration};
 
-/// For the simulated runtime: [`Script`]s are [`Program`]s.
+/// A [`Fixture`] for the simulated runtime, which runs each [`Script`] as a [`Program`].
 #[derive(Debug)]
 pub struct SimulatedFixture {
     env: Env,
@@ -12,7 +14,7 @@ pub struct SimulatedFixture {
 }
 
 impl SimulatedFixture {
-    /// In a simulation with this seed.
+    /// Creates a fixture in a new simulation with this seed.
     pub fn new(seed: u64) -> Self {
         let env = Env::simulated(seed);
         let runtime = Simulated::new(env.node("containers", None)).with_programs(program);
@@ -20,7 +22,7 @@ impl SimulatedFixture {
     }
 }
 
-/// The image's name is the script's.
+/// Returns the program for the [`Script`] that the image name encodes.
 fn program(config: &ContainerConfig) -> Program {
     let forever = Program::new();
     match &*config.image {

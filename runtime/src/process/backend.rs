@@ -1,4 +1,4 @@
-//! What differs between kinds of containers, on the agent's side.
+//! The agent-side extension point for other types of containers, such as OCI images.
 
 use crate::{
     ContainerConfig, Error, ErrorKind, Feature, FsUsage, Image, ImageFailure, ImageService,
@@ -12,12 +12,13 @@ use std::{
     sync::Arc,
 };
 
-/// Prepares containers of one kind for a [`Launcher`](crate::shim::Launcher) in the shim to start.
+/// A backend that prepares one type of container for a [`Launcher`](crate::shim::Launcher) to start
+/// in the shim.
 ///
-/// All else is the same for all kinds: state, logs, streams, limits, restarts of the agent.
+/// The runtime handles the rest for all backends: state, logs, streams, limits and agent restarts.
 #[async_trait]
 pub trait ContainerBackend: Debug + Send + Sync + 'static {
-    /// Whether images of this name are its own. Kinds are asked in order.
+    /// Returns whether this backend handles `image`. The first matching backend is used.
     fn takes(&self, image: &str) -> bool;
 
     /// Returns the features that its containers can have, besides limits, which the runtime sets.
@@ -27,34 +28,35 @@ pub trait ContainerBackend: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Makes a container ready to be started.
+    /// Prepares a container so that it can be started.
     async fn prepare(&self, container: &PrepareContext<'_>) -> Result<PreparedContainer>;
 
-    /// Gives back what was prepared in this folder, which is then removed. Does nothing twice.
+    /// Releases the resources prepared for the container in `dir`, before that directory is
+    /// removed. Must be idempotent.
     async fn release(&self, dir: &Path) -> Result<()> {
         let _ = dir;
         Ok(())
     }
 
-    /// Its images.
+    /// Returns the backend's image service, if it has one.
     fn images(&self) -> Option<&dyn ImageService>;
 }
 
-/// A container to prepare.
+/// The input of [`ContainerBackend::prepare`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct PrepareContext<'a> {
-    /// The pod.
+    /// The configuration of the pod's sandbox.
     pub sandbox: &'a SandboxConfig,
-    /// The container.
+    /// The container's configuration.
     pub container: &'a ContainerConfig,
-    /// Its id.
+    /// The container's ID.
     pub id: &'a str,
-    /// A folder of its own, which exists.
+    /// The container's own directory, which exists.
     pub dir: &'a Path,
-    /// A folder that the pod's containers share, which exists.
+    /// The directory shared by the pod's containers, which exists.
     pub pod_dir: &'a Path,
-    /// The control group that it will have; none when empty.
+    /// The cgroup that the container will have, or empty for none.
     pub group: &'a Path,
     /// Whether the sandbox was created with its [`Namespaces`](crate::shim::Namespaces), host
     /// name and sysctls. Not so for one that was adopted from a shim of protocol version 1.
@@ -67,15 +69,15 @@ pub struct PrepareContext<'a> {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct PreparedContainer {
-    /// The launcher that starts it.
+    /// The [`kind`](crate::shim::Launcher::kind) of the launcher that starts it.
     pub kind: String,
-    /// What that launcher needs to know.
+    /// The launcher's input, which is opaque to the runtime.
     pub spec: String,
-    /// What the image turned out to be.
+    /// The ID that the image resolved to.
     pub image_id: String,
-    /// How it is asked to end, if the container's config does not say.
+    /// The stop signal to use if the container's configuration has none.
     pub stop_signal: String,
-    /// What was left out, for people.
+    /// Human-readable notes on settings that were not applied.
     pub notices: Vec<String>,
     /// The oldest version of the shim's protocol that enforces all of `spec`. Shims outlive an
     /// upgrade, and ignore the fields that they do not know.
@@ -85,7 +87,7 @@ pub struct PreparedContainer {
 }
 
 impl PreparedContainer {
-    /// Without signal and notices.
+    /// Creates a value without a stop signal or notices.
     pub fn new(
         kind: impl Into<String>,
         spec: impl Into<String>,
@@ -100,15 +102,15 @@ impl PreparedContainer {
     }
 }
 
-/// The images of all kinds: each name goes to the kind that takes it.
+/// An image service that routes each image to the backend that handles it.
 #[derive(Clone, Debug)]
 pub(super) struct AllImages(pub(super) Arc<[Arc<dyn ContainerBackend>]>);
 
 impl AllImages {
     fn of(&self, image: &str) -> Result<&dyn ImageService> {
-        let kind = self.0.iter().find(|k| k.takes(image));
-        kind.and_then(|k| k.images()).ok_or_else(|| {
-            let why = "only programs of this machine can run here, such as host:/bin/sh".into();
+        let backend = self.0.iter().find(|b| b.takes(image));
+        backend.and_then(|b| b.images()).ok_or_else(|| {
+            let why = "this node runs only host programs, such as host:/bin/sh".into();
             let kind = ErrorKind::Image(ImageFailure::NotFound, why);
             Error::new(kind, "find", image)
         })

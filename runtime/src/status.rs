@@ -1,23 +1,31 @@
+//! The status and resource usage of pods and containers.
+
 use crate::{ContainerId, SandboxId, SandboxNetwork};
 use luthier_env::Wall;
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// All that a runtime knows of one pod, at one moment. Empty for a pod it does not know.
+/// A snapshot of a pod's sandboxes and containers. It is empty for an unknown pod.
+///
+/// ```
+/// let pod = luthier_runtime::PodStatus::new("pod-uid");
+/// assert!(pod.sandbox().is_none() && pod.container("web").is_none());
+/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct PodStatus {
     /// The pod's UID.
     pub pod_uid: String,
-    /// Grows with every change of this pod's view, as long as the runtime value lives. Not comparable between pods.
+    /// A counter that increases with each change to this pod, for the lifetime of the runtime
+    /// value. It is not comparable between pods.
     pub generation: u64,
-    /// Oldest attempt first.
+    /// The sandboxes, oldest attempt first.
     pub sandboxes: Vec<SandboxStatus>,
-    /// In the order in which they were created.
+    /// The containers, in order of creation.
     pub containers: Vec<ContainerStatus>,
 }
 
 impl PodStatus {
-    /// An empty one.
+    /// Creates an empty status.
     pub fn new(pod_uid: impl Into<String>) -> Self {
         Self {
             pod_uid: pod_uid.into(),
@@ -25,12 +33,12 @@ impl PodStatus {
         }
     }
 
-    /// The newest sandbox.
+    /// Returns the newest sandbox.
     pub fn sandbox(&self) -> Option<&SandboxStatus> {
         self.sandboxes.iter().max_by_key(|s| s.attempt)
     }
 
-    /// The newest container of that name.
+    /// Returns the newest container with this name.
     pub fn container(&self, name: &str) -> Option<&ContainerStatus> {
         self.containers
             .iter()
@@ -38,38 +46,38 @@ impl PodStatus {
             .max_by_key(|c| c.attempt)
     }
 
-    /// The container with that id.
+    /// Returns the container with this ID.
     pub fn by_id(&self, id: &ContainerId) -> Option<&ContainerStatus> {
         self.containers.iter().find(|c| c.id == *id)
     }
 }
 
-/// A sandbox as it is.
+/// The status of a sandbox.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct SandboxStatus {
-    /// Its id.
+    /// The sandbox's ID.
     pub id: SandboxId,
-    /// Of its config.
+    /// The attempt number from its configuration.
     pub attempt: u32,
-    /// Of its config.
+    /// The pod's namespace.
     pub namespace: String,
-    /// Of its config: the pod's name.
+    /// The pod's name.
     pub name: String,
-    /// Whether containers can run in it. Never becomes true again.
+    /// Whether containers can run in the sandbox. Once false, it stays false.
     pub ready: bool,
-    /// As [`create_sandbox`](crate::ContainerRuntime::create_sandbox) answered.
+    /// The network that [`create_sandbox`](crate::ContainerRuntime::create_sandbox) returned.
     pub network: SandboxNetwork,
-    /// When it was created.
+    /// The creation time.
     pub created: Wall,
-    /// Of its config.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// Of its config.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl SandboxStatus {
-    /// A ready one without labels.
+    /// Creates the status of a ready sandbox without labels.
     pub fn new(id: SandboxId, attempt: u32, network: SandboxNetwork, created: Wall) -> Self {
         Self {
             id,
@@ -85,39 +93,39 @@ impl SandboxStatus {
     }
 }
 
-/// A container as it is.
+/// The status of a container.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ContainerStatus {
-    /// Its id.
+    /// The container's ID.
     pub id: ContainerId,
-    /// Where it runs.
+    /// The ID of its sandbox.
     pub sandbox: SandboxId,
-    /// Of its config.
+    /// The container's name in the pod.
     pub name: String,
-    /// Of its config.
+    /// The attempt number from its configuration.
     pub attempt: u32,
-    /// Of its config.
+    /// The image, as written in its configuration.
     pub image: String,
-    /// What the image turned out to be: a digest, or what the runtime has instead.
+    /// The digest that the image resolved to, or the runtime's equivalent.
     pub image_id: String,
-    /// When it was created.
+    /// The creation time.
     pub created: Wall,
-    /// What it does.
+    /// The lifecycle state.
     pub state: State,
-    /// What the machine refused and was clamped or left out, in words for people.
+    /// Human-readable notes on settings that were clamped or skipped on this machine.
     pub notices: Vec<String>,
-    /// The directory of the host that has only what it wrote to its root file system, if there is
-    /// one. The container controls all that is in it.
+    /// The host directory that holds the container's changes to its root file system, if there is
+    /// one. The container controls its content.
     pub writable_layer: Option<PathBuf>,
-    /// Of its config.
+    /// The labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// Of its config.
+    /// The annotations from its configuration.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl ContainerStatus {
-    /// One that was just created.
+    /// Creates the status of a container in [`State::Created`].
     pub fn new(
         id: ContainerId,
         sandbox: SandboxId,
@@ -142,29 +150,29 @@ impl ContainerStatus {
     }
 }
 
-/// What a container does. It only ever goes on in this order.
+/// The lifecycle state of a container. It only advances, in the order of the variants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum State {
-    /// Not started yet.
+    /// The container has not been started.
     #[default]
     Created,
-    /// Its program runs.
+    /// The main process is running.
     Running {
-        /// Since when.
+        /// The start time.
         started: Wall,
     },
-    /// Its program ended, or could not be started.
+    /// The main process has exited or could not be started.
     Exited(Exit),
 }
 
 impl State {
-    /// Whether its program runs.
+    /// Returns whether the container is running.
     pub fn is_running(&self) -> bool {
         matches!(self, Self::Running { .. })
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the container has exited.
     pub fn exit(&self) -> Option<&Exit> {
         match self {
             Self::Exited(exit) => Some(exit),
@@ -173,28 +181,29 @@ impl State {
     }
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Exit {
-    /// Its exit code; 128 and the signal's number when it was killed; 128 when it could not be started.
+    /// The exit code: 128 plus the signal number if it was killed, and 128 if it could not be
+    /// started.
     pub code: i32,
-    /// The signal that killed it.
+    /// The signal that killed the main process, if any.
     pub signal: Option<i32>,
-    /// Whether the kernel killed it, or a process in it, for want of memory.
+    /// Whether any of its processes was OOM-killed.
     pub oom: bool,
-    /// One word in camel case: `Completed`, `Error`, `OOMKilled`, `StartError`, `ContainerStatusUnknown`.
+    /// The reason: `Completed`, `Error`, `OOMKilled`, `StartError` or `ContainerStatusUnknown`.
     pub reason: String,
-    /// More, for people; may be empty.
+    /// A human-readable explanation, which may be empty.
     pub message: String,
-    /// `None` if it never ran.
+    /// The start time, or `None` if the container never ran.
     pub started: Option<Wall>,
-    /// When it ended.
+    /// The exit time.
     pub finished: Wall,
 }
 
 impl Exit {
-    /// An end with this code; the reason follows from it.
+    /// Creates an exit status with the reason `Completed` for code 0, and `Error` otherwise.
     pub fn new(code: i32, started: Option<Wall>, finished: Wall) -> Self {
         Self {
             code,
@@ -212,7 +221,7 @@ impl Exit {
         self
     }
 
-    /// Says that memory ran out.
+    /// Marks the exit as an OOM kill.
     #[must_use]
     pub fn with_oom(mut self) -> Self {
         self.oom = true;
@@ -220,7 +229,7 @@ impl Exit {
         self
     }
 
-    /// Sets reason and message.
+    /// Sets the reason and the message.
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>, message: impl Into<String>) -> Self {
         (self.reason, self.message) = (reason.into(), message.into());
@@ -228,28 +237,28 @@ impl Exit {
     }
 }
 
-/// Says that a look is worth while, never what is to be seen.
+/// A notification that a pod's status should be read again. It carries no state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hint {
-    /// The pod of this UID changed.
+    /// The pod with this UID has changed.
     Changed(String),
-    /// Anything may have changed: look at all.
+    /// Any pod may have changed, so all should be read again.
     Resync,
 }
 
-/// What a pod's containers use.
+/// The resource usage of a pod's containers.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct PodStats {
     /// The pod's UID.
     pub pod_uid: String,
-    /// Running ones only.
+    /// The usage of each running container.
     pub containers: Vec<ContainerStats>,
 }
 
 impl PodStats {
-    /// For a pod.
+    /// Creates the stats of a pod.
     pub fn new(pod_uid: impl Into<String>, containers: Vec<ContainerStats>) -> Self {
         Self {
             pod_uid: pod_uid.into(),
@@ -258,26 +267,26 @@ impl PodStats {
     }
 }
 
-/// What a container uses.
+/// The resource usage of a container.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ContainerStats {
-    /// Which.
+    /// The container's ID.
     pub id: ContainerId,
-    /// Of its config.
+    /// The container's name in the pod.
     pub name: String,
-    /// When this was read.
+    /// The time of the sample.
     pub at: Wall,
-    /// Processor time used since its start, in nanoseconds.
+    /// The cumulative CPU time in nanoseconds.
     pub cpu_usage: u64,
-    /// Bytes of memory that cannot be taken back easily.
+    /// The working set in bytes: memory that the kernel cannot easily reclaim.
     pub memory_working_set: u64,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub pids: u64,
 }
 
 impl ContainerStats {
-    /// All zero.
+    /// Creates stats with all counts at zero.
     pub fn new(id: ContainerId, name: impl Into<String>, at: Wall) -> Self {
         Self {
             id,

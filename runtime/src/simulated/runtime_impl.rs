@@ -1,4 +1,9 @@
-use super::{Inner, Running, Simulated, exited, inside, killed, latency, missing, out_of_memory};
+//! The [`ContainerRuntime`] implementation of [`Simulated`].
+
+use super::{
+    Inner, Simulated, SimulatedContainer, exited, killed, latency, not_found, out_of_memory,
+    simulate_exec,
+};
 use crate::{
     Capabilities, Command, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
     ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, ImageService, NetworkOwner, Output,
@@ -127,12 +132,12 @@ impl ContainerRuntime for Simulated {
         let uid = pods
             .sandboxes
             .get(sandbox)
-            .ok_or_else(|| missing("create", &sandbox.0))?
+            .ok_or_else(|| not_found("create", &sandbox.0))?
             .clone();
         let pod = pods
             .pods
             .get_mut(&uid)
-            .ok_or_else(|| missing("create", &sandbox.0))?;
+            .ok_or_else(|| not_found("create", &sandbox.0))?;
         if let Some(old) = pod
             .containers
             .iter()
@@ -160,11 +165,11 @@ impl ContainerRuntime for Simulated {
         pod.containers.push(view);
         pods.changes += 1;
         pod.generation = pods.changes;
-        let running = Running {
+        let running = SimulatedContainer {
             pod: uid.clone(),
             program: (self.programs)(config),
             started: None,
-            asked_to_stop: None,
+            stop_requested: None,
         };
         pods.containers.insert(id.clone(), running);
         drop(guard);
@@ -173,12 +178,12 @@ impl ContainerRuntime for Simulated {
     }
 
     async fn start(&self, id: &ContainerId) -> Result<()> {
-        let takes = match self.inner.lock().containers.get(id) {
-            None => return Err(missing("start", &id.0)),
+        let duration = match self.inner.lock().containers.get(id) {
+            None => return Err(not_found("start", &id.0)),
             Some(c) if c.started.is_some() => return Ok(()),
             Some(c) => c.program.start_takes,
         };
-        match takes {
+        match duration {
             Some(time) => self.env.sleep(time).await,
             None => latency(&self.env, &id.0).await,
         }
@@ -201,13 +206,13 @@ impl ContainerRuntime for Simulated {
                 }
                 true
             })
-            .ok_or_else(|| missing("start", &id.0))?;
+            .ok_or_else(|| not_found("start", &id.0))?;
         if let Some(why) = failed {
             return Err(Error::new(ErrorKind::CannotRun(why), "start", &id.0));
         }
         if let Some((p, (after, code))) = program.and_then(|p| p.exit.map(|e| (p, e))) {
-            let how = if p.oom { out_of_memory } else { exited };
-            self.end_at(id, now + after, how, code);
+            let make_exit = if p.oom { out_of_memory } else { exited };
+            self.end_at(id, now + after, make_exit, code);
         }
         Ok(())
     }
@@ -226,11 +231,11 @@ impl ContainerRuntime for Simulated {
                 true
             }
             State::Running { .. } => {
-                let asked = *r.asked_to_stop.get_or_insert(now);
+                let requested = *r.stop_requested.get_or_insert(now);
                 let kill = now + grace;
                 end = Some(match r.program.stop {
-                    Some((after, code)) if asked + after <= kill => {
-                        (asked + after, exited as fn(_, _, _) -> _, code)
+                    Some((after, code)) if requested + after <= kill => {
+                        (requested + after, exited as fn(_, _, _) -> _, code)
                     }
                     _ => (kill, killed as _, 137),
                 });
@@ -238,8 +243,8 @@ impl ContainerRuntime for Simulated {
             }
             State::Exited(_) => false,
         });
-        if let Some((at, how, code)) = end {
-            self.end_at(id, at, how, code);
+        if let Some((at, make_exit, code)) = end {
+            self.end_at(id, at, make_exit, code);
         }
         Ok(())
     }
@@ -265,7 +270,7 @@ impl ContainerRuntime for Simulated {
     async fn update(&self, id: &ContainerId, _: &Resources) -> Result<()> {
         match self.inner.lock().containers.contains_key(id) {
             true => Ok(()),
-            false => Err(missing("update", &id.0)),
+            false => Err(not_found("update", &id.0)),
         }
     }
 
@@ -273,9 +278,9 @@ impl ContainerRuntime for Simulated {
         let pods = self.inner.lock();
         let known = pods.pods.get(pod_uid).cloned();
         Ok(known.unwrap_or_else(|| {
-            let mut nothing = PodStatus::new(pod_uid);
-            nothing.generation = pods.changes;
-            nothing
+            let mut empty = PodStatus::new(pod_uid);
+            empty.generation = pods.changes;
+            empty
         }))
     }
 
@@ -293,9 +298,9 @@ impl ContainerRuntime for Simulated {
         command: &[String],
         limit: Duration,
     ) -> Result<ExecOutput> {
-        let (takes, output) = inside(command, self.is_ready("exec", id)?);
-        self.env.sleep(takes.min(limit)).await;
-        match takes >= limit {
+        let (duration, output) = simulate_exec(command, self.is_ready("exec", id)?);
+        self.env.sleep(duration.min(limit)).await;
+        match duration >= limit {
             true => Err(Error::new(ErrorKind::Timeout, "exec", &id.0)),
             false => Ok(output),
         }
@@ -306,18 +311,19 @@ impl ContainerRuntime for Simulated {
             StreamRequest::Exec {
                 container, command, ..
             } => {
-                let (takes, output) = inside(&command, self.is_ready("exec", &container)?);
-                let (session, far) = Session::new();
-                let end = self.env.sleep(takes);
+                let (duration, output) =
+                    simulate_exec(&command, self.is_ready("exec", &container)?);
+                let (session, peer) = Session::new();
+                let end = self.env.sleep(duration);
                 let work = async move {
                     end.await;
-                    let said = [
+                    let outputs = [
                         Output::Stdout(output.stdout.into()),
                         Output::Stderr(output.stderr.into()),
                         Output::End(Ok(output.code)),
                     ];
-                    for piece in said {
-                        let _ = far.output.send(piece).await;
+                    for output in outputs {
+                        let _ = peer.output.send(output).await;
                     }
                 };
                 self.env
@@ -327,7 +333,7 @@ impl ContainerRuntime for Simulated {
             }
             StreamRequest::Attach { container, .. } => {
                 self.is_ready("attach", &container)?;
-                let (session, mut far) = Session::new();
+                let (session, mut peer) = Session::new();
                 let (inner, hints, id) = (
                     self.inner.clone(),
                     self.inner.hints.subscribe(),
@@ -337,10 +343,10 @@ impl ContainerRuntime for Simulated {
                     .spawn(format!("attach {id}"), async move {
                         let code = luthier_env::select! {
                             code = inner.ended(&id, hints) => code,
-                            () = far.output.closed() => return,
-                            () = async { while far.input.recv().await.is_some() {} std::future::pending().await } => return,
+                            () = peer.output.closed() => return,
+                            () = async { while peer.input.recv().await.is_some() {} std::future::pending().await } => return,
                         };
-                        let _ = far.output.send(Output::End(Ok(code))).await;
+                        let _ = peer.output.send(Output::End(Ok(code))).await;
                     })
                     .detach();
                 Ok(session)
@@ -352,7 +358,7 @@ impl ContainerRuntime for Simulated {
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
         match self.inner.lock().containers.contains_key(id) {
             true => Ok(()),
-            false => Err(missing("reopen the log of", &id.0)),
+            false => Err(not_found("reopen the log of", &id.0)),
         }
     }
 
@@ -369,7 +375,7 @@ impl ContainerRuntime for Simulated {
                 let containers = running.map(|c| {
                     let mut s = ContainerStats::new(c.id.clone(), &c.name, wall);
                     let since = pods.containers.get(&c.id).and_then(|r| r.started);
-                    // A hundredth of a processor and 10 MiB
+                    // Every container uses 1% of a CPU and 10 MiB
                     s.cpu_usage = (now - since.unwrap_or(now)).as_nanos() as u64 / 100;
                     s.memory_working_set = 10 << 20;
                     s.pids = 1;
@@ -388,7 +394,10 @@ impl ContainerRuntime for Simulated {
 impl Simulated {
     fn is_ready(&self, op: &'static str, id: &ContainerId) -> Result<bool> {
         let pods = self.inner.lock();
-        let container = pods.containers.get(id).ok_or_else(|| missing(op, &id.0))?;
+        let container = pods
+            .containers
+            .get(id)
+            .ok_or_else(|| not_found(op, &id.0))?;
         let state = pods
             .pods
             .get(&container.pod)
@@ -400,18 +409,18 @@ impl Simulated {
                 .ready_after
                 .is_some_and(|after| self.env.now() >= started + after)),
             _ => {
-                let kind = ErrorKind::WrongState("the container does not run".into());
+                let kind = ErrorKind::WrongState("the container is not running".into());
                 Err(Error::new(kind, op, &id.0))
             }
         }
     }
 
-    /// A connection to a pod is answered when any of its containers is ready.
+    /// Opens a port-forward session, which succeeds if any container of the sandbox is ready.
     fn forward(&self, sandbox: &SandboxId, port: u16) -> Result<Session> {
         let inside: Vec<_> = {
             let pods = self.inner.lock();
             let pod = pods.sandboxes.get(sandbox).and_then(|u| pods.pods.get(u));
-            let pod = pod.ok_or_else(|| missing("forward to", &sandbox.0))?;
+            let pod = pod.ok_or_else(|| not_found("forward to", &sandbox.0))?;
             let inside = pod.containers.iter().filter(|c| c.sandbox == *sandbox);
             inside.map(|c| c.id.clone()).collect()
         };
@@ -422,14 +431,14 @@ impl Simulated {
             let kind = ErrorKind::Failed("connection refused".into());
             return Err(Error::new(kind, "forward to", format!("{sandbox}:{port}")));
         }
-        let (session, mut far) = Session::new();
-        let answer = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
+        let (session, mut peer) = Session::new();
+        let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
         self.env
             .spawn("simulated connection", async move {
-                if let Some(Command::Data(_)) = far.input.recv().await {
-                    let _ = far.output.send(Output::Stdout(answer.into())).await;
+                if let Some(Command::Data(_)) = peer.input.recv().await {
+                    let _ = peer.output.send(Output::Stdout(response.into())).await;
                 }
-                let _ = far.output.send(Output::End(Ok(0))).await;
+                let _ = peer.output.send(Output::End(Ok(0))).await;
             })
             .detach();
         Ok(session)

@@ -1,9 +1,11 @@
-use super::kind::{ContainerBackend, PrepareContext, PreparedContainer};
+//! The backend for host programs.
+
+use super::backend::{ContainerBackend, PrepareContext, PreparedContainer};
 use crate::{
     ContainerConfig, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, Mount,
     PullRequest, Result,
     confine::{CapabilitySet, SeccompFilter},
-    marked::MARK,
+    marker::MARKER_VARIABLE,
     shim::{HostMount, HostSpec},
 };
 use async_trait::async_trait;
@@ -14,18 +16,18 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// Programs of the host: the image `host:/bin/sh` is that program.
+/// The backend for host programs: the image `host:/bin/sh` is the program `/bin/sh`.
 #[derive(Debug)]
 pub(super) struct HostPrograms {
-    /// Whether they can have mounts that the host does not see.
+    /// Whether programs can have a private mount namespace.
     pub(super) mounts: bool,
-    /// Whether they are turned off.
+    /// Whether host programs are disabled.
     pub(super) denied: bool,
 }
 
-/// How their images' names begin.
+/// The image name prefix of host programs.
 pub(super) const SCHEME: &str = "host:";
-pub(super) const DENIED: &str = "host programs are turned off on this node";
+pub(super) const DENIED_REASON: &str = "host programs are turned off on this node";
 
 #[async_trait]
 impl ContainerBackend for HostPrograms {
@@ -44,7 +46,7 @@ impl ContainerBackend for HostPrograms {
         check_user(&c.user).map_err(|why| reject(ErrorKind::Unsupported(why)))?;
         let (capabilities, seccomp) =
             restrictions(c).map_err(|why| reject(ErrorKind::InvalidConfig(why)))?;
-        let begin = match c.command.is_empty() {
+        let entrypoint = match c.command.is_empty() {
             true => vec![program.display().to_string()],
             false => c.command.clone(),
         };
@@ -52,7 +54,7 @@ impl ContainerBackend for HostPrograms {
         if self.mounts {
             mounts.extend(resolv_conf(p).map_err(|e| Error::failed("mount for", &c.name, e))?);
         }
-        // What lies in another one comes after it
+        // Parents are mounted before the mounts nested in them
         mounts.sort_by_key(|m| m.container_path.components().count());
         let mut env = environment(p);
         let own = match self.mounts {
@@ -67,7 +69,7 @@ impl ContainerBackend for HostPrograms {
             recursive_read_only: m.recursive_read_only,
         });
         let spec = HostSpec {
-            command: begin.into_iter().chain(c.args.clone()).collect(),
+            command: entrypoint.into_iter().chain(c.args.clone()).collect(),
             env,
             cwd: match c.working_dir.is_empty() {
                 true => "/".into(),
@@ -85,7 +87,7 @@ impl ContainerBackend for HostPrograms {
         let is_restricted = spec.capabilities.is_some()
             || spec.seccomp.is_some()
             || spec.mounts.iter().any(|m| m.recursive_read_only);
-        let spec = serde_json::to_string(&spec).expect("a spec is plain data");
+        let spec = serde_json::to_string(&spec).expect("a host spec serializes to JSON");
         let mut prepared = PreparedContainer::new("host", spec, &c.image);
         prepared.min_shim_version = if is_restricted { 3 } else { 1 };
         Ok(prepared)
@@ -116,23 +118,27 @@ fn resolv_conf(p: &PrepareContext<'_>) -> io::Result<Option<Mount>> {
 fn environment(p: &PrepareContext<'_>) -> Vec<(String, String)> {
     let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     let mut env = vec![("PATH".to_owned(), path.to_owned())];
-    let mut say = |name: &str, value: &str| env.push((name.to_owned(), value.to_owned()));
-    say("HOSTNAME", &p.sandbox.hostname);
+    let mut set = |name: &str, value: &str| env.push((name.to_owned(), value.to_owned()));
+    set("HOSTNAME", &p.sandbox.hostname);
     let uid = p.container.user.uid.map_or_else(geteuid, Uid::from_raw);
     let home = User::from_uid(uid).ok().flatten().map(|user| user.dir);
     let home = home.filter(|dir| dir.is_dir()).unwrap_or("/".into());
-    say("HOME", &home.display().to_string());
+    set("HOME", &home.display().to_string());
     env.retain(|(_, value)| !value.is_empty());
-    let own = p.container.env.iter().filter(|(name, _)| name != MARK);
+    let own = p
+        .container
+        .env
+        .iter()
+        .filter(|(name, _)| name != MARKER_VARIABLE);
     env.extend(own.cloned());
     env
 }
 
-/// What is said of mounts where they cannot be made.
-pub(super) const EXPOSED: &str = "volumes are not at their own paths but below $CONTAINER_SANDBOX_MOUNT_POINT, and can be written to: mounts are not allowed here";
+/// The limitation that is reported if mount namespaces cannot be created.
+pub(super) const NO_MOUNTS_LIMITATION: &str = "volumes are not at their own paths but below $CONTAINER_SANDBOX_MOUNT_POINT, and are writable: mounts are not allowed here";
 
-/// Where nothing can be mounted, a volume cannot be at its own path. As with host-process containers on Windows, all are found below one
-/// folder, which the environment names.
+/// Links the volumes below `root`, for hosts on which they cannot be mounted. As with Windows
+/// HostProcess containers, an environment variable names that directory.
 fn expose(mounts: &[Mount], root: &Path, env: &mut Vec<(String, String)>) -> io::Result<()> {
     env.push((
         "CONTAINER_SANDBOX_MOUNT_POINT".into(),
@@ -147,7 +153,7 @@ fn expose(mounts: &[Mount], root: &Path, env: &mut Vec<(String, String)>) -> io:
             .peekable();
         while let Some(part) = parts.next() {
             at.push(part);
-            // What lies in another mount would have to be made there, in somebody's volume
+            // Skips a nested mount, whose link would be created inside the outer volume
             if at.is_symlink() {
                 break;
             }
@@ -196,13 +202,13 @@ fn check_user(user: &crate::User) -> std::result::Result<(), String> {
     Ok(())
 }
 
-/// The program that an image's name means.
+/// Returns the path of the executable that a `host:` image names.
 fn program(image: &str) -> Result<PathBuf> {
     let fail =
         |failure, why: String| Err(Error::new(ErrorKind::Image(failure, why), "find", image));
     let path = PathBuf::from(image.strip_prefix(SCHEME).unwrap_or(image));
     if !path.is_absolute() {
-        let why = "it must be host: and an absolute path".into();
+        let why = "expected host: followed by an absolute path".into();
         return fail(ImageFailure::InvalidName, why);
     }
     match fs::metadata(&path) {
@@ -212,12 +218,12 @@ fn program(image: &str) -> Result<PathBuf> {
     }
 }
 
-/// They need no pulling: what is there is there.
+/// Nothing is downloaded: an image is present if its executable exists.
 #[async_trait]
 impl ImageService for HostPrograms {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
         if self.denied {
-            let kind = ErrorKind::Unsupported(DENIED.into());
+            let kind = ErrorKind::Unsupported(DENIED_REASON.into());
             return Err(Error::new(kind, "pull", &request.image));
         }
         program(&request.image).map(|_| request.image.clone())

@@ -1,4 +1,4 @@
-//! A folder for one process runtime. Nothing of it is left afterwards, whatever happens.
+//! Temporary directories for one process runtime, which is purged on drop.
 #![allow(dead_code, reason = "not every test uses all of it")]
 
 use luthier_env::Env;
@@ -6,12 +6,12 @@ use luthier_runtime::{ProcessOptions, ProcessRuntime, Shim};
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-pub(crate) struct Place {
+pub(crate) struct TestNode {
     pub(crate) env: Env,
     dir: TempDir,
 }
 
-impl Place {
+impl TestNode {
     pub(crate) fn new() -> Self {
         Self {
             env: Env::real(),
@@ -22,7 +22,7 @@ impl Place {
     pub(crate) fn options(&self) -> ProcessOptions {
         let name = self.dir.path().file_name().unwrap().to_string_lossy();
         let run_dir: PathBuf = self.dir.path().join(name.trim_start_matches('.'));
-        // Tests that change their user take a copy of the shim along
+        // Tests that switch users pass a copy of the shim that the new user can execute
         let shim = std::env::var_os("TEST_SHIM");
         let shim = shim.unwrap_or_else(|| env!("CARGO_BIN_EXE_luthier-shim").into());
         ProcessOptions::new(run_dir).with_shim(Shim::Path(shim.into()))
@@ -38,7 +38,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TestNode {
     fn drop(&mut self) {
         let (env, options) = (self.env.clone(), self.options());
         let purge = async move { ProcessRuntime::purge(&env, &options).await.unwrap() };
