@@ -1,7 +1,7 @@
 //! Image archives: the output of `docker save`, or an OCI layout in a tar.
 
 use crate::{
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     manifest::{self, Descriptor, Document, MAX_DOCUMENT_BYTES, MAX_INDEX_DEPTH},
     platform::Platform,
     section::Section,
@@ -22,18 +22,18 @@ const MAX_LINK_HOPS: usize = 40;
 #[derive(Debug)]
 pub(crate) struct Archive {
     file: File,
-    files: BTreeMap<PathBuf, Place>,
+    files: BTreeMap<PathBuf, FileLocation>,
 }
 
 #[derive(Clone, Debug)]
-enum Place {
+enum FileLocation {
     At { offset: u64, len: u64 },
-    SameAs(PathBuf),
+    LinkTo(PathBuf),
 }
 
 /// An image in an archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct ArchivedImage {
     /// References, as the archive spells them.
     pub(crate) names: Vec<String>,
     /// The digests of the indexes that lead to it and of its manifest, outermost first.
@@ -52,40 +52,40 @@ struct DockerManifest {
 }
 
 impl Archive {
-    pub(crate) fn open(mut file: File) -> Faulty<Self> {
+    pub(crate) fn open(mut file: File) -> ImageResult<Self> {
         // The tar crate's messages quote the malformed header, which is binary
         let files = list(&mut file).map_err(|e| match e.raw_os_error() {
             Some(_) => e.into(),
-            None => Fault::invalid("not a tar archive, or a damaged one"),
+            None => ImageError::invalid("not a tar archive, or a damaged one"),
         })?;
         Ok(Self { file, files })
     }
 
-    pub(crate) fn read(&self, path: &Path) -> Faulty<Section<'_>> {
+    pub(crate) fn read(&self, path: &Path) -> ImageResult<Section<'_>> {
         let mut at = path;
         for _ in 0..MAX_LINK_HOPS {
             match self.files.get(at) {
                 None => break,
-                Some(Place::SameAs(to)) => at = to,
-                Some(&Place::At { offset, len }) => {
+                Some(FileLocation::LinkTo(to)) => at = to,
+                Some(&FileLocation::At { offset, len }) => {
                     let file = &self.file;
                     if offset.saturating_add(len) > file.metadata()?.len() {
                         let why = format!("the archive is truncated in {}", path.display());
-                        return Err(Fault::invalid(why));
+                        return Err(ImageError::invalid(why));
                     }
                     return Ok(Section { file, offset, len });
                 }
             }
         }
         let why = format!("{} is missing from the archive", path.display());
-        Err(Fault::invalid(why))
+        Err(ImageError::invalid(why))
     }
 
     /// Returns the images for this machine.
-    pub(crate) fn images(&self) -> Faulty<Vec<Found>> {
+    pub(crate) fn images(&self) -> ImageResult<Vec<ArchivedImage>> {
         let has = |name: &str| self.files.contains_key(Path::new(name));
         match (has("manifest.json"), has("index.json")) {
-            (false, false) => Err(Fault::invalid(
+            (false, false) => Err(ImageError::invalid(
                 "the archive has neither manifest.json nor index.json: \
                  expected the output of `docker save` or an OCI layout",
             )),
@@ -108,29 +108,30 @@ impl Archive {
         }
     }
 
-    fn docker(&self) -> Faulty<Vec<Found>> {
+    fn docker(&self) -> ImageResult<Vec<ArchivedImage>> {
         let text = self.document(Path::new("manifest.json"))?;
         let all: Vec<DockerManifest> = serde_json::from_slice(&text)
-            .map_err(|e| Fault::invalid(format!("manifest.json: {e}")))?;
+            .map_err(|e| ImageError::invalid(format!("manifest.json: {e}")))?;
         let top = Path::new("");
         let found = all.into_iter().map(|m| {
             let layers = m.layers.iter().flatten();
-            Ok(Found {
+            Ok(ArchivedImage {
                 names: m.repo_tags.unwrap_or_default(),
                 digests: Vec::new(),
-                config: self.document(&normal(top, &m.config))?,
-                layers: layers.map(|l| (normal(top, l), None)).collect(),
+                config: self.document(&normalize(top, &m.config))?,
+                layers: layers.map(|l| (normalize(top, l), None)).collect(),
             })
         });
         found.collect()
     }
 
-    fn layout(&self) -> Faulty<Vec<Found>> {
+    fn layout(&self) -> ImageResult<Vec<ArchivedImage>> {
         let text = self.document(Path::new("index.json"))?;
         let Document::Index(entries) = Document::parse(&text)? else {
-            return Err(Fault::invalid("index.json is not an index"));
+            return Err(ImageError::invalid("index.json is not an index"));
         };
-        // The entries of one name are the platforms of one image; those without are each an image
+        // Entries with the same name are the platforms of one image. Each unnamed entry is an
+        // image.
         let mut groups: BTreeMap<Result<String, usize>, Vec<Descriptor>> = BTreeMap::new();
         for (i, entry) in entries.into_iter().enumerate() {
             let key = name(&entry).ok_or(i);
@@ -151,8 +152,8 @@ impl Archive {
     }
 
     /// Follows indexes to the manifest for this machine.
-    fn follow(&self, mut entries: Vec<Descriptor>) -> Faulty<Found> {
-        let (mut found, host) = (Found::default(), Platform::host());
+    fn follow(&self, mut entries: Vec<Descriptor>) -> ImageResult<ArchivedImage> {
+        let (mut found, host) = (ArchivedImage::default(), Platform::host());
         for _ in 0..=MAX_INDEX_DEPTH {
             let entry = manifest::choose(&entries, &host)?;
             if found.names.is_empty() {
@@ -170,20 +171,20 @@ impl Archive {
                 }
             }
         }
-        Err(Fault::invalid("indexes are nested too deeply"))
+        Err(ImageError::invalid("indexes are nested too deeply"))
     }
 
-    fn blob(&self, descriptor: &Descriptor) -> Faulty<Vec<u8>> {
+    fn blob(&self, descriptor: &Descriptor) -> ImageResult<Vec<u8>> {
         let content = self.document(&blob_path(descriptor))?;
         descriptor.verify(&content)?;
         Ok(content)
     }
 
-    fn document(&self, path: &Path) -> Faulty<Vec<u8>> {
+    fn document(&self, path: &Path) -> ImageResult<Vec<u8>> {
         let mut section = self.read(path)?;
         if section.len > MAX_DOCUMENT_BYTES {
             let why = format!("{} is over {MAX_DOCUMENT_BYTES} bytes", path.display());
-            return Err(Fault::invalid(why));
+            return Err(ImageError::invalid(why));
         }
         let mut text = Vec::new();
         section.read_to_end(&mut text)?;
@@ -191,23 +192,23 @@ impl Archive {
     }
 }
 
-fn list(file: &mut File) -> io::Result<BTreeMap<PathBuf, Place>> {
+fn list(file: &mut File) -> io::Result<BTreeMap<PathBuf, FileLocation>> {
     file.rewind()?;
     let mut files = BTreeMap::new();
     for entry in tar::Archive::new(file).entries_with_seek()? {
         let entry = entry?;
-        let at = normal(Path::new(""), &entry.path()?);
-        let above = at.parent().unwrap_or(Path::new(""));
-        let place = match (entry.header().entry_type(), entry.link_name()?) {
-            (EntryType::Symlink, Some(to)) => Place::SameAs(normal(above, &to)),
-            (EntryType::Link, Some(to)) => Place::SameAs(normal(Path::new(""), &to)),
+        let at = normalize(Path::new(""), &entry.path()?);
+        let parent = at.parent().unwrap_or(Path::new(""));
+        let location = match (entry.header().entry_type(), entry.link_name()?) {
+            (EntryType::Symlink, Some(to)) => FileLocation::LinkTo(normalize(parent, &to)),
+            (EntryType::Link, Some(to)) => FileLocation::LinkTo(normalize(Path::new(""), &to)),
             (EntryType::Directory, _) => continue,
-            _ => Place::At {
+            _ => FileLocation::At {
                 offset: entry.raw_file_position(),
                 len: entry.size(),
             },
         };
-        files.insert(at, place);
+        files.insert(at, location);
     }
     Ok(files)
 }
@@ -222,8 +223,9 @@ fn blob_path(descriptor: &Descriptor) -> PathBuf {
     Path::new("blobs").join(descriptor.digest.replace(':', "/"))
 }
 
-/// The path without `.`, `..` and a leading slash: only ever a name in the archive.
-fn normal(from: &Path, path: &Path) -> PathBuf {
+/// Resolves `path` against `from`, removing `.`, `..` and a leading slash. The result is only used
+/// as a key into the archive.
+fn normalize(from: &Path, path: &Path) -> PathBuf {
     let mut at = from.to_owned();
     for part in path.components() {
         match part {
@@ -243,7 +245,7 @@ mod tests {
     use serde_json::json;
     use std::io::Write;
 
-    /// A layout with a nested index, and the digests of that index and of the manifest.
+    /// Returns a layout with a nested index, and the digests of that index and of the manifest.
     fn layout(architecture: &str, docker_too: bool) -> (Vec<u8>, [String; 2]) {
         let sum = |text: &str| sha256(text.as_bytes());
         let path = |text: &str| format!("blobs/{}", sum(text).replace(':', "/"));
@@ -273,7 +275,7 @@ mod tests {
         (tar.into_inner().unwrap(), [sum(&inner), sum(&manifest)])
     }
 
-    fn read(bytes: &[u8]) -> Faulty<Vec<Found>> {
+    fn read(bytes: &[u8]) -> ImageResult<Vec<ArchivedImage>> {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
         Archive::open(file)?.images()

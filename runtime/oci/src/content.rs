@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A layer is synced before it is renamed into `layers`, and a record is written after its layers.
-//! Removal goes the other way round. So after a crash each record has all its layers, whole.
-//! Every function here may block.
+//! Removal uses the reverse order. So after a crash all layers of each record are complete. Every
+//! function here may block.
 
 mod lease;
 mod record;
@@ -17,7 +17,7 @@ mod record;
 pub(crate) use lease::Lease;
 pub(crate) use record::{Label, Record};
 
-use crate::{fault::Faulty, layer};
+use crate::{error::ImageResult, layer};
 use luthier_runtime::{Error, ImageReference, Result};
 use record::Unreadable;
 use std::{
@@ -32,15 +32,15 @@ use std::{
 const MAX_SINGLE_SYNCS: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Content {
+pub(crate) struct ContentStore {
     root: PathBuf,
 }
 
 /// All records, read under the store's lock.
 struct Catalog {
-    /// Newest first. No two have a name in common.
+    /// The records, newest first. No two have a name in common.
     records: Vec<Record>,
-    /// The positions of those that still have a name on disk that a newer one has taken.
+    /// The indexes of records that still list, on disk, a name that a newer record has taken.
     stale: Vec<usize>,
     damaged: Vec<(PathBuf, String)>,
     /// Records that may be intact but cannot be read. Their layers are unknown.
@@ -48,12 +48,12 @@ struct Catalog {
     _lock: File,
 }
 
-impl Content {
-    /// Creates the directories, and removes damaged records and what a crash left.
+impl ContentStore {
+    /// Creates the directories, and removes damaged records and leftovers of a crash.
     pub(crate) fn open(root: PathBuf) -> io::Result<Self> {
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true).mode(0o700).create(&root)?;
-        // Images may hold what not every user of the node may read
+        // Images may contain files that other users of the node must not read
         fs::set_permissions(&root, fs::Permissions::from_mode(0o700))?;
         let root = std::path::absolute(root)?;
         if !root.join("ingest").is_dir() {
@@ -83,7 +83,7 @@ impl Content {
 
     pub(crate) fn images(&self) -> io::Result<Vec<Record>> {
         let mut records = self.catalog(self.lock(File::lock_shared)?)?.records;
-        records.retain(|record| self.is_whole(record));
+        records.retain(|record| self.has_all_layers(record));
         records.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(records)
     }
@@ -101,7 +101,7 @@ impl Content {
         let leased = || {
             let catalog = self.catalog(self.lock(File::lock)?)?;
             let mut records = catalog.records.iter();
-            let Some(found) = records.find(|r| matches(r, &key) && self.is_whole(r)) else {
+            let Some(found) = records.find(|r| matches(r, &key) && self.has_all_layers(r)) else {
                 return Ok(None);
             };
             let lease = Lease::new(&self.ingest(), &found.layers)?;
@@ -145,9 +145,10 @@ impl Content {
         }
     }
 
-    /// Records an image whose layers are present and leased. Its tags leave other images.
-    pub(crate) fn add(&self, image: &Record, labels: &[Label]) -> Faulty<Record> {
-        let catalog = self.settled()?;
+    /// Records an image whose layers are present and leased, and removes its tags from other
+    /// images.
+    pub(crate) fn add(&self, image: &Record, labels: &[Label]) -> ImageResult<Record> {
+        let catalog = self.lock_and_repair()?;
         let path = self.record_path(&image.id);
         if let Some((_, why)) = catalog.unknown.iter().find(|(p, _)| *p == path) {
             return Err(io::Error::other(format!("{}: {why}", path.display())).into());
@@ -180,7 +181,7 @@ impl Content {
     pub(crate) fn remove(&self, image: &str) -> Result<bool> {
         let key = key(image)?;
         let removed = || {
-            let catalog = self.settled()?;
+            let catalog = self.lock_and_repair()?;
             let Some(found) = catalog.records.iter().find(|r| matches(r, &key)) else {
                 return Ok(false);
             };
@@ -208,7 +209,7 @@ impl Content {
     fn try_collect(&self) -> io::Result<()> {
         // Declared first so that it is dropped last: files are removed without the store's lock
         let mut garbage = Vec::new();
-        let catalog = self.settled()?;
+        let catalog = self.lock_and_repair()?;
         for (path, why) in &catalog.damaged {
             tracing::warn!(path = %path.display(), why, "removing a damaged image record");
             fs::remove_file(path)?;
@@ -236,7 +237,7 @@ impl Content {
                 trash.push(Lease::trash(&self.ingest(), &layer.path())?);
             }
         }
-        // Or a power cut could bring back the name of a half-removed layer
+        // Otherwise a power cut could restore the name of a partly removed layer
         if !trash.is_empty() {
             sync(&layers)?;
         }
@@ -251,7 +252,7 @@ impl Content {
     }
 
     /// Takes the exclusive lock, and completes the moves of names between records.
-    fn settled(&self) -> io::Result<Catalog> {
+    fn lock_and_repair(&self) -> io::Result<Catalog> {
         let catalog = self.catalog(self.lock(File::lock)?)?;
         for stale in &catalog.stale {
             self.write(&catalog.records[*stale])?;
@@ -290,7 +291,7 @@ impl Content {
         })
     }
 
-    fn is_whole(&self, record: &Record) -> bool {
+    fn has_all_layers(&self, record: &Record) -> bool {
         record.layers.iter().all(|name| self.layer(name).is_dir())
     }
 
@@ -324,7 +325,8 @@ fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// One syncfs(2) is faster than thousands of fsync(2), but waits for other programs' data too.
+/// Syncs a directory tree. One syncfs(2) is faster than thousands of fsync(2), but waits for other
+/// programs' data too.
 fn sync_tree(root: &Path) -> io::Result<()> {
     let mut paths = vec![root.to_owned()];
     walk(root, |path, file| {

@@ -8,28 +8,28 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The entries of `/dev` that every container has of its own.
-const OWN: [&str; 12] = [
+/// The entries of `/dev` that each container gets separately, never from the node.
+const PER_CONTAINER_ENTRIES: [&str; 12] = [
     "console", "fd", "full", "mqueue", "null", "ptmx", "pts", "random", "shm", "tty", "urandom",
     "zero",
 ];
 
 /// A device node, as the runtime specification describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Node {
+pub(crate) struct DeviceNode {
     pub(crate) path: PathBuf,
-    /// `c` or `b`.
+    /// The device type: `c` (character) or `b` (block).
     pub(crate) kind: char,
     pub(crate) major: u64,
     pub(crate) minor: u64,
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Any of `rwm`.
+    /// The cgroup device permissions: any of `rwm`.
     pub(crate) access: String,
 }
 
-impl Node {
+impl DeviceNode {
     fn of(path: PathBuf, metadata: &Metadata) -> Option<Self> {
         let kind = match metadata.file_type() {
             t if t.is_char_device() => 'c',
@@ -50,7 +50,7 @@ impl Node {
 }
 
 /// Returns the devices that a container asks for, and all of the node's if it is privileged.
-pub(crate) fn of(c: &ContainerConfig) -> io::Result<Vec<Node>> {
+pub(crate) fn of(c: &ContainerConfig) -> io::Result<Vec<DeviceNode>> {
     let mut nodes = c
         .devices
         .iter()
@@ -59,7 +59,7 @@ pub(crate) fn of(c: &ContainerConfig) -> io::Result<Vec<Node>> {
     if c.privileged {
         let dev = Path::new("/dev");
         let mut all = Vec::new();
-        collect(dev, &OWN, &mut all)?;
+        collect(dev, &PER_CONTAINER_ENTRIES, &mut all)?;
         // libcontainer creates the nodes after the mounts, so one below a mount would land in it
         let mounted = c.mounts.iter().map(|m| &m.container_path);
         let taken = mounted.filter(|path| path.starts_with(dev) && *path != dev);
@@ -70,12 +70,12 @@ pub(crate) fn of(c: &ContainerConfig) -> io::Result<Vec<Node>> {
     Ok(nodes)
 }
 
-fn named(device: &Device) -> io::Result<Node> {
+fn named(device: &Device) -> io::Result<DeviceNode> {
     let fail =
         |why: String| io::Error::other(format!("device {}: {why}", device.host_path.display()));
     let metadata = fs::metadata(&device.host_path).map_err(|e| fail(e.to_string()))?;
-    let node = Node::of(device.container_path.clone(), &metadata);
-    Ok(Node {
+    let node = DeviceNode::of(device.container_path.clone(), &metadata);
+    Ok(DeviceNode {
         mode: 0o666,
         uid: 0,
         gid: 0,
@@ -86,7 +86,7 @@ fn named(device: &Device) -> io::Result<Node> {
 
 /// Adds the devices in `dir` and below, but for its entries in `skip`. Links are not followed, and
 /// hidden directories hold the state of other container managers.
-fn collect(dir: &Path, skip: &[&str], nodes: &mut Vec<Node>) -> io::Result<()> {
+fn collect(dir: &Path, skip: &[&str], nodes: &mut Vec<DeviceNode>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -95,7 +95,7 @@ fn collect(dir: &Path, skip: &[&str], nodes: &mut Vec<Node>) -> io::Result<()> {
             continue;
         }
         let added = entry.metadata().and_then(|metadata| {
-            nodes.extend(Node::of(entry.path(), &metadata));
+            nodes.extend(DeviceNode::of(entry.path(), &metadata));
             match metadata.is_dir() {
                 true => collect(&entry.path(), &[], nodes),
                 false => Ok(()),

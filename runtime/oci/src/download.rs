@@ -3,10 +3,10 @@
 use crate::{
     content::Lease,
     digest::Verifier,
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     manifest::Descriptor,
     registry::Session,
-    space::Watch,
+    space::SpaceMonitor,
 };
 use futures::future::{AbortHandle, BoxFuture, FutureExt, Shared, abortable};
 use luthier_env::{Env, Gone};
@@ -27,12 +27,12 @@ const WRITE_BATCH_BYTES: usize = 1 << 20;
 #[derive(Default)]
 pub(crate) struct Downloads(Mutex<BTreeMap<(String, String), Weak<Download>>>);
 
-/// A blob on its way into a temporary file. Dropping the last handle cancels the transfer.
+/// A blob being downloaded into a temporary file. Dropping the last handle cancels the transfer.
 pub(crate) struct Download {
     /// The session whose credentials it uses.
     pub(crate) session: Arc<Session>,
     status: Arc<Status>,
-    result: Shared<BoxFuture<'static, Faulty<Arc<File>>>>,
+    result: Shared<BoxFuture<'static, ImageResult<Arc<File>>>>,
     abort: AbortHandle,
 }
 
@@ -96,7 +96,7 @@ impl Download {
     }
 
     /// Waits for the verified blob.
-    pub(crate) async fn file(&self) -> Faulty<Arc<File>> {
+    pub(crate) async fn file(&self) -> ImageResult<Arc<File>> {
         self.result.clone().await
     }
 }
@@ -113,11 +113,12 @@ async fn transfer(
     blob: &Descriptor,
     file: File,
     received: &AtomicU64,
-) -> Faulty<File> {
-    let size = (blob.size).ok_or_else(|| Fault::invalid("the manifest gives no size for it"))?;
+) -> ImageResult<File> {
+    let size =
+        (blob.size).ok_or_else(|| ImageError::invalid("the manifest gives no size for it"))?;
     let mut response = session.blob(&blob.digest).await?;
-    let watch = Watch::new(file.try_clone()?);
-    let mut sink = (file, Verifier::new(&blob.digest), watch);
+    let monitor = SpaceMonitor::new(file.try_clone()?);
+    let mut sink = (file, Verifier::new(&blob.digest), monitor);
     let (mut total, mut ended) = (0, false);
     while !ended {
         let mut batch = Vec::new();
@@ -127,14 +128,14 @@ async fn transfer(
             total += chunk.len() as u64;
             if total > size {
                 let why = format!("size mismatch: expected {size} bytes, got more");
-                return Err(Fault::invalid(why));
+                return Err(ImageError::invalid(why));
             }
             received.store(total, Relaxed);
             batch.extend_from_slice(&chunk);
         }
         let write = move || {
-            let (file, verifier, watch) = &mut sink;
-            watch.count(batch.len())?;
+            let (file, verifier, monitor) = &mut sink;
+            monitor.count(batch.len())?;
             verifier.update(&batch);
             file.write_all(&batch).map(|()| sink)
         };

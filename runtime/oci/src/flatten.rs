@@ -1,4 +1,4 @@
-//! Layers copied over each other, for machines without overlayfs.
+//! Merges layers by copying, for machines without overlayfs.
 
 use crate::attributes;
 use nix::{
@@ -15,9 +15,9 @@ use std::{
     path::Path,
 };
 
-/// Puts an unpacked layer over what is in `root`.
+/// Copies an unpacked layer over the content of `root`.
 ///
-/// Invariant: `root` and `layer` are folders, not links, and so is each folder that this goes into.
+/// `root` and `layer` must be directories, not links. The recursion preserves this.
 pub(crate) fn apply(layer: &Path, root: &Path) -> io::Result<()> {
     if attributes::get(layer, c"trusted.overlay.opaque").is_some_and(|v| v == b"y") {
         for entry in fs::read_dir(root)? {
@@ -27,52 +27,52 @@ pub(crate) fn apply(layer: &Path, root: &Path) -> io::Result<()> {
     for entry in fs::read_dir(layer)? {
         let entry = entry?;
         let (from, to) = (entry.path(), root.join(entry.file_name()));
-        let is = entry.metadata()?;
-        let was = fs::symlink_metadata(&to).ok();
-        if is.is_dir() {
-            if !was.as_ref().is_some_and(Metadata::is_dir) {
+        let metadata = entry.metadata()?;
+        let existing = fs::symlink_metadata(&to).ok();
+        if metadata.is_dir() {
+            if !existing.as_ref().is_some_and(Metadata::is_dir) {
                 remove(&to)?;
                 fs::create_dir(&to)?;
             }
             apply(&from, &to)?;
         } else {
-            if was.is_some() {
+            if existing.is_some() {
                 remove(&to)?;
             }
-            if is.file_type().is_char_device() && is.rdev() == 0 {
-                // It stands for a deleted entry
+            if metadata.file_type().is_char_device() && metadata.rdev() == 0 {
+                // An overlayfs whiteout, which marks a deleted entry
                 continue;
             }
-            copy(&from, &to, &is)?;
+            copy(&from, &to, &metadata)?;
         }
-        like(&from, &to, &is)?;
+        copy_metadata(&from, &to, &metadata)?;
     }
     Ok(())
 }
 
-fn copy(from: &Path, to: &Path, is: &Metadata) -> io::Result<()> {
-    if is.is_symlink() {
+fn copy(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
+    if metadata.is_symlink() {
         return symlink(fs::read_link(from)?, to);
     }
-    if is.is_file() {
+    if metadata.is_file() {
         return fs::copy(from, to).map(drop);
     }
-    let kind = SFlag::from_bits_truncate(is.mode());
-    Ok(mknod(to, kind, Mode::S_IRWXU, is.rdev())?)
+    let kind = SFlag::from_bits_truncate(metadata.mode());
+    Ok(mknod(to, kind, Mode::S_IRWXU, metadata.rdev())?)
 }
 
-/// Gives it the other's owner, mode, time and right to privileges.
-fn like(from: &Path, to: &Path, is: &Metadata) -> io::Result<()> {
-    let (uid, gid) = (Uid::from_raw(is.uid()), Gid::from_raw(is.gid()));
-    let itself = nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW;
-    fchownat(nix::fcntl::AT_FDCWD, to, Some(uid), Some(gid), itself)?;
-    if !is.is_symlink() {
-        fs::set_permissions(to, fs::Permissions::from_mode(is.mode() & 0o7777))?;
+/// Copies the owner, mode, modification time and file capabilities of `from` to `to`.
+fn copy_metadata(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
+    let (uid, gid) = (Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid()));
+    let no_follow = nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW;
+    fchownat(nix::fcntl::AT_FDCWD, to, Some(uid), Some(gid), no_follow)?;
+    if !metadata.is_symlink() {
+        fs::set_permissions(to, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
     }
-    if let Some(rights) = attributes::get(from, c"security.capability") {
-        attributes::set(to, c"security.capability", &rights)?;
+    if let Some(capabilities) = attributes::get(from, c"security.capability") {
+        attributes::set(to, c"security.capability", &capabilities)?;
     }
-    let time = TimeSpec::new(is.mtime(), is.mtime_nsec());
+    let time = TimeSpec::new(metadata.mtime(), metadata.mtime_nsec());
     let flag = UtimensatFlags::NoFollowSymlink;
     Ok(utimensat(nix::fcntl::AT_FDCWD, to, &time, &time, flag)?)
 }

@@ -1,12 +1,12 @@
-//! Who a container runs as: what its config says, what its image says, and what the image's `/etc/passwd` and
-//! `/etc/group` make of that.
+//! Resolves a container's user and groups from its configuration, the image's configuration, and
+//! the image's `/etc/passwd` and `/etc/group`.
 
 use luthier_runtime::User;
 
 /// The highest ID that Kubernetes accepts. The kernel takes 4294967295 to mean "unchanged".
 const MAX_ID: u32 = i32::MAX as u32;
 
-/// A user as the kernel wants it, and his home.
+/// The numeric user and groups of a process, and its home directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) uid: u32,
@@ -16,7 +16,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// `image` is a number or name, perhaps with `:group`. `passwd` and `group` are the image's files.
+    /// Resolves the identity. `image` is the image's user: an ID or a name, optionally with
+    /// `:group`. `passwd` and `group` are the contents of the image's files.
     ///
     /// # Errors
     /// A name that the image's files do not have, or an ID out of range.
@@ -27,7 +28,7 @@ impl Identity {
         passwd: &str,
         group: &str,
     ) -> Result<Self, String> {
-        let (user, its_group) = match image.split_once(':') {
+        let (user, image_group) = match image.split_once(':') {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (image, None),
         };
@@ -45,9 +46,9 @@ impl Identity {
             }
         };
         let line = users.iter().find(|l| number(l, 2) == Some(uid));
-        // Another user than the image's does not get the image's group
-        let its_group = its_group.filter(|_| wanted.uid.is_none());
-        let gid = match (wanted.gid, its_group) {
+        // The image's group does not apply if the configuration overrides the user
+        let image_group = image_group.filter(|_| wanted.uid.is_none());
+        let gid = match (wanted.gid, image_group) {
             (Some(gid), _) => gid,
             (None, Some(name)) => match numeric(name)? {
                 Some(gid) => gid,
@@ -68,7 +69,8 @@ impl Identity {
         let mut all: Vec<_> = member_of
             .chain(wanted.supplemental_groups.iter().copied())
             .collect();
-        // Or a set-group-ID program would let it drop its primary group (CVE-2023-25173)
+        // Otherwise a set-group-ID program would let the process drop its primary group
+        // (CVE-2023-25173)
         all.push(gid);
         all.sort_unstable();
         all.dedup();
@@ -122,19 +124,19 @@ mod tests {
     }
 
     #[test]
-    fn names_and_numbers_mean_what_the_image_says() {
-        let nobody = User::default();
+    fn image_user_is_resolved_by_name_or_id() {
+        let unset = User::default();
         let web = (33, 34, vec![34, 50], "/var/www".to_owned());
-        assert_eq!(find(&nobody, ""), Ok((0, 0, vec![0], "/root".into())));
-        assert_eq!(find(&nobody, "web"), Ok(web.clone()));
-        assert_eq!(find(&nobody, "web:"), Ok(web.clone()));
-        assert_eq!(find(&nobody, "33"), Ok(web));
+        assert_eq!(find(&unset, ""), Ok((0, 0, vec![0], "/root".into())));
+        assert_eq!(find(&unset, "web"), Ok(web.clone()));
+        assert_eq!(find(&unset, "web:"), Ok(web.clone()));
+        assert_eq!(find(&unset, "33"), Ok(web));
         assert_eq!(
-            find(&nobody, "1000:www"),
+            find(&unset, "1000:www"),
             Ok((1000, 34, vec![34], "/".into()))
         );
-        assert!(find(&nobody, "ghost").is_err());
-        assert!(find(&nobody, "web:ghosts").is_err());
+        assert!(find(&unset, "ghost").is_err());
+        assert!(find(&unset, "web:ghosts").is_err());
     }
 
     #[test]
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_config_goes_before_the_image() {
+    fn container_config_overrides_the_image_user() {
         let wanted = User {
             uid: Some(1000),
             gid: None,

@@ -2,9 +2,9 @@
 
 use crate::{
     Registries,
-    content::{Content, Record},
-    fault::{Fault, Faulty},
-    folder::Folder,
+    archive_dir::ArchiveDir,
+    content::{ContentStore, Record},
+    error::{ImageError, ImageResult},
     import, prepare,
     pull::Puller,
     removal::remove_tree,
@@ -24,16 +24,17 @@ use std::{
     sync::Arc,
 };
 
-/// The images of this machine, and the [`ContainerBackend`] that makes containers of them. Clones share them.
+/// The image service of this node, and the [`ContainerBackend`] for OCI containers. Clones share
+/// the same store.
 ///
-/// They come from [`import`](Self::import), from a directory of archives and, after
+/// Images come from [`import`](Self::import), from a directory of archives and, after
 /// [`with_registries`](Self::with_registries), from registries.
 #[derive(Clone, Debug)]
 pub struct Images {
     env: Env,
-    content: Content,
+    content: ContentStore,
     overlay: bool,
-    folder: Arc<tokio::sync::Mutex<Folder>>,
+    archive_dir: Arc<tokio::sync::Mutex<ArchiveDir>>,
     puller: Option<Arc<Puller>>,
 }
 
@@ -50,7 +51,7 @@ impl Images {
             tracing::info!(error = %e, "no overlayfs: each container gets a copy of its image");
         }
         Ok(Self {
-            folder: Arc::new(Folder::new(archives.into(), content.clone()).into()),
+            archive_dir: Arc::new(ArchiveDir::new(archives.into(), content.clone()).into()),
             env,
             content,
             overlay: overlay.is_ok(),
@@ -58,7 +59,8 @@ impl Images {
         })
     }
 
-    /// Pulls from registries what no archive has. Without this, nothing is ever dialled.
+    /// Enables pulls from registries for images that no archive has. Otherwise no network
+    /// connection is ever made.
     #[must_use]
     pub fn with_registries(mut self, registries: Registries) -> Self {
         let puller = Puller::new(self.env.clone(), self.content.clone(), registries);
@@ -73,7 +75,7 @@ impl Images {
     pub async fn import(&self, archive: impl Into<PathBuf>) -> Result<Vec<String>> {
         let path = archive.into();
         let subject = path.display().to_string();
-        let imported = self.in_store(move |content| {
+        let imported = self.with_store(move |content| {
             import::file(content, &path).map_err(|e| e.into_error("import", &subject))
         });
         Ok(imported.await?.into_iter().map(|i| i.record.id).collect())
@@ -81,12 +83,12 @@ impl Images {
 
     /// Imports the archives that are new or changed.
     pub(crate) async fn scan(&self) {
-        if let Err(error) = self.in_folder(Folder::scan).await {
+        if let Err(error) = self.with_archive_dir(ArchiveDir::scan).await {
             tracing::warn!(%error, "cannot scan the directory of archives");
         }
     }
 
-    /// Removes the writable layers of all other containers.
+    /// Removes the writable layers of all containers that are not in `containers`.
     pub(crate) fn keep_only(&self, containers: &[String]) {
         let all = fs::read_dir(self.content.containers());
         for entry in all.into_iter().flatten().flatten() {
@@ -97,30 +99,30 @@ impl Images {
         }
     }
 
-    async fn in_store<T: Send + 'static>(
+    async fn with_store<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Content) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&ContentStore) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let content = self.content.clone();
         let done = self.env.blocking(move || work(&content)).await;
         done.map_err(|e| Error::failed("use", "the image store", e))?
     }
 
-    async fn in_folder<T: Send + 'static>(
+    async fn with_archive_dir<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Folder) -> T + Send + 'static,
-    ) -> Faulty<T> {
-        let mut folder = self.folder.clone().lock_owned().await;
-        Ok(self.env.blocking(move || work(&mut folder)).await?)
+        work: impl FnOnce(&mut ArchiveDir) -> T + Send + 'static,
+    ) -> ImageResult<T> {
+        let mut archive_dir = self.archive_dir.clone().lock_owned().await;
+        Ok(self.env.blocking(move || work(&mut archive_dir)).await?)
     }
 
     /// Looks an image up in the store, and again after a scan of the archives if it is missing.
     async fn find<T: Send + 'static>(
         &self,
         image: &str,
-        lookup: fn(&Content, &str) -> Result<Option<T>>,
+        lookup: fn(&ContentStore, &str) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
-        let attempt = |image: String| self.in_store(move |content| lookup(content, &image));
+        let attempt = |image: String| self.with_store(move |content| lookup(content, &image));
         if let Some(found) = attempt(image.into()).await? {
             return Ok(Some(found));
         }
@@ -131,31 +133,32 @@ impl Images {
     /// Returns the id of a stored image, if the request's credentials give access to it.
     async fn stored(&self, request: &PullRequest) -> Result<String> {
         let image = &request.image;
-        match self.find(image, Content::find).await? {
+        match self.find(image, ContentStore::find).await? {
             Some(found) if found.permits(image, request.auth.as_ref()) => Ok(found.id),
             Some(_) => {
                 let why = "it was pulled with other credentials";
-                Err(Fault::new(ImageFailure::Unauthorized, why).into_error("pull", image))
+                Err(ImageError::new(ImageFailure::Unauthorized, why).into_error("pull", image))
             }
             None => Err(self.missing(image).await),
         }
     }
 
     async fn missing(&self, image: &str) -> Error {
-        let archives = self.folder.lock().await.path().display().to_string();
+        let archives = self.archive_dir.lock().await.path().display().to_string();
         let why = format!("it is not on this node: put an archive (docker save) into {archives}");
-        let fault = Fault::new(ImageFailure::NotFound, why);
+        let fault = ImageError::new(ImageFailure::NotFound, why);
         self.with_hints(fault, image).await
     }
 
-    /// Adds what may explain why an image that the user has supplied is not used.
-    async fn with_hints(&self, mut fault: Fault, image: &str) -> Error {
+    /// Converts a pull failure to an error, with hints on why a locally supplied image was not
+    /// used.
+    async fn with_hints(&self, mut fault: ImageError, image: &str) -> Error {
         let name = image.to_owned();
-        let stored = self.in_store(move |content| content.find(&name)).await;
+        let stored = self.with_store(move |content| content.find(&name)).await;
         if stored.is_ok_and(|found| found.is_some_and(|found| found.permits(image, None))) {
             fault.why += "; the node has this image, which imagePullPolicy IfNotPresent would use";
         }
-        for bad in self.folder.lock().await.faults().take(3) {
+        for bad in self.archive_dir.lock().await.faults().take(3) {
             fault.why += &format!("; not imported: {bad}");
         }
         fault.into_error("pull", image)
@@ -177,7 +180,7 @@ impl ContainerBackend for Images {
         let id = &p.container.image_id;
         let wanted = if id.is_empty() { name } else { id };
         // The lease keeps the layers until the container has listed them as its own
-        let Some((image, _lease)) = self.find(wanted, Content::find_leased).await? else {
+        let Some((image, _lease)) = self.find(wanted, ContentStore::find_leased).await? else {
             return Err(self.missing(name).await);
         };
         let config = (image.parsed_config()).map_err(|e| e.into_error("create", name))?;
@@ -198,7 +201,7 @@ impl ContainerBackend for Images {
             return Ok(());
         };
         let own = self.content.containers().join(id);
-        self.in_store(move |content| {
+        self.with_store(move |content| {
             match remove_tree(&own) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(Error::failed("remove", own.display().to_string(), e)),
@@ -224,7 +227,9 @@ impl ImageService for Images {
         }
         let reference = image.parse()?;
         let key = Record::key(&reference);
-        let archived = self.in_folder(move |folder| folder.pull(&key)).await;
+        let archived = self
+            .with_archive_dir(move |archive_dir| archive_dir.pull(&key))
+            .await;
         if let Some(id) = (archived.flatten()).map_err(|e| e.into_error("pull", image))? {
             return Ok(id);
         }
@@ -238,12 +243,12 @@ impl ImageService for Images {
     }
 
     async fn status(&self, image: &str) -> Result<Option<Image>> {
-        let found = self.find(image, Content::find).await?;
+        let found = self.find(image, ContentStore::find).await?;
         Ok(found.map(|record| record.describe(image)))
     }
 
     async fn list(&self) -> Result<Vec<Image>> {
-        self.in_store(|content| {
+        self.with_store(|content| {
             let records = (content.images()).map_err(|e| Error::failed("list", "images", e))?;
             Ok(records.iter().map(|r| r.describe(&r.id)).collect())
         })
@@ -252,9 +257,9 @@ impl ImageService for Images {
 
     async fn remove(&self, image: &str) -> Result<()> {
         // Waits for a scan in progress, which would import it again
-        drop(self.folder.lock().await);
+        drop(self.archive_dir.lock().await);
         let image = image.to_owned();
-        self.in_store(move |content| content.remove(&image).map(drop))
+        self.with_store(move |content| content.remove(&image).map(drop))
             .await
     }
 
@@ -274,8 +279,8 @@ impl ImageService for Images {
 
 /// Checks that overlayfs can be mounted in this directory.
 fn probe_overlay(at: &Path) -> io::Result<()> {
-    for folder in ["lower", "upper", "work", "root"] {
-        fs::create_dir_all(at.join(folder))?;
+    for name in ["lower", "upper", "work", "root"] {
+        fs::create_dir_all(at.join(name))?;
     }
     let dir = at.display();
     let options = format!("lowerdir={dir}/lower,upperdir={dir}/upper,workdir={dir}/work");
@@ -286,8 +291,13 @@ fn probe_overlay(at: &Path) -> io::Result<()> {
 
 /// Returns the full form of a reference: `busybox` is `docker.io/library/busybox:latest`.
 ///
+/// ```
+/// let full = luthier_runtime_oci::reference("busybox").unwrap();
+/// assert_eq!(full, "docker.io/library/busybox:latest");
+/// ```
+///
 /// # Errors
-/// It is not a reference.
+/// `image` is not a valid reference.
 pub fn reference(image: &str) -> Result<String> {
     Ok(image.parse::<ImageReference>()?.to_string())
 }

@@ -1,13 +1,13 @@
 //! Imports image archives into the content store.
 
 use crate::{
-    archive::{Archive, Found},
+    archive::{Archive, ArchivedImage},
     compression::{decompressed, is_compressed},
-    content::{Content, Label, Record},
+    content::{ContentStore, Label, Record},
     digest::Verified,
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     section::Section,
-    space::{Watch, Watched},
+    space::{MonitoredReader, SpaceMonitor},
 };
 use luthier_runtime::{ImageFailure, ImageReference};
 use std::{
@@ -26,23 +26,25 @@ pub(crate) struct Imported {
     pub(crate) digests: Vec<String>,
 }
 
-pub(crate) fn file(content: &Content, path: &Path) -> Faulty<Vec<Imported>> {
-    let file = File::open(path).map_err(|e| Fault::new(ImageFailure::NotFound, e.to_string()))?;
+pub(crate) fn file(content: &ContentStore, path: &Path) -> ImageResult<Vec<Imported>> {
+    let file =
+        File::open(path).map_err(|e| ImageError::new(ImageFailure::NotFound, e.to_string()))?;
     match file.metadata()?.is_file() && !is_compressed(Section::whole(&file))? {
         true => images(content, file),
         false => stream(content, file),
     }
 }
 
-/// Spools the archive first, because its manifest may come after its layers.
-pub(crate) fn stream(content: &Content, from: impl Read) -> Faulty<Vec<Imported>> {
+/// Imports an archive from a stream. It is spooled to disk first, because its manifest may follow
+/// its layers.
+pub(crate) fn stream(content: &ContentStore, from: impl Read) -> ImageResult<Vec<Imported>> {
     let mut spool = content.lease(&[])?.temporary_file()?;
-    let mut plain = Watched(decompressed(from)?, Watch::new(spool.try_clone()?));
+    let mut plain = MonitoredReader(decompressed(from)?, SpaceMonitor::new(spool.try_clone()?));
     io::copy(&mut plain, &mut spool)?;
     images(content, spool)
 }
 
-fn images(content: &Content, plain: File) -> Faulty<Vec<Imported>> {
+fn images(content: &ContentStore, plain: File) -> ImageResult<Vec<Imported>> {
     let archive = Archive::open(plain)?;
     let (mut imported, mut foreign) = (Vec::new(), None);
     for found in archive.images()? {
@@ -56,30 +58,34 @@ fn images(content: &Content, plain: File) -> Faulty<Vec<Imported>> {
         }
     }
     match imported.is_empty() {
-        true => Err(foreign.unwrap_or_else(|| Fault::invalid("the archive has no image"))),
+        true => Err(foreign.unwrap_or_else(|| ImageError::invalid("the archive has no image"))),
         false => Ok(imported),
     }
 }
 
-fn image(content: &Content, archive: &Archive, found: &Found) -> Faulty<Imported> {
+fn image(
+    content: &ContentStore,
+    archive: &Archive,
+    found: &ArchivedImage,
+) -> ImageResult<Imported> {
     let record = Record::new(&found.config)?;
     let config = record.parsed_config()?;
     config.check_layer_count(found.layers.len())?;
     let label = |name: &String| {
         let reference = name.parse::<ImageReference>();
         Ok(Label {
-            reference: reference.map_err(|e| Fault::invalid(e.to_string()))?,
+            reference: reference.map_err(|e| ImageError::invalid(e.to_string()))?,
             digests: found.digests.clone(),
             auth: None,
         })
     };
-    let labels: Vec<_> = found.names.iter().map(label).collect::<Faulty<_>>()?;
+    let labels: Vec<_> = found.names.iter().map(label).collect::<ImageResult<_>>()?;
     let lease = content.lease(&record.layers)?;
     for (i, (path, digest)) in found.layers.iter().enumerate() {
         if content.layer(&record.layers[i]).is_dir() {
             continue;
         }
-        let add = || -> Faulty<()> {
+        let add = || -> ImageResult<()> {
             let diff_id = &config.layers()[i];
             if let Some(digest) = digest.as_ref().filter(|digest| *digest != diff_id) {
                 Verified::new(archive.read(path)?, digest).finish()?;
@@ -87,7 +93,7 @@ fn image(content: &Content, archive: &Archive, found: &Found) -> Faulty<Imported
             let layers = &record.layers[..=i];
             Ok(content.add_layer(&lease, layers, diff_id, archive.read(path)?)?)
         };
-        add().map_err(|e| e.within(format_args!("layer {}", path.display())))?;
+        add().map_err(|e| e.context(format_args!("layer {}", path.display())))?;
     }
     let tagged = labels.iter().map(|label| &label.reference);
     let names = tagged.filter_map(|r| Some(format!("{}:{}", r.name(), r.tag.as_ref()?)));

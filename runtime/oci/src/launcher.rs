@@ -1,4 +1,5 @@
-//! Starts containers with libcontainer, inside the shim: never in a process with threads.
+//! Starts containers with libcontainer. This runs in the shim, because it needs a single-threaded
+//! process.
 
 mod device_filter;
 mod diagnosis;
@@ -21,7 +22,7 @@ use luthier_runtime::{
     shim::{Io, LaunchContext, Launcher, StartedProcess, chown_pipes, set_oom_score},
 };
 use nix::sched::{CloneFlags, unshare};
-use rootfs::{Detour, SharedMemory};
+use rootfs::{MountNamespaceGuard, SharedMemory};
 use serde::{Deserialize, Serialize};
 use std::{
     fmt::Display,
@@ -32,31 +33,31 @@ use std::{
 use stdio::Console;
 use volumes::Bidirectional;
 
-/// What the launcher needs to know besides the `config.json` in the container's folder.
+/// The launcher's input, in addition to the `config.json` in the container's directory.
 ///
 /// Shims of earlier releases read both, so no field may be removed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Bundle {
-    /// Where `layers` are.
+    /// The root of the content store, which has the `layers` directory.
     pub(crate) content: PathBuf,
-    /// Names of folders, highest first. Empty if the root is there already, as a copy.
+    /// The names of the layer directories, topmost first. Empty if the root file system is a copy.
     pub(crate) layers: Vec<String>,
-    /// The container's own folder, with `root`, `upper` and `work`.
+    /// The container's directory in the content store, with `root`, `upper` and `work`.
     pub(crate) own: PathBuf,
-    /// The folder that the pod's containers share.
+    /// The directory that the pod's containers share.
     pub(crate) pod: PathBuf,
-    /// Empty for the node's.
+    /// The pod's hostname, or empty for the node's.
     pub(crate) hostname: String,
     pub(crate) host_ipc: bool,
-    /// Empty if they were set with the sandbox.
+    /// The sysctls to set. Empty if they were set with the sandbox.
     pub(crate) sysctls: Vec<(String, String)>,
-    /// Made in the container if it is missing.
+    /// The working directory, which is created in the container if it is missing.
     pub(crate) working_dir: PathBuf,
     #[serde(default)]
     pub(crate) seccomp: Option<SeccompFilter>,
 }
 
-/// Starts OCI containers.
+/// The launcher for OCI containers.
 #[derive(Debug, Default)]
 pub(crate) struct Oci {
     /// Set by the first start, when the shim enters the pod's namespaces.
@@ -68,39 +69,39 @@ impl Launcher for Oci {
         "oci"
     }
 
-    fn start(&mut self, place: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
-        let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
+    fn start(&mut self, context: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
+        let bundle: Bundle = serde_json::from_str(context.spec).context("invalid launch spec")?;
         let shared_memory = match &mut self.shared_memory {
             Some(created) => created,
             none => {
-                enter_pod(place, &bundle).context("enter the pod's namespaces")?;
+                enter_pod(context, &bundle).context("enter the pod's namespaces")?;
                 none.insert(SharedMemory::create(&bundle).context("create /dev/shm")?)
             }
         };
-        let config = place.dir.join("config.json");
+        let config = context.dir.join("config.json");
         let mut spec = Spec::load(&config).map_err(|e| causes(&e))?;
-        let group = place.group.ok_or("it has no cgroup")?.name();
+        let group = context.group.ok_or("the container has no cgroup")?.name();
         let unified = is_unified();
         if unified {
             confine_unified(group, &spec)?;
         }
         let bidirectional = Bidirectional::open(&spec)?;
-        let _detour = Detour::begin().context("create a mount namespace")?;
+        let _namespace = MountNamespaceGuard::begin().context("create a mount namespace")?;
         shared_memory.mount().context("mount /dev/shm")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
         rootfs::create_working_dir_in_volume(&bundle, &spec)?;
-        let assembled = volumes::assemble(&mut spec, &place.dir.join("stage"))?;
-        let root = match place.namespaces.user() {
+        let assembled = volumes::assemble(&mut spec, &context.dir.join("stage"))?;
+        let root = match context.namespaces.user() {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
         };
-        if add_shared_namespaces(place, &mut spec) || assembled {
+        if add_shared_namespaces(context, &mut spec) || assembled {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
-        let uid = host_uid(place, &spec);
+        let uid = host_uid(context, &spec);
         let log = ErrorLog::new().context("memfd_create")?;
         let program = program::Program(bundle.seccomp);
-        let created = log.during(|| create(place, io, uid, program));
+        let created = log.during(|| create(context, io, uid, program));
         let (mut container, console) = created.map_err(|why| {
             let is_mount = why.contains("rootfs");
             match (diagnosis::faulty_mount(&mounts, &root), log.first()) {
@@ -109,16 +110,16 @@ impl Launcher for Oci {
                 _ => why,
             }
         })?;
-        let pid = container.pid().ok_or("it has no process")?;
+        let pid = container.pid().ok_or("the container has no process")?;
         let finish = || {
             if !unified {
                 device_filter::deny_console(group, &spec).context("set the device filter")?;
             }
             let mounted = bidirectional.mount(pid.as_raw());
             mounted.context("mount the volumes with mountPropagation Bidirectional")?;
-            begin(place, &mut container, pid.as_raw(), console, uid)
+            configure_and_start(context, &mut container, pid.as_raw(), console, uid)
         };
-        // The process waits for its start, and would do so for ever
+        // On failure the process is killed, or it would wait for its start forever
         finish().inspect_err(|_| {
             let pid = nix::unistd::Pid::from_raw(pid.as_raw());
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
@@ -127,37 +128,37 @@ impl Launcher for Oci {
 
     fn exec(
         &mut self,
-        place: &LaunchContext<'_>,
+        context: &LaunchContext<'_>,
         main: i32,
         command: &[String],
         io: Io,
     ) -> Result<StartedProcess, String> {
-        let bundle: Bundle = serde_json::from_str(place.spec).context("bad spec")?;
-        exec::run(place, main, command, io, bundle.seccomp)
+        let bundle: Bundle = serde_json::from_str(context.spec).context("invalid launch spec")?;
+        exec::run(context, main, command, io, bundle.seccomp)
     }
 
-    fn clean(&mut self, place: &LaunchContext<'_>) {
-        let _ = fs::remove_dir_all(place.dir.join("state"));
+    fn clean(&mut self, context: &LaunchContext<'_>) {
+        let _ = fs::remove_dir_all(context.dir.join("state"));
     }
 }
 
 /// Sets what libcontainer leaves out on cgroup v2.
 fn confine_unified(group: &Path, spec: &Spec) -> Result<(), String> {
     device_filter::attach(group, spec).context("attach the device filter")?;
-    // As in Kubernetes, the OOM killer ends a container as a whole
-    let together = Path::new(crate::spec::CGROUPS)
+    // As in Kubernetes, the OOM killer kills all processes of a container together
+    let oom_group = Path::new(crate::spec::CGROUPS)
         .join(group)
         .join("memory.oom.group");
-    match together.exists() {
-        true => fs::write(together, "1").context("set memory.oom.group"),
+    match oom_group.exists() {
+        true => fs::write(oom_group, "1").context("set memory.oom.group"),
         false => Ok(()),
     }
 }
 
 /// Moves the shim, and so all containers that it starts, into the pod's namespaces.
-fn enter_pod(place: &LaunchContext<'_>, bundle: &Bundle) -> io::Result<()> {
-    if place.namespaces.are_created() {
-        return place.namespaces.join();
+fn enter_pod(context: &LaunchContext<'_>, bundle: &Bundle) -> io::Result<()> {
+    if context.namespaces.are_created() {
+        return context.namespaces.join();
     }
     // An agent of protocol version 1 leaves them to the first container
     let mut new = CloneFlags::empty();
@@ -175,8 +176,8 @@ fn enter_pod(place: &LaunchContext<'_>, bundle: &Bundle) -> io::Result<()> {
 
 /// Makes `spec` join the user and PID namespaces that the shim holds but is not in. Returns
 /// whether there are any.
-fn add_shared_namespaces(place: &LaunchContext<'_>, spec: &mut Spec) -> bool {
-    let user = place.namespaces.user().map(|(fd, _)| fd);
+fn add_shared_namespaces(context: &LaunchContext<'_>, spec: &mut Spec) -> bool {
+    let user = context.namespaces.user().map(|(fd, _)| fd);
     let linux = spec.linux_mut().get_or_insert_default();
     let namespaces = linux.namespaces_mut().get_or_insert_default();
     let mut join = |kind, fd: BorrowedFd<'_>| {
@@ -190,22 +191,22 @@ fn add_shared_namespaces(place: &LaunchContext<'_>, spec: &mut Spec) -> bool {
     if let Some(fd) = user {
         join(LinuxNamespaceType::User, fd);
     }
-    if let Some(fd) = place.pid_namespace {
+    if let Some(fd) = context.pid_namespace {
         join(LinuxNamespaceType::Pid, fd);
     }
-    user.is_some() || place.pid_namespace.is_some()
+    user.is_some() || context.pid_namespace.is_some()
 }
 
 /// Creates the container's process, which waits to be started.
 fn create(
-    place: &LaunchContext<'_>,
+    context: &LaunchContext<'_>,
     io: Io,
     uid: u32,
     program: program::Program,
 ) -> Result<(Container, Option<Console>), String> {
-    let state = place.dir.join("state");
+    let state = context.dir.join("state");
     fs::create_dir_all(&state).context(state.display())?;
-    let builder = ContainerBuilder::new(place.id.to_owned(), SyscallType::default())
+    let builder = ContainerBuilder::new(context.id.to_owned(), SyscallType::default())
         .with_root_path(state)
         .map_err(|e| causes(&e))?
         .with_executor(program);
@@ -217,36 +218,37 @@ fn create(
             (builder.with_stderr(stderr), None)
         }
         Io::Terminal => {
-            let console = Console::new(place.dir).context("its terminal")?;
+            let console = Console::new(context.dir).context("set up the terminal")?;
             (
                 builder.with_console_socket(Some(&console.path)),
                 Some(console),
             )
         }
     };
-    let init = builder.as_init(place.dir).with_systemd(false);
+    let init = builder.as_init(context.dir).with_systemd(false);
     let container = init.with_detach(true).build().map_err(|e| causes(&e))?;
     Ok((container, console))
 }
 
-/// Applies what is set from outside, then lets the created process run its program.
-fn begin(
-    place: &LaunchContext<'_>,
+/// Sets up the terminal, the cgroup and the OOM score, then lets the created process execute its
+/// program.
+fn configure_and_start(
+    context: &LaunchContext<'_>,
     container: &mut Container,
     pid: i32,
     console: Option<Console>,
     uid: u32,
 ) -> Result<StartedProcess, String> {
     let terminal = console.map(Console::receive).transpose();
-    let terminal = terminal.context("its terminal")?;
+    let terminal = terminal.context("set up the terminal")?;
     if let Some(terminal) = &terminal {
         stdio::chown_terminal(terminal, uid).context("chown the terminal")?;
     }
     let mut started = StartedProcess::new(pid, terminal);
-    if let Some(group) = place.group {
-        group.join(pid).context("its control group")?;
+    if let Some(group) = context.group {
+        group.join(pid).context("join the container's cgroup")?;
     }
-    if let Some(score) = place.oom_score_adj {
+    if let Some(score) = context.oom_score_adj {
         started.notices.extend(set_oom_score(pid, score));
     }
     container.start().map_err(|e| causes(&e))?;
@@ -254,9 +256,9 @@ fn begin(
 }
 
 /// Returns the ID that the container's user has on the node.
-fn host_uid(place: &LaunchContext<'_>, spec: &Spec) -> u32 {
+fn host_uid(context: &LaunchContext<'_>, spec: &Spec) -> u32 {
     let uid = spec.process().as_ref().map_or(0, |p| p.user().uid());
-    let first = place.namespaces.user().map(|(_, ids)| ids.first_host_id);
+    let first = context.namespaces.user().map(|(_, ids)| ids.first_host_id);
     first.unwrap_or(0) + uid
 }
 
@@ -271,16 +273,16 @@ impl<T, E: Display> Context<T> for Result<T, E> {
     }
 }
 
-/// An error with all that lies below it.
+/// Formats an error with its chain of sources, omitting repeated messages.
 fn causes(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
-    let mut below = e.source();
-    while let Some(e) = below {
+    let mut source = e.source();
+    while let Some(e) = source {
         let more = e.to_string();
         if !text.contains(&more) {
             text += &format!(": {more}");
         }
-        below = e.source();
+        source = e.source();
     }
     text
 }

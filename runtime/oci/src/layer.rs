@@ -14,7 +14,7 @@ use crate::{
     attributes,
     compression::decompressed,
     digest::Verified,
-    space::{Watch, Watched},
+    space::{MonitoredReader, SpaceMonitor},
 };
 use entries::Records;
 pub(crate) use lower::visible;
@@ -44,9 +44,9 @@ use tar::{Entry, EntryType};
 const WHITEOUT: &[u8] = b".wh.";
 /// The whiteout that hides all entries of its directory in the lower layers.
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
-/// The memory for the directories and whiteouts of one layer, which are finished last.
+/// The maximum memory for the directories and whiteouts of one layer, which are applied last.
 const MAX_DEFERRED_BYTES: usize = 128 << 20;
-/// The deepest directory. Removal recurses, with a descriptor for each level.
+/// The maximum directory depth. Removal recurses, with a descriptor for each level.
 const MAX_DEPTH: usize = 256;
 
 /// Unpacks a plain or compressed layer into the empty directory `root`, and verifies `diff_id`.
@@ -57,9 +57,9 @@ pub(crate) fn unpack(
     root: &Path,
     lower: &[PathBuf],
 ) -> io::Result<()> {
-    let plain = Watched(decompressed(layer)?, Watch::new(File::open(root)?));
+    let plain = MonitoredReader(decompressed(layer)?, SpaceMonitor::new(File::open(root)?));
     let mut plain = Verified::new(plain, diff_id);
-    let mut layer = Unpacking {
+    let mut layer = Unpacker {
         root: File::open(root)?.into(),
         root_path: root,
         lower,
@@ -76,8 +76,8 @@ pub(crate) fn unpack(
     layer.finish()
 }
 
-/// Makes a directory inside another one as if that were the root of the file system.
-pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
+/// Creates a directory and its parents, resolving `path` as if `root` were the root directory.
+pub(crate) fn create_dir_in_root(root: &Path, path: &Path) -> io::Result<()> {
     let parts = (path.components()).filter(|part| matches!(part, Component::Normal(_)));
     let path: PathBuf = parts.collect();
     // A volume may be a FIFO, whose opening would wait
@@ -86,7 +86,7 @@ pub(crate) fn make_folder(root: &Path, path: &Path) -> io::Result<()> {
     make_directories(&root, &path, |_, _| Ok(())).map(drop)
 }
 
-struct Unpacking<'a> {
+struct Unpacker<'a> {
     root: OwnedFd,
     root_path: &'a Path,
     lower: &'a [PathBuf],
@@ -104,7 +104,7 @@ struct Ownership {
     mode: Option<u32>,
 }
 
-impl Unpacking<'_> {
+impl Unpacker<'_> {
     fn put<R: Read>(
         &mut self,
         path: &Path,
@@ -282,7 +282,8 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// The lower layers' entry at a path, unless an opaque directory of this layer hides it.
+    /// Returns the lower layers' entry at a path, unless an opaque directory of this layer hides
+    /// it.
     fn below(&self, path: &Path) -> Option<fs::Metadata> {
         let (_, found) = lower::visible(self.lower, path)?;
         let mut parents = path.ancestors().skip(1);
@@ -433,7 +434,7 @@ fn set_time(parent: &OwnedFd, name: &OsStr, time: i64) -> io::Result<()> {
     Ok(utimensat(parent, name, &time, &time, flag)?)
 }
 
-/// A path to an entry of an open directory, for calls that take no descriptor.
+/// Returns a path to an entry of an open directory, for calls that take no descriptor.
 fn inside(parent: &OwnedFd, name: &OsStr) -> PathBuf {
     let directory = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string());
     directory.join(name)

@@ -1,9 +1,10 @@
-//! Containers of images, without a daemon.
+//! A daemonless runtime for OCI images and containers.
 //!
-//! [`open`] gives a [`ProcessRuntime`] that runs containers of images, and programs of the host (`host:/bin/sh`) beside
-//! them. Both have the same shim, logs, streams and limits; they differ only in how a container is made. Here it is made by
-//! libcontainer, inside the shim: a root file system from the image's layers, and mounts and
-//! processes of its own, in the pod's network, IPC, UTS and user namespaces.
+//! [`open`] returns a [`ProcessRuntime`] that runs both OCI containers and host programs
+//! (`host:/bin/sh`). They share the shim, logs, streams and limits, and differ only in how the
+//! process is created. libcontainer creates an OCI container inside the shim. It gets a root file
+//! system from the image's layers and its own mount and PID namespaces, and joins the pod's
+//! network, IPC, UTS and user namespaces.
 //!
 //! In a user namespace the image and the volumes are idmapped mounts, so files keep their owners
 //! on disk. That needs Linux 6.3 and file systems that support it; otherwise the start fails and
@@ -25,9 +26,10 @@
 //! use luthier_runtime_oci::{Options, open, run_if_asked};
 //!
 //! fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     run_if_asked(); // first thing: this program is its own shim
+//!     run_if_asked(); // must come first: this program is its own shim
 //!     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
-//!         let options = Options::new("/var/lib/example/images", ProcessOptions::new("/run/example"));
+//!         let process = ProcessOptions::new("/run/example");
+//!         let options = Options::new("/var/lib/example/images", process);
 //!         let runtime = open(Env::real(), options).await?;
 //!         let pod = runtime.create_sandbox(&SandboxConfig::new("pod-1", 0u32)).await?;
 //!         let main = runtime.create(&pod.id, &ContainerConfig::new("main", "busybox")).await?;
@@ -38,23 +40,24 @@
 //! ```
 //!
 //! # Images
-//! They come from archives (`docker save`, or an OCI layout) in [`Options::archives`] or given to
-//! [`Images::import`], and from registries if [`Options::with_registries`] was called. A pull takes
-//! an archive's image first. [`ImageStore`] reaches a runtime's images from another process.
+//! Images come from archives (`docker save`, or an OCI layout) in [`Options::archives`] or passed
+//! to [`Images::import`], and from registries if [`Options::with_registries`] was called. A pull
+//! prefers archives. [`ImageStore`] accesses a runtime's images from another process.
 //!
 //! ## Guarantees
 //! - Indexes, manifests, configurations, blobs and unpacked layers are verified by their digests.
-//! - After a crash or power cut an image is whole or absent. A damaged record affects no other.
+//! - After a crash or power cut an image is complete or absent. A damaged record affects no other
+//!   image.
 //! - Credentials go only to the endpoint that asks for them and to its token service, never to the
 //!   target of a redirect. A pull shares layers only after its own credentials were accepted.
 //! - No process-wide crypto provider and no system CA certificates are needed.
 //!
 //! ## Bounds
-//! A pull or import fails at each of these, with the reason.
+//! A pull or import that exceeds one of these fails and reports the reason.
 //!
-//! | what | bound |
+//! | resource | bound |
 //! |---|---|
-//! | connection, response headers, each 32 KiB of a body | 30 s: [`Registries::with_idle_timeout`] |
+//! | connection, response headers, 32 KiB of a body | 30 s: [`Registries::with_idle_timeout`] |
 //! | manifest, index, configuration | 8 MiB |
 //! | token response; tar header | 1 MiB |
 //! | blob | the size in the manifest |
@@ -63,6 +66,7 @@
 //! | free disk space, checked every 32 MiB written | at least 128 MiB |
 
 mod archive;
+mod archive_dir;
 mod attributes;
 mod compression;
 mod config;
@@ -70,9 +74,8 @@ mod content;
 mod devices;
 mod digest;
 mod download;
-mod fault;
+mod error;
 mod flatten;
-mod folder;
 mod identity;
 mod images;
 mod import;
@@ -98,22 +101,30 @@ use luthier_env::Env;
 use luthier_runtime::{ContainerRuntime, Error, ProcessOptions, ProcessRuntime, Result, shim};
 use std::{path::PathBuf, sync::Arc};
 
-/// Where a runtime for images lives.
+/// The options of an OCI runtime.
+///
+/// ```
+/// use luthier_runtime::ProcessOptions;
+/// use luthier_runtime_oci::Options;
+///
+/// let options = Options::new("/var/lib/example", ProcessOptions::new("/run/example"));
+/// assert_eq!(options.archives, std::path::Path::new("/var/lib/example/archives"));
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The folder for images and what containers write. Nobody else may use it.
+    /// The directory for images and writable layers, for this runtime's exclusive use.
     pub data_dir: PathBuf,
-    /// The folder in which archives of images are looked for; `archives` in `data_dir` unless set.
+    /// The directory that is scanned for image archives. Defaults to `archives` in `data_dir`.
     pub archives: PathBuf,
-    /// For sockets and state, and which program is the shim. It must call [`run_if_asked`].
+    /// The options of the underlying process runtime. Its shim must call [`run_if_asked`].
     pub process: ProcessOptions,
     /// The settings for pulls. Without them no registry is ever contacted.
     pub registries: Option<Registries>,
 }
 
 impl Options {
-    /// With `archives` in `data_dir`.
+    /// Creates options with the default archive directory and no registries.
     pub fn new(data_dir: impl Into<PathBuf>, process: ProcessOptions) -> Self {
         let data_dir = data_dir.into();
         Self {
@@ -131,7 +142,7 @@ impl Options {
         self
     }
 
-    /// Looks for archives of images in that folder.
+    /// Sets the directory that is scanned for image archives.
     #[must_use]
     pub fn with_archives(mut self, archives: impl Into<PathBuf>) -> Self {
         self.archives = archives.into();
@@ -139,22 +150,25 @@ impl Options {
     }
 }
 
-/// Becomes a shim, and does not return, if this process was started as one. Otherwise returns at once. Takes the place of
-/// [`luthier_runtime::shim::run_if_asked`].
+/// Runs the shim and exits if this process was started as a shim. Otherwise returns immediately.
+///
+/// Call it at the start of `main`, instead of [`luthier_runtime::shim::run_if_asked`].
 pub fn run_if_asked() {
     shim::run_with(|| vec![Box::new(launcher::Oci::default())]);
 }
 
-/// A runtime for images and programs of the host. Takes over what runs from an earlier agent.
+/// Opens a runtime for OCI containers and host programs, and adopts the pods that a previous agent
+/// left.
 ///
-/// Where this process may not run containers of images, it is one for programs of the host alone, and its status says why.
+/// If this process lacks the privileges for OCI containers, the runtime runs only host programs,
+/// and its status reports the reason.
 ///
 /// # Errors
-/// A folder cannot be used.
+/// A directory cannot be used.
 pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let mut process = options.process;
     if let Err(why) = may_run() {
-        let text = format!("only programs of the host (host:/bin/sh), no images: {why}");
+        let text = format!("only host programs (host:/bin/sh) can run, no images: {why}");
         process.limitations.push(text);
         return ProcessRuntime::open(env, process).await;
     }
@@ -167,13 +181,13 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let pods = runtime.views().await?;
     let containers = pods.iter().flat_map(|pod| &pod.containers);
     images.keep_only(&containers.map(|c| c.id.0.clone()).collect::<Vec<_>>());
-    // So that the first pod need not wait for it
+    // Imports in the background, so that the first pod need not wait for it
     env.spawn("import images", async move { images.scan().await })
         .detach();
     Ok(runtime)
 }
 
-/// Why containers of images cannot be run here, if so.
+/// Checks that this process can run OCI containers, and returns the reason if not.
 fn may_run() -> std::result::Result<(), String> {
     if !nix::unistd::geteuid().is_root() {
         return Err("they need root".into());
@@ -181,10 +195,11 @@ fn may_run() -> std::result::Result<(), String> {
     shim::may_isolate().map_err(|e| format!("namespaces are not allowed here ({e})"))
 }
 
-/// Ends everything that any runtime of these folders left on the machine. Images stay.
+/// Kills all pods of these directories, and removes their state and writable layers. Images are
+/// kept.
 ///
 /// # Errors
-/// Something cannot be removed.
+/// A process cannot be killed, or a cgroup or file cannot be removed.
 pub async fn purge(env: &Env, options: &Options) -> Result<()> {
     ProcessRuntime::purge(env, &options.process).await?;
     let written = options.data_dir.join("containers");

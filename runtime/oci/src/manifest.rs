@@ -2,16 +2,16 @@
 
 use crate::{
     digest,
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     platform::Platform,
 };
 use luthier_runtime::{ImageFailure, ImageReference};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// The longest manifest, index or image configuration.
+/// The maximum size of a manifest, index or image configuration.
 pub(crate) const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
-/// The longest chain of indexes that lead to a manifest.
+/// The maximum number of nested indexes above a manifest.
 pub(crate) const MAX_INDEX_DEPTH: usize = 4;
 
 /// The `Accept` header for manifests.
@@ -34,7 +34,7 @@ pub(crate) enum Document {
 
 pub(crate) struct Manifest {
     pub(crate) config: Descriptor,
-    /// Lowest first.
+    /// The layers, lowest first.
     pub(crate) layers: Vec<Descriptor>,
 }
 
@@ -61,18 +61,21 @@ struct Fields {
 
 impl Document {
     /// Parses a document. Its digests are then safe to use in URLs and file names.
-    pub(crate) fn parse(text: &[u8]) -> Faulty<Self> {
+    pub(crate) fn parse(text: &[u8]) -> ImageResult<Self> {
         let fields: Fields = serde_json::from_slice(text)
-            .map_err(|e| Fault::invalid(format!("malformed manifest: {e}")))?;
+            .map_err(|e| ImageError::invalid(format!("malformed manifest: {e}")))?;
         if let Some(version) = fields.schema_version.filter(|v| *v != 2) {
-            return Err(Fault::invalid(format!(
+            return Err(ImageError::invalid(format!(
                 "manifests of schema {version} are not supported: push the image again"
             )));
         }
         let lists = fields.manifests.iter().chain(&fields.layers).flatten();
         let mut all = lists.chain(&fields.config);
         if let Some(bad) = all.find(|d| !ImageReference::is_digest(&d.digest)) {
-            return Err(Fault::invalid(format!("bad digest {:.150}", bad.digest)));
+            return Err(ImageError::invalid(format!(
+                "bad digest {:.150}",
+                bad.digest
+            )));
         }
         match (fields.manifests, fields.config) {
             (Some(entries), None) => Ok(Self::Index(entries)),
@@ -80,7 +83,7 @@ impl Document {
                 let layers = fields.layers.unwrap_or_default();
                 Ok(Self::Manifest(Box::new(Manifest { config, layers })))
             }
-            _ => Err(Fault::invalid(
+            _ => Err(ImageError::invalid(
                 "malformed manifest: expected either `manifests` or `config`",
             )),
         }
@@ -89,28 +92,28 @@ impl Document {
 
 impl Manifest {
     /// Rejects artifacts, such as Helm charts, and encrypted images.
-    pub(crate) fn check_runnable(&self) -> Faulty<()> {
+    pub(crate) fn check_runnable(&self) -> ImageResult<()> {
         let kind = &self.config.media_type;
         if !CONFIG_MEDIA_TYPES.contains(&kind.as_str()) {
             let why = format!("not a container image: its configuration is {kind:.100}");
-            return Err(Fault::invalid(why));
+            return Err(ImageError::invalid(why));
         }
         match (self.layers.iter()).any(|l| l.media_type.ends_with("+encrypted")) {
-            true => Err(Fault::invalid("encrypted layers are not supported")),
+            true => Err(ImageError::invalid("encrypted layers are not supported")),
             false => Ok(()),
         }
     }
 }
 
 impl Descriptor {
-    pub(crate) fn verify(&self, content: &[u8]) -> Faulty<()> {
+    pub(crate) fn verify(&self, content: &[u8]) -> ImageResult<()> {
         digest::verify(content, &self.digest)?;
         self.verify_size(content.len() as u64)
     }
 
-    pub(crate) fn verify_size(&self, actual: u64) -> Faulty<()> {
+    pub(crate) fn verify_size(&self, actual: u64) -> ImageResult<()> {
         match self.size.filter(|size| *size != actual) {
-            Some(size) => Err(Fault::invalid(format!(
+            Some(size) => Err(ImageError::invalid(format!(
                 "size mismatch: expected {size} bytes, got {actual}"
             ))),
             None => Ok(()),
@@ -119,7 +122,10 @@ impl Descriptor {
 }
 
 /// Chooses the best entry of an index: the first among equals, and one without platform last.
-pub(crate) fn choose<'a>(entries: &'a [Descriptor], host: &Platform) -> Faulty<&'a Descriptor> {
+pub(crate) fn choose<'a>(
+    entries: &'a [Descriptor],
+    host: &Platform,
+) -> ImageResult<&'a Descriptor> {
     let ranked = entries.iter().filter_map(|entry| match &entry.platform {
         Some(platform) => Some((Some(host.rank(platform)?), entry)),
         None => Some((None, entry)),
@@ -129,7 +135,7 @@ pub(crate) fn choose<'a>(entries: &'a [Descriptor], host: &Platform) -> Faulty<&
         let platforms = entries.iter().filter_map(|e| e.platform.as_ref());
         let offered: Vec<_> = platforms.map(ToString::to_string).collect();
         let why = format!("wanted {host}, the index has [{:.300}]", offered.join(", "));
-        Fault::new(ImageFailure::WrongPlatform, why)
+        ImageError::new(ImageFailure::WrongPlatform, why)
     })
 }
 

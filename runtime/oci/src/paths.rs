@@ -9,14 +9,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The most components that are visited for one path, those of link targets included.
+/// The maximum number of components visited for one path, including those of link targets.
 const MAX_STEPS: usize = 1024;
-/// The largest `/etc/passwd` or `/etc/group`.
+/// The maximum size of `/etc/passwd` or `/etc/group`.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The mounts that every container has.
-const SYSTEM: [&str; 3] = ["/dev", "/proc", "/sys"];
+const SYSTEM_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The files of `/proc` that a volume may replace, as lxcfs does.
-const REPLACEABLE: [&str; 8] = [
+const REPLACEABLE_PROC_FILES: [&str; 8] = [
     "cpuinfo",
     "diskstats",
     "loadavg",
@@ -54,13 +54,13 @@ impl Layers {
     ///
     /// libcontainer fills `/dev` before it changes the root, by paths that follow links. A link at
     /// `/dev`, or a volume there or at `/`, would direct those writes to the node.
-    pub(crate) fn place(&self, volumes: &mut [Mount]) -> Result<(), String> {
-        for path in SYSTEM {
+    pub(crate) fn resolve_mount_targets(&self, volumes: &mut [Mount]) -> Result<(), String> {
+        for path in SYSTEM_MOUNTS {
             if self.find(Path::new(path)).is_some_and(|(_, m)| !m.is_dir()) {
                 return Err(format!("the image's {path} is not a directory"));
             }
         }
-        let mut covered: Vec<_> = SYSTEM.iter().map(PathBuf::from).collect();
+        let mut covered: Vec<_> = SYSTEM_MOUNTS.iter().map(PathBuf::from).collect();
         let mut shared = Vec::<PathBuf>::new();
         for volume in volumes {
             let (source, target) = (volume.host_path.display(), volume.container_path.display());
@@ -122,7 +122,9 @@ impl Layers {
 
 fn is_reserved(path: &Path) -> bool {
     match path.strip_prefix("/proc") {
-        Ok(rest) => !REPLACEABLE.iter().any(|name| rest == Path::new(name)),
+        Ok(rest) => !REPLACEABLE_PROC_FILES
+            .iter()
+            .any(|name| rest == Path::new(name)),
         Err(_) => path == Path::new("/") || path == Path::new("/dev"),
     }
 }
@@ -146,9 +148,9 @@ mod tests {
         (dir, Layers(layers.into()))
     }
 
-    fn placed(layers: &Layers, targets: &[&str]) -> Result<Vec<String>, String> {
+    fn resolved_targets(layers: &Layers, targets: &[&str]) -> Result<Vec<String>, String> {
         let mut volumes: Vec<_> = targets.iter().map(|at| Mount::new("/v", at)).collect();
-        layers.place(&mut volumes)?;
+        layers.resolve_mount_targets(&mut volumes)?;
         let paths = volumes.iter().map(|v| v.container_path.display());
         Ok(paths.map(|path| path.to_string()).collect())
     }
@@ -175,7 +177,7 @@ mod tests {
     #[test]
     fn targets_follow_the_images_links_unless_a_volume_hides_them() {
         let (_dir, layers) = image(&[("run", "/var/run"), ("etc/link", "/dev")]);
-        let targets = placed(&layers, &["/etc", "run/./x", "/etc/link", "/proc/meminfo"]);
+        let targets = resolved_targets(&layers, &["/etc", "run/./x", "/etc/link", "/proc/meminfo"]);
         let wanted = ["/etc", "/var/run/x", "/etc/link", "/proc/meminfo"];
         assert_eq!(targets.unwrap(), wanted);
     }
@@ -192,11 +194,11 @@ mod tests {
             "/proc",
             "/p/x",
         ] {
-            let error = placed(&layers, &[target]).unwrap_err();
+            let error = resolved_targets(&layers, &[target]).unwrap_err();
             assert!(error.contains("cannot replace"), "{target}: {error}");
         }
         let (_dir, layers) = image(&[("dev", "/tmp")]);
-        let error = placed(&layers, &[]).unwrap_err();
+        let error = resolved_targets(&layers, &[]).unwrap_err();
         assert_eq!(error, "the image's /dev is not a directory");
     }
 }

@@ -39,7 +39,7 @@ impl Platform {
         (fits && level <= self.level()?).then_some(level)
     }
 
-    /// The variant as major and minor number; `None` if it has another form.
+    /// Returns the variant's major and minor number, or `None` if it has another form.
     fn level(&self) -> Option<(u32, u32)> {
         let variant = self.variant.as_deref().unwrap_or_default();
         let variant = match (variant, normalized(&self.architecture)) {

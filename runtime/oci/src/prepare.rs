@@ -1,12 +1,12 @@
 //! Turns an unpacked image and a container's configuration into a bundle for the shim.
 
 use crate::{
-    config::Execution,
+    config::ExecutionConfig,
     devices, flatten,
     identity::Identity,
     launcher::{Bundle, is_unified},
     paths::Layers,
-    spec::{CGROUPS, Known, spec, volumes, working_dir},
+    spec::{CGROUPS, SpecInputs, spec, volumes, working_dir},
 };
 use luthier_runtime::{
     Error, ErrorKind, Feature, PrepareContext, PreparedContainer, Propagation, Result,
@@ -24,7 +24,7 @@ use std::{
 pub(crate) struct Source {
     /// The image's id.
     pub id: String,
-    pub execution: Execution,
+    pub execution: ExecutionConfig,
     /// The short name and the directory of each layer, topmost first.
     pub layers: Vec<(String, PathBuf)>,
     /// The content store's root, which has the layers by short name in `layers`.
@@ -60,12 +60,14 @@ pub(crate) fn features() -> BTreeSet<Feature> {
 pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<PreparedContainer> {
     let c = p.container;
     let invalid = |why: String| Error::new(ErrorKind::InvalidConfig(why), "create", &c.name);
-    let broken = |e: io::Error| Error::failed("create", &c.name, e);
+    let io_error = |e: io::Error| Error::failed("create", &c.name, e);
     if let Some(key) = c.extensions.keys().next() {
         return Err(invalid(format!("unknown extension {key}")));
     }
     if p.group.as_os_str().is_empty() {
-        return Err(invalid("containers of images need control groups".into()));
+        return Err(invalid(
+            "OCI containers need cgroups, which this node lacks".into(),
+        ));
     }
     let execution = image.execution;
     let unpacked: Vec<_> = image.layers.iter().map(|l| l.1.clone()).collect();
@@ -80,33 +82,35 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         .map_err(invalid)?;
     let seccomp = SeccompFilter::of(c, capabilities).map_err(invalid)?;
     let mut volumes = volumes(p);
-    layers.place(&mut volumes).map_err(invalid)?;
+    layers
+        .resolve_mount_targets(&mut volumes)
+        .map_err(invalid)?;
     check(p, &identity).map_err(invalid)?;
-    share(p).map_err(broken)?;
+    write_shared_files(p).map_err(io_error)?;
     let own = image.own;
-    for folder in ["root", "upper", "work"] {
-        let path = own.join(folder);
-        fs::create_dir_all(&path).map_err(broken)?;
+    for name in ["root", "upper", "work"] {
+        let path = own.join(name);
+        fs::create_dir_all(&path).map_err(io_error)?;
         // It becomes the mode of the container's root directory, so the umask must not apply
-        fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(broken)?;
+        fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(io_error)?;
     }
-    // One that has the same layer twice needs it once: overlayfs refuses it otherwise
+    // Removes duplicate layers, which overlayfs rejects
     let mut names: Vec<String> = Vec::new();
     for (layer, _) in &image.layers {
         if !names.iter().any(|n| n == layer) {
             names.push(layer.clone());
         }
     }
-    fs::write(own.join("layers"), names.join("\n")).map_err(broken)?;
+    fs::write(own.join("layers"), names.join("\n")).map_err(io_error)?;
     if !image.overlay {
         for layer in unpacked.iter().rev() {
-            flatten::apply(layer, &own.join("root")).map_err(broken)?;
+            flatten::apply(layer, &own.join("root")).map_err(io_error)?;
         }
         names.clear();
     }
-    let devices = devices::of(c).map_err(broken)?;
+    let devices = devices::of(c).map_err(io_error)?;
     let working_dir = working_dir(c, &execution);
-    let known = Known {
+    let inputs = SpecInputs {
         image: execution.clone(),
         identity,
         root: own.join("root"),
@@ -117,8 +121,8 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         masked: thermal_throttles(),
         devices,
     };
-    let json = spec(p, &known).to_string();
-    fs::write(p.dir.join("config.json"), json).map_err(broken)?;
+    let json = spec(p, &inputs).to_string();
+    fs::write(p.dir.join("config.json"), json).map_err(io_error)?;
     let needs_current_shim = seccomp.is_some()
         || is_unified() && !c.privileged
         || (c.mounts.iter())
@@ -138,7 +142,7 @@ pub(crate) fn container(p: &PrepareContext<'_>, image: Source) -> Result<Prepare
         working_dir: working_dir.into(),
         seccomp,
     };
-    let bundle = serde_json::to_string(&bundle).expect("a bundle is plain data");
+    let bundle = serde_json::to_string(&bundle).expect("a bundle serializes to JSON");
     let mut prepared = PreparedContainer::new("oci", bundle, &image.id);
     prepared.stop_signal = execution.stop_signal.unwrap_or_default();
     prepared.min_shim_version = if needs_current_shim { 3 } else { 1 };
@@ -182,7 +186,7 @@ fn check(p: &PrepareContext<'_>, identity: &Identity) -> std::result::Result<(),
 }
 
 /// Writes the files that the pod's containers share, once.
-fn share(p: &PrepareContext<'_>) -> io::Result<()> {
+fn write_shared_files(p: &PrepareContext<'_>) -> io::Result<()> {
     let s = p.sandbox;
     let of_node = |path| fs::read_to_string(path).unwrap_or_default();
     let hosts = match p.own_network {
@@ -223,7 +227,7 @@ fn sysctls(p: &PrepareContext<'_>) -> std::result::Result<Vec<(String, String)>,
     let ipc = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
     let all = p.sandbox.sysctls.iter();
     all.map(|(name, value)| {
-        let own = ipc.iter().any(|begin| name.starts_with(begin)) && !name.contains('/');
+        let own = ipc.iter().any(|prefix| name.starts_with(prefix)) && !name.contains('/');
         match own && !p.sandbox.host_ipc {
             true => Ok((name.clone(), value.clone())),
             false => Err(format!("the sysctl {name} would change the node")),

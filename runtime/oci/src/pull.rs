@@ -5,9 +5,9 @@
 
 use crate::{
     Registries,
-    content::{Content, Label, Lease, Record},
+    content::{ContentStore, Label, Lease, Record},
     download::{Download, Downloads},
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     manifest::{self, Descriptor, Document, MAX_DOCUMENT_BYTES, MAX_INDEX_DEPTH, Manifest},
     platform::Platform,
     registry::Session,
@@ -24,13 +24,13 @@ use std::{
     time::Duration,
 };
 
-/// The layers of one pull that are downloaded, or wait on disk to be unpacked, at a time.
+/// The maximum number of layers per pull that are downloading or waiting to be unpacked.
 const MAX_DOWNLOADS: usize = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct Puller {
     env: Env,
-    content: Content,
+    content: ContentStore,
     registries: Arc<Registries>,
     downloads: Downloads,
     /// A lock for each layer that is being unpacked. It is never held while a registry is read.
@@ -52,7 +52,7 @@ struct Pending {
 }
 
 impl Puller {
-    pub(crate) fn new(env: Env, content: Content, registries: Registries) -> Self {
+    pub(crate) fn new(env: Env, content: ContentStore, registries: Registries) -> Self {
         Self {
             env,
             content,
@@ -67,7 +67,7 @@ impl Puller {
         &self,
         image: &ImageReference,
         request: &PullRequest,
-    ) -> Faulty<Record> {
+    ) -> ImageResult<Record> {
         let mut faults = Vec::new();
         for endpoint in self.registries.endpoints(image) {
             let (env, registries) = (self.env.clone(), self.registries.clone());
@@ -88,7 +88,8 @@ impl Puller {
             }
             faults.push(fault);
         }
-        // The most telling kind; the first two make the caller try other credentials
+        // Picks the most informative kind. Unauthorized makes the caller try other credentials, so
+        // it ranks first.
         let worst = faults.iter().min_by_key(|fault| match fault.failure {
             ImageFailure::Unauthorized => 0,
             ImageFailure::NotFound => 2,
@@ -97,7 +98,7 @@ impl Puller {
         });
         let reasons: Vec<_> = faults.iter().map(|fault| fault.why.as_str()).collect();
         let failure = worst.map_or(ImageFailure::NotFound, |fault| fault.failure);
-        Err(Fault::new(failure, reasons.join("; ")))
+        Err(ImageError::new(failure, reasons.join("; ")))
     }
 
     async fn pull_from(
@@ -105,7 +106,7 @@ impl Puller {
         session: &Arc<Session>,
         image: &ImageReference,
         request: &PullRequest,
-    ) -> Faulty<Record> {
+    ) -> ImageResult<Record> {
         let mut image = image.clone();
         // The registry has not confirmed a tag that comes with a digest
         image.tag = image.tag.filter(|_| image.digest.is_none());
@@ -120,7 +121,7 @@ impl Puller {
             manifest.config.verify(&config)?;
             Record::new(&config)
         };
-        let record = config.await.map_err(|e| e.within("configuration"))?;
+        let record = config.await.map_err(|e| e.context("configuration"))?;
         let config = record.parsed_config()?;
         config.check_layer_count(manifest.layers.len())?;
         let (content, layers) = (self.content.clone(), record.layers.clone());
@@ -148,7 +149,7 @@ impl Puller {
         image: &ImageReference,
         target: &str,
         request: &PullRequest,
-    ) -> Faulty<Option<Record>> {
+    ) -> ImageResult<Option<Record>> {
         let (content, name) = (self.content.clone(), image.to_string());
         let found = self.env.blocking(move || content.find(&name)).await?;
         let (name, auth) = (image.to_string(), request.auth.as_ref());
@@ -165,7 +166,7 @@ impl Puller {
         session: &Arc<Session>,
         image: &Arc<Pending>,
         progress: Option<&OnProgress>,
-    ) -> Faulty<()> {
+    ) -> ImageResult<()> {
         let is_missing = |i: &usize| !self.content.layer(&image.record.layers[*i]).is_dir();
         let size = |i: usize| image.blobs[i].size.unwrap_or(0);
         let missing: Vec<_> = (0..image.blobs.len()).filter(is_missing).collect();
@@ -203,7 +204,7 @@ impl Puller {
                     Err(_) => report(),
                 }
             };
-            added.map_err(|e| e.within(format_args!("layer {}", image.blobs[i].digest)))?;
+            added.map_err(|e| e.context(format_args!("layer {}", image.blobs[i].digest)))?;
             finished = finished.saturating_add(size(i));
             ahead.pop_front();
         }
@@ -215,9 +216,9 @@ impl Puller {
         image: &Arc<Pending>,
         i: usize,
         download: &Download,
-    ) -> Faulty<()> {
+    ) -> ImageResult<()> {
         let file = match download.file().await {
-            // The failure of another repository or other credentials is not this pull's
+            // A failure with another repository or other credentials does not apply to this pull
             Err(_) if !download.session.is_like(session) => {
                 let own = Download::start(&self.env, session, &image.lease, &image.blobs[i])?;
                 own.file().await?
@@ -227,7 +228,7 @@ impl Puller {
         self.unpack(image.clone(), i, file).await
     }
 
-    async fn unpack(&self, image: Arc<Pending>, i: usize, blob: Arc<File>) -> Faulty<()> {
+    async fn unpack(&self, image: Arc<Pending>, i: usize, blob: Arc<File>) -> ImageResult<()> {
         let lock = {
             let mut all = (self.unpacking.lock()).unwrap_or_else(PoisonError::into_inner);
             all.retain(|_, lock| lock.strong_count() > 0);
@@ -250,7 +251,7 @@ impl Puller {
 }
 
 /// Follows indexes to this machine's manifest. The digest is that of the outermost document.
-async fn resolve(session: &Session, tag_or_digest: &str) -> Faulty<(Manifest, String)> {
+async fn resolve(session: &Session, tag_or_digest: &str) -> ImageResult<(Manifest, String)> {
     let (mut text, digest) = session.manifest(tag_or_digest).await?;
     for _ in 0..=MAX_INDEX_DEPTH {
         match Document::parse(&text)? {
@@ -265,5 +266,5 @@ async fn resolve(session: &Session, tag_or_digest: &str) -> Faulty<(Manifest, St
             }
         }
     }
-    Err(Fault::invalid("indexes are nested too deeply"))
+    Err(ImageError::invalid("indexes are nested too deeply"))
 }

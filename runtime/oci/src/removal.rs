@@ -1,7 +1,7 @@
 //! Removes what a container has written.
 //!
-//! `fs::remove_dir_all` takes a stack frame and a descriptor for each level, and a container chooses
-//! the depth.
+//! `fs::remove_dir_all` takes a stack frame and a descriptor for each level, and a container
+//! chooses the depth.
 
 use nix::{
     dir::Dir,

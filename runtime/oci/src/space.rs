@@ -9,14 +9,14 @@ const RESERVE_BYTES: u64 = 128 << 20;
 /// Content up to this size is written without a check.
 const CHECK_EVERY_BYTES: u64 = 32 << 20;
 
-/// A watch on the free space of a file system that is being written to.
-pub(crate) struct Watch {
+/// A monitor of the free space on a file system that is being written to.
+pub(crate) struct SpaceMonitor {
     /// Any file or directory on that file system.
     on: File,
     unchecked: u64,
 }
 
-impl Watch {
+impl SpaceMonitor {
     pub(crate) fn new(on: File) -> Self {
         Self { on, unchecked: 0 }
     }
@@ -38,10 +38,10 @@ impl Watch {
     }
 }
 
-/// A reader whose content is written to the watched file system.
-pub(crate) struct Watched<R>(pub(crate) R, pub(crate) Watch);
+/// A reader whose content is written to the monitored file system.
+pub(crate) struct MonitoredReader<R>(pub(crate) R, pub(crate) SpaceMonitor);
 
-impl<R: Read> Read for Watched<R> {
+impl<R: Read> Read for MonitoredReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = self.0.read(buffer)?;
         self.1.count(n)?;

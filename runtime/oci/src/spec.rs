@@ -1,14 +1,15 @@
-//! The runtime specification's `config.json` for a container: a pure function of what is known of it.
+//! Builds a container's `config.json` (OCI runtime specification), without I/O.
 
-use crate::{config::Execution, devices::Node, identity::Identity};
+use crate::{config::ExecutionConfig, devices::DeviceNode, identity::Identity};
 use luthier_runtime::{
     ContainerConfig, Mount, PrepareContext, Propagation, confine::CapabilitySet,
 };
 use serde_json::{Value, json};
 use std::path::{Component, Path, PathBuf};
 
-/// Parts of `/proc` and `/sys` that tell of the host (Kubernetes: pkg/securitycontext/util.go).
-const MASKED: [&str; 12] = [
+/// The paths in `/proc` and `/sys` that expose host information (Kubernetes:
+/// pkg/securitycontext/util.go).
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -22,8 +23,8 @@ const MASKED: [&str; 12] = [
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-/// Parts of `/proc` that change the host.
-const READ_ONLY: [&str; 5] = [
+/// The paths in `/proc` through which a write would change the host.
+const READ_ONLY_PATHS: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
     "/proc/irq",
@@ -34,54 +35,55 @@ const READ_ONLY: [&str; 5] = [
 /// The mount point of cgroups, on the node and in containers.
 pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// What is known besides the config.
+/// The inputs of the spec in addition to the container's configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
-    pub(crate) image: Execution,
+pub(crate) struct SpecInputs {
+    pub(crate) image: ExecutionConfig,
     pub(crate) identity: Identity,
-    /// The folder where its root will be mounted.
+    /// The directory at which the root file system will be mounted.
     pub(crate) root: PathBuf,
     pub(crate) capabilities: CapabilitySet,
     /// Whether the process installs a seccomp filter before its exec.
     pub(crate) has_seccomp: bool,
     /// The [`volumes`], at their resolved targets.
     pub(crate) volumes: Vec<Mount>,
-    pub(crate) devices: Vec<Node>,
+    pub(crate) devices: Vec<DeviceNode>,
     /// The names of the cgroup v1 hierarchies in [`CGROUPS`]; none with cgroup v2.
     pub(crate) hierarchies: Vec<String>,
     /// Paths to mask besides the fixed ones.
     pub(crate) masked: Vec<String>,
 }
 
-/// Program and arguments (Kubernetes: "Define a Command and Arguments for a Container").
-pub(crate) fn command(c: &ContainerConfig, image: &Execution) -> Vec<String> {
+/// Returns the executable and its arguments (Kubernetes: "Define a Command and Arguments for a
+/// Container").
+pub(crate) fn command(c: &ContainerConfig, image: &ExecutionConfig) -> Vec<String> {
     let entrypoint = image.entrypoint.clone().unwrap_or_default();
     let cmd = image.cmd.clone().unwrap_or_default();
-    let (begin, rest) = match (c.command.is_empty(), c.args.is_empty()) {
+    let (program, rest) = match (c.command.is_empty(), c.args.is_empty()) {
         (true, true) => (entrypoint, cmd),
         (true, false) => (entrypoint, c.args.clone()),
         (false, _) => (c.command.clone(), c.args.clone()),
     };
-    begin.into_iter().chain(rest).collect()
+    program.into_iter().chain(rest).collect()
 }
 
-/// The `config.json`.
-pub(crate) fn spec(p: &PrepareContext<'_>, known: &Known) -> Value {
+/// Returns the content of `config.json`.
+pub(crate) fn spec(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
     let c = p.container;
-    // Also for other users than root: exec clears them, but with no_new_privs a file's
-    // capabilities are granted only if they were permitted before
-    let mut held = known.capabilities;
-    if known.has_seccomp && !c.no_new_privileges {
-        // For installing the filter. The exec takes it away, as it is not in the bounding set.
+    // Non-root users hold them too. The exec clears them, but with no_new_privs a file's
+    // capabilities are granted only if they were permitted before.
+    let mut held = inputs.capabilities;
+    if inputs.has_seccomp && !c.no_new_privileges {
+        // Needed to install the filter. The exec drops it, as it is not in the bounding set.
         held = held.with("SYS_ADMIN");
     }
     let names =
         |set: CapabilitySet| -> Vec<_> { set.names().map(|n| format!("CAP_{n}")).collect() };
-    let device = |n: &Node| json!({ "path": n.path, "type": n.kind, "major": n.major, "minor": n.minor, "fileMode": n.mode, "uid": n.uid, "gid": n.gid });
-    let rule = |n: &Node| json!({ "allow": true, "type": n.kind, "major": n.major, "minor": n.minor, "access": n.access });
+    let device = |n: &DeviceNode| json!({ "path": n.path, "type": n.kind, "major": n.major, "minor": n.minor, "fileMode": n.mode, "uid": n.uid, "gid": n.gid });
+    let rule = |n: &DeviceNode| json!({ "allow": true, "type": n.kind, "major": n.major, "minor": n.minor, "access": n.access });
     let mut rules = vec![json!({ "allow": c.privileged, "access": "rwm" })];
     if !c.privileged {
-        rules.extend(known.devices.iter().map(rule));
+        rules.extend(inputs.devices.iter().map(rule));
     }
     let mut namespaces = vec![json!({ "type": "mount" })];
     if !p.sandbox.host_pid {
@@ -92,32 +94,32 @@ pub(crate) fn spec(p: &PrepareContext<'_>, known: &Known) -> Value {
     }
     let (mut masked, mut read_only) = (Vec::new(), Vec::new());
     if !c.privileged && !c.unmasked_proc {
-        masked.extend(MASKED);
-        masked.extend(known.masked.iter().map(String::as_str));
-        read_only.extend(READ_ONLY);
+        masked.extend(MASKED_PATHS);
+        masked.extend(inputs.masked.iter().map(String::as_str));
+        read_only.extend(READ_ONLY_PATHS);
     }
-    if !c.privileged && !known.hierarchies.is_empty() {
+    if !c.privileged && !inputs.hierarchies.is_empty() {
         // The tmpfs that holds the hierarchies has to be writable while they are mounted
         read_only.push(CGROUPS);
     }
     json!({
         "ociVersion": "1.0.2",
-        "root": { "path": known.root, "readonly": c.read_only_root },
-        "mounts": mounts(p, known),
+        "root": { "path": inputs.root, "readonly": c.read_only_root },
+        "mounts": mounts(p, inputs),
         "process": {
             "terminal": c.tty,
             "user": {
-                "uid": known.identity.uid,
-                "gid": known.identity.gid,
-                "additionalGids": known.identity.groups,
+                "uid": inputs.identity.uid,
+                "gid": inputs.identity.gid,
+                "additionalGids": inputs.identity.groups,
                 "umask": 0o022,
             },
-            "args": command(c, &known.image),
-            "env": environment(p, known),
-            "cwd": working_dir(c, &known.image),
+            "args": command(c, &inputs.image),
+            "env": environment(p, inputs),
+            "cwd": working_dir(c, &inputs.image),
             "noNewPrivileges": c.no_new_privileges,
             "capabilities": {
-                "bounding": names(known.capabilities),
+                "bounding": names(inputs.capabilities),
                 "effective": names(held),
                 "permitted": names(held),
                 "inheritable": [],
@@ -127,7 +129,7 @@ pub(crate) fn spec(p: &PrepareContext<'_>, known: &Known) -> Value {
         "linux": {
             "cgroupsPath": Path::new("/").join(p.group),
             "namespaces": namespaces,
-            "devices": known.devices.iter().map(device).collect::<Vec<_>>(),
+            "devices": inputs.devices.iter().map(device).collect::<Vec<_>>(),
             "resources": { "devices": rules },
             "maskedPaths": masked,
             "readonlyPaths": read_only,
@@ -135,17 +137,17 @@ pub(crate) fn spec(p: &PrepareContext<'_>, known: &Known) -> Value {
     })
 }
 
-/// Where it begins to run.
-pub(crate) fn working_dir(c: &ContainerConfig, image: &Execution) -> String {
+/// Returns the container's working directory, or else the image's, or else `/`.
+pub(crate) fn working_dir(c: &ContainerConfig, image: &ExecutionConfig) -> String {
     let all = [Some(&c.working_dir), image.working_dir.as_ref()];
     let first = all.into_iter().flatten().find(|dir| !dir.is_empty());
     first.map_or("/", |dir| dir).to_owned()
 }
 
-fn environment(p: &PrepareContext<'_>, known: &Known) -> Vec<String> {
+fn environment(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<String> {
     let mut env = vec![
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
-        format!("HOME={}", known.identity.home),
+        format!("HOME={}", inputs.identity.home),
     ];
     if !p.sandbox.hostname.is_empty() {
         env.push(format!("HOSTNAME={}", p.sandbox.hostname));
@@ -153,13 +155,13 @@ fn environment(p: &PrepareContext<'_>, known: &Known) -> Vec<String> {
     if p.container.tty {
         env.push("TERM=xterm".into());
     }
-    env.extend(known.image.env.clone().unwrap_or_default());
+    env.extend(inputs.image.env.clone().unwrap_or_default());
     let own = p.container.env.iter();
     env.extend(own.map(|(name, value)| format!("{name}={value}")));
     // For an empty HOME libcontainer calls getpwuid, which would load the image's NSS libraries
     // into a process that still has descriptors of the node and no seccomp filter
     env.retain(|variable| variable != "HOME" && variable != "HOME=");
-    // Of two with one name the later counts
+    // For a duplicate name the last value wins
     let mut seen = std::collections::BTreeSet::new();
     env.reverse();
     env.retain(|variable| {
@@ -172,8 +174,8 @@ fn environment(p: &PrepareContext<'_>, known: &Known) -> Vec<String> {
     env
 }
 
-/// The files that a pod's containers share, in its folder, and where containers see them.
-pub(crate) const SHARED: [(&str, &str); 4] = [
+/// The files in the pod's directory that its containers share, and their mount targets.
+pub(crate) const SHARED_FILES: [(&str, &str); 4] = [
     ("hosts", "/etc/hosts"),
     ("hostname", "/etc/hostname"),
     ("resolv.conf", "/etc/resolv.conf"),
@@ -184,7 +186,7 @@ pub(crate) const SHARED: [(&str, &str); 4] = [
 pub(crate) fn volumes(p: &PrepareContext<'_>) -> Vec<Mount> {
     let own = &p.container.mounts;
     let is_given = |at: &str| own.iter().any(|m| m.container_path == Path::new(at));
-    let shared = SHARED.iter().filter(|(_, at)| !is_given(at));
+    let shared = SHARED_FILES.iter().filter(|(_, at)| !is_given(at));
     let shared = shared.map(|(name, at)| {
         let read_only = p.container.read_only_root && *name != "shm";
         Mount::new(p.pod_dir.join(name), at).with_read_only(read_only)
@@ -197,9 +199,9 @@ pub(crate) fn volumes(p: &PrepareContext<'_>) -> Vec<Mount> {
     volumes
 }
 
-fn mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
-    let mut mounts = system_mounts(p, known);
-    mounts.extend(known.volumes.iter().map(|m| {
+fn mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
+    let mut mounts = system_mounts(p, inputs);
+    mounts.extend(inputs.volumes.iter().map(|m| {
         let propagation = match m.propagation {
             Propagation::Private => "rprivate",
             Propagation::HostToContainer => "rslave",
@@ -215,7 +217,7 @@ fn mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
     mounts
 }
 
-fn system_mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
+fn system_mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
     let system = |at: &str, kind: &str, options: &[&str]| json!({ "destination": at, "type": kind, "source": kind, "options": options });
     let access = if p.container.privileged { "rw" } else { "ro" };
     let plain = ["nosuid", "noexec", "nodev"];
@@ -243,7 +245,7 @@ fn system_mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
             false => system("/sys", "sysfs", &guarded),
         },
     ];
-    if known.hierarchies.is_empty() {
+    if inputs.hierarchies.is_empty() {
         mounts.push(system(CGROUPS, "cgroup", &guarded));
         return mounts;
     }
@@ -254,7 +256,7 @@ fn system_mounts(p: &PrepareContext<'_>, known: &Known) -> Vec<Value> {
         "tmpfs",
         &["nosuid", "noexec", "nodev", "mode=755"],
     ));
-    mounts.extend(known.hierarchies.iter().map(|name| {
+    mounts.extend(inputs.hierarchies.iter().map(|name| {
         let hierarchy = Path::new(CGROUPS).join(name);
         bind(&hierarchy.join(p.group), &hierarchy, &guarded)
     }));

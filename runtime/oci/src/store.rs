@@ -1,8 +1,8 @@
 //! Direct access to a node's images, for tools.
 
 use crate::{
-    content::Content,
-    fault::Faulty,
+    content::ContentStore,
+    error::ImageResult,
     import::{self, Imported},
 };
 use luthier_runtime::{Error, ErrorKind, Image, Result};
@@ -17,9 +17,21 @@ use std::{
 /// # Guarantees
 /// Any number of processes may use one directory, and a running runtime sees each change at once.
 /// Containers keep their files when their image is removed.
+///
+/// # Example
+/// The store needs root:
+///
+/// ```no_run
+/// use luthier_runtime_oci::ImageStore;
+///
+/// let store = ImageStore::open("/var/lib/example/images")?;
+/// let imported = store.import("busybox.tar".as_ref())?;
+/// assert!(store.list()?.iter().any(|image| image.id == imported[0].id));
+/// # Ok::<(), luthier_runtime::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct ImageStore {
-    content: Content,
+    content: ContentStore,
 }
 
 impl ImageStore {
@@ -69,17 +81,17 @@ impl ImageStore {
     }
 }
 
-pub(crate) fn open_content(root: PathBuf) -> Result<Content> {
+pub(crate) fn open_content(root: PathBuf) -> Result<ContentStore> {
     let subject = root.display().to_string();
     // Layers have files of any owner, and devices
     if !nix::unistd::geteuid().is_root() {
         let kind = ErrorKind::Unsupported("images without root".into());
         return Err(Error::new(kind, "open", subject));
     }
-    Content::open(root).map_err(|e| Error::failed("open", subject, e))
+    ContentStore::open(root).map_err(|e| Error::failed("open", subject, e))
 }
 
-fn describe(imported: Faulty<Vec<Imported>>, subject: &str) -> Result<Vec<Image>> {
+fn describe(imported: ImageResult<Vec<Imported>>, subject: &str) -> Result<Vec<Image>> {
     let imported = imported.map_err(|e| e.into_error("import", subject))?;
     let describe = |i: Imported| i.record.describe(&i.record.id).with_tags(i.names);
     Ok(imported.into_iter().map(describe).collect())

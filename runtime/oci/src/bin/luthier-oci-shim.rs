@@ -1,9 +1,7 @@
-//! A small shim for containers of images and programs of the host.
+//! A minimal shim that starts OCI containers and host programs.
 
 fn main() {
     luthier_runtime_oci::run_if_asked();
-    eprintln!(
-        "luthier-oci-shim is started by an agent, for each pod; there is nothing to do by hand"
-    );
+    eprintln!("luthier-oci-shim is started by the agent for each pod and cannot be run directly");
     std::process::exit(2);
 }

@@ -34,7 +34,7 @@ impl Lease {
         Ok(lease)
     }
 
-    /// Moves a directory out of sight at once. Dropping the result removes its files.
+    /// Renames a directory into `ingest` atomically. Dropping the result removes its files.
     pub(super) fn trash(ingest: &Path, directory: &Path) -> io::Result<Self> {
         let path = unused(ingest, TRASH);
         fs::rename(directory, &path)?;

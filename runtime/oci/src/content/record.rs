@@ -5,14 +5,15 @@
 use crate::{
     config::ImageConfig,
     digest::{sha256, short},
-    fault::Faulty,
+    error::ImageResult,
 };
 use luthier_runtime::{Auth, Image, ImageReference};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const VERSION: u32 = 2;
-/// The credentials remembered for one image and repository. The oldest must be verified again.
+/// The maximum number of credentials recorded per image and repository. Beyond it the oldest are
+/// dropped, and must be verified again.
 const MAX_CREDENTIALS: usize = 100;
 
 /// An image whose layers are all unpacked.
@@ -22,16 +23,16 @@ pub(crate) struct Record {
     version: u32,
     /// The digest of `config`.
     pub(crate) id: String,
-    /// Full names with tags.
+    /// The repo tags: full names with a tag.
     pub(crate) names: Vec<String>,
-    /// Bytes of its layers' files.
+    /// The disk usage of the layers in bytes.
     pub(crate) size: u64,
     /// The image configuration, byte for byte.
     pub(crate) config: String,
     /// The directories in `layers`, lowest first.
     #[serde(default)]
     pub(crate) layers: Vec<String>,
-    /// Full names with digests.
+    /// The repo digests: full names with a digest.
     #[serde(default)]
     pub(crate) digests: Vec<String>,
     /// The entry of `digests` that each name last resolved to.
@@ -41,18 +42,19 @@ pub(crate) struct Record {
     /// listed is open to all pods.
     #[serde(default)]
     credentials: BTreeMap<String, Vec<String>>,
-    /// Decides between two records with the same name: a crash can interrupt the move of a tag.
+    /// A counter that orders two records with the same name, which exist if a crash interrupts the
+    /// move of a tag.
     #[serde(default)]
     pub(super) sequence: u64,
 }
 
-/// Why a record cannot be used.
+/// The reason why a record cannot be decoded.
 pub(super) enum Unreadable {
     Damaged(String),
     Newer(u32),
 }
 
-/// One way to refer to an image, with the proof of access.
+/// A reference to an image, with the credentials that gave access to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Label {
     pub(crate) reference: ImageReference,
@@ -63,7 +65,7 @@ pub(crate) struct Label {
 }
 
 impl Record {
-    pub(crate) fn new(config: &[u8]) -> Faulty<Self> {
+    pub(crate) fn new(config: &[u8]) -> ImageResult<Self> {
         let (parsed, id) = ImageConfig::read(config)?;
         // An unpacked layer depends on those below it, so its name covers them too
         let layers = parsed
@@ -105,7 +107,7 @@ impl Record {
         Ok(record)
     }
 
-    pub(crate) fn parsed_config(&self) -> Faulty<ImageConfig> {
+    pub(crate) fn parsed_config(&self) -> ImageResult<ImageConfig> {
         Ok(ImageConfig::read(self.config.as_bytes())?.0)
     }
 
@@ -152,7 +154,7 @@ impl Record {
         (self.resolved).retain(|name, digest| name != key && digest != key);
     }
 
-    /// Whether a pod with these credentials may use it, given its reference or id.
+    /// Returns whether a pod with these credentials may use the image by this reference or ID.
     pub(crate) fn permits(&self, image: &str, auth: Option<&Auth>) -> bool {
         let hash = auth.map(|auth| self.hash(auth));
         let permits = |repository: &str| match self.credentials.get(repository) {
@@ -177,7 +179,7 @@ impl Record {
         digest.unwrap_or(&self.id)
     }
 
-    /// Describes it as the result of a lookup of `image`.
+    /// Returns the public description of the image, as looked up by `image`.
     pub(crate) fn describe(&self, image: &str) -> Image {
         let config = self.parsed_config().unwrap_or_default();
         Image::new(&self.id)

@@ -28,7 +28,7 @@ const ANY_ACCESS: i32 = MKNOD | READ | WRITE;
 
 /// The character devices of every container, as with runc: null, zero, full, random, urandom, tty,
 /// ptmx, the terminals, and tun.
-const USUAL: [(i32, Option<i32>); 9] = [
+const DEFAULT_DEVICES: [(i32, Option<i32>); 9] = [
     (1, Some(3)),
     (1, Some(5)),
     (1, Some(7)),
@@ -58,12 +58,12 @@ struct Instruction {
     value: i32,
 }
 
-/// Returns whether the node has cgroup v2 alone.
+/// Returns whether the node uses only cgroup v2 (unified mode).
 pub(crate) fn is_unified() -> bool {
     statfs(CGROUPS).is_ok_and(|fs| fs.filesystem_type() == CGROUP2_SUPER_MAGIC)
 }
 
-/// Attaches the spec's rules to the cgroup v2 `group`. The program ends with the cgroup.
+/// Attaches the spec's rules to the cgroup v2 `group`. The BPF program is freed with the cgroup.
 pub(super) fn attach(group: &Path, spec: &Spec) -> io::Result<()> {
     const PROG_LOAD: i32 = 5;
     const PROG_ATTACH: i32 = 8;
@@ -71,10 +71,10 @@ pub(super) fn attach(group: &Path, spec: &Spec) -> io::Result<()> {
     const ATTACH_CGROUP_DEVICE: u32 = 6;
     // Programs of ancestors and descendants run too, and all must agree
     const ALLOW_MULTI: u32 = 2;
-    let Some(given) = given_rules(spec) else {
+    let Some(given) = spec_rules(spec) else {
         return Ok(());
     };
-    let (program, license) = (compile(usual_rules().chain(given)), c"Apache-2.0");
+    let (program, license) = (compile(default_rules().chain(given)), c"Apache-2.0");
     // The type and the number of instructions share the first word
     let load = [
         PROG_TYPE_CGROUP_DEVICE | (program.len() as u64) << 32,
@@ -84,7 +84,7 @@ pub(super) fn attach(group: &Path, spec: &Spec) -> io::Result<()> {
     // SAFETY: it reads the attributes, the program and the string, which live until it returns.
     let fd = unsafe { libc::syscall(libc::SYS_bpf, PROG_LOAD, load.as_ptr(), size_of_val(&load)) };
     let fd = Errno::result(fd)?;
-    // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+    // SAFETY: the kernel just created this descriptor, so it has no other owner.
     let loaded = unsafe { OwnedFd::from_raw_fd(fd as i32) };
     let cgroup = File::open(Path::new(CGROUPS).join(group))?;
     let (target, loaded) = (cgroup.as_raw_fd() as u32, loaded.as_raw_fd() as u32);
@@ -95,10 +95,10 @@ pub(super) fn attach(group: &Path, spec: &Spec) -> io::Result<()> {
     Ok(Errno::result(done).map(drop)?)
 }
 
-/// Takes back the node's console from the cgroup v1 `group`. libcontainer allows it to all.
+/// Denies access to the node's console in the cgroup v1 `group`. libcontainer allows it by default.
 pub(super) fn deny_console(group: &Path, spec: &Spec) -> io::Result<()> {
     let is_console = |r: &Rule| (r.kind, r.major, r.minor) == (CHAR, Some(5), Some(1));
-    if given_rules(spec).is_none_or(|rules| rules.iter().any(is_console)) {
+    if spec_rules(spec).is_none_or(|rules| rules.iter().any(is_console)) {
         return Ok(());
     }
     let group = Path::new(CGROUPS).join("devices").join(group);
@@ -106,7 +106,7 @@ pub(super) fn deny_console(group: &Path, spec: &Spec) -> io::Result<()> {
 }
 
 /// Returns the rules for single devices, or `None` if the spec allows all.
-fn given_rules(spec: &Spec) -> Option<Vec<Rule>> {
+fn spec_rules(spec: &Spec) -> Option<Vec<Rule>> {
     let resources = spec.linux().iter().flat_map(|linux| linux.resources());
     let all = resources.flat_map(|r| r.devices().iter().flatten());
     let rule = |device: &LinuxDeviceCgroup| {
@@ -126,19 +126,21 @@ fn given_rules(spec: &Spec) -> Option<Vec<Rule>> {
     all.filter(|device| device.allow()).map(rule).collect()
 }
 
-fn usual_rules() -> impl Iterator<Item = Rule> {
+fn default_rules() -> impl Iterator<Item = Rule> {
     let create = [BLOCK, CHAR].map(|kind| Rule {
         kind,
         major: None,
         minor: None,
         access: MKNOD,
     });
-    create.into_iter().chain(USUAL.map(|(major, minor)| Rule {
-        kind: CHAR,
-        major: Some(major),
-        minor,
-        access: ANY_ACCESS,
-    }))
+    create
+        .into_iter()
+        .chain(DEFAULT_DEVICES.map(|(major, minor)| Rule {
+            kind: CHAR,
+            major: Some(major),
+            minor,
+            access: ANY_ACCESS,
+        }))
 }
 
 /// Returns a program that returns 1 if a rule allows the access, and otherwise 0.

@@ -13,7 +13,7 @@ use std::{
 };
 use tracing::{Event, Level, Metadata, Subscriber, field::Field, span};
 
-/// The most that is kept of libcontainer's log.
+/// The maximum number of bytes read from libcontainer's log.
 const MAX_LOG_BYTES: usize = 1024;
 
 /// Returns the first bind mount that cannot work on the root file system at `root`, and why.
@@ -77,7 +77,7 @@ impl ErrorLog {
         tracing::subscriber::with_default(self.clone(), f)
     }
 
-    /// Returns the first one, which is the nearest to the cause.
+    /// Returns the first logged error, which is the closest to the root cause.
     pub(super) fn first(&self) -> Option<String> {
         let mut buffer = [0; MAX_LOG_BYTES];
         let length = self.0.read_at(&mut buffer, 0).ok()?;

@@ -53,23 +53,26 @@ const MAX_START_MILLIS: u16 = 20_000;
 
 enum Streams {
     Pipes([OwnedFd; 3]),
-    /// The socket for the outer end of a new terminal.
+    /// The socket on which the master of a new PTY is sent.
     Terminal(UnixStream),
 }
 
 /// Runs `command` with the user, capabilities, filter and environment of the container's program.
 pub(super) fn run(
-    place: &LaunchContext<'_>,
+    context: &LaunchContext<'_>,
     main: i32,
     command: &[String],
     io: Io,
     seccomp: Option<SeccompFilter>,
 ) -> Result<StartedProcess, String> {
-    let spec = Spec::load(place.dir.join("config.json")).map_err(|e| causes(&e))?;
-    let process = spec.process().as_ref().ok_or("its spec has no process")?;
+    let spec = Spec::load(context.dir.join("config.json")).map_err(|e| causes(&e))?;
+    let process = spec
+        .process()
+        .as_ref()
+        .ok_or("the OCI spec has no process")?;
     let (streams, console) = match io {
         Io::Pipes(pipes) => {
-            chown_pipes(&pipes, host_uid(place, &spec)).context("chown the pipes")?;
+            chown_pipes(&pipes, host_uid(context, &spec)).context("chown the pipes")?;
             (Streams::Pipes(pipes), None)
         }
         Io::Terminal => {
@@ -83,7 +86,7 @@ pub(super) fn run(
     // exits; the container never sees a process that has the node's files, and the shim adopts it.
     let errors_of_children = &error_writer;
     let first = fork(errors_of_children, move || {
-        enter(place, main)?;
+        enter(context, main)?;
         let second = fork(errors_of_children, || {
             become_program(
                 process,
@@ -118,7 +121,7 @@ pub(super) fn run(
     }
     let pid = pid.map_err(|_| "the process was killed while it entered the container")?;
     let terminal = console.as_ref().map(stdio::receive_terminal).transpose();
-    let terminal = terminal.context("its terminal")?;
+    let terminal = terminal.context("set up the terminal")?;
     Ok(StartedProcess::new(pid, terminal))
 }
 
@@ -142,11 +145,11 @@ fn fork(mut errors: &PipeWriter, f: impl FnOnce() -> Result<(), String>) -> Resu
 }
 
 /// Enters the cgroups and namespaces of the container whose first process is `main`.
-fn enter(place: &LaunchContext<'_>, main: i32) -> Result<(), String> {
-    if let Some(group) = place.group {
+fn enter(context: &LaunchContext<'_>, main: i32) -> Result<(), String> {
+    if let Some(group) = context.group {
         group.join(0).context("join the container's cgroup")?;
     }
-    if let Some(score) = place.oom_score_adj {
+    if let Some(score) = context.oom_score_adj {
         // A refusal was reported when the container started
         set_oom_score(unistd::getpid().as_raw(), score);
     }
@@ -162,7 +165,7 @@ fn enter(place: &LaunchContext<'_>, main: i32) -> Result<(), String> {
     for (name, kind, namespace) in namespaces {
         setns(namespace, kind).context(format_args!("enter the container's {name} namespace"))?;
     }
-    if let Some((user, _)) = place.namespaces.user() {
+    if let Some((user, _)) = context.namespaces.user() {
         setns(user, CloneFlags::CLONE_NEWUSER).context("enter the pod's user namespace")?;
         set_ids(0, 0).context("become the pod's root")?;
     }
@@ -218,7 +221,7 @@ fn become_program(
     set_ids(user.uid(), user.gid()).context("set the user")?;
     reset_effective(&*syscall).context("regain the capabilities")?;
     let capabilities = process.capabilities().as_ref();
-    let capabilities = capabilities.ok_or("its spec has no capabilities")?;
+    let capabilities = capabilities.ok_or("the OCI spec has no capabilities")?;
     drop_privileges(capabilities, &*syscall).context("set the capabilities")?;
     if process.no_new_privileges() == Some(true) {
         prctl::set_no_new_privs().context("set no_new_privs")?;

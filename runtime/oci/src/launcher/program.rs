@@ -22,8 +22,8 @@ use std::{
     process::Command,
 };
 
-/// Executes the program with its seccomp filter and default signals. Unlike libcontainer's executor, it
-/// accepts a program that only its owner or group may execute.
+/// Executes the program with its seccomp filter and default signals. Unlike libcontainer's
+/// executor, it accepts a program that only its owner or group may execute.
 #[derive(Clone)]
 pub(super) struct Program(pub(super) Option<SeccompFilter>);
 
@@ -74,7 +74,10 @@ pub(super) fn execute(
 
 /// Returns the program's path and its arguments, the first of which is its name.
 fn find(spec: &Spec) -> Result<(PathBuf, &[String]), String> {
-    let process = spec.process().as_ref().ok_or("its spec has no process")?;
+    let process = spec
+        .process()
+        .as_ref()
+        .ok_or("the OCI spec has no process")?;
     let args = process.args().as_deref().unwrap_or_default();
     let name = args.first();
     let name = name.ok_or("neither the container nor its image has a command")?;

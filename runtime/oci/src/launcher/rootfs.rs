@@ -5,7 +5,7 @@
 //! node's current mounts whatever their propagation.
 
 use super::{Bundle, Context};
-use crate::layer::make_folder;
+use crate::layer::create_dir_in_root;
 use libcontainer::{
     oci_spec::runtime::{Mount, Spec},
     syscall::{
@@ -31,43 +31,44 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The directory for the idmapped mounts of a container in a user namespace. Its root is
-/// unprivileged on the node and must be able to reach them. Every node has this directory, anyone
-/// may enter it, and libcontainer needs nothing that it covers.
+/// The directory for the idmapped mounts of a container in a user namespace. The container's root
+/// user is unprivileged on the node and must be able to reach them. Every node has this directory,
+/// all users may enter it, and libcontainer needs nothing that it covers.
 const STAGE: &str = "/dev/pts";
 const NONE: Option<&str> = None;
 
-/// A stay in a new mount namespace. The process returns to the previous one on drop.
-pub(super) struct Detour {
+/// A guard that keeps the process in another mount namespace, and returns to the previous one on
+/// drop.
+pub(super) struct MountNamespaceGuard {
     previous: File,
     umask: Mode,
 }
 
-impl Detour {
+impl MountNamespaceGuard {
     pub(super) fn begin() -> io::Result<Self> {
-        let detour = Self {
+        let guard = Self {
             previous: File::open("/proc/self/ns/mnt")?,
             // Mount points must be accessible to every user, whatever the agent's umask is
             umask: umask(Mode::from_bits_truncate(0o022)),
         };
         unshare(CloneFlags::CLONE_NEWNS)?;
-        // What the node mounts later is seen here, not the other way round
+        // The node's later mounts propagate into this namespace, but not the reverse
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
-        Ok(detour)
+        Ok(guard)
     }
 
     /// Enters an existing namespace instead of a new one.
     pub(super) fn enter(namespace: &File) -> io::Result<Self> {
-        let detour = Self {
+        let guard = Self {
             previous: File::open("/proc/self/ns/mnt")?,
             umask: umask(Mode::from_bits_truncate(0o022)),
         };
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        Ok(detour)
+        Ok(guard)
     }
 }
 
-impl Drop for Detour {
+impl Drop for MountNamespaceGuard {
     fn drop(&mut self) {
         umask(self.umask);
         if let Err(e) = setns(&self.previous, CloneFlags::CLONE_NEWNS) {
@@ -87,7 +88,7 @@ impl SharedMemory {
     pub(super) fn create(bundle: &Bundle) -> io::Result<Self> {
         let path = bundle.pod.join("shm");
         fs::create_dir_all(&path)?;
-        let _detour = Detour::begin()?;
+        let _namespace = MountNamespaceGuard::begin()?;
         if bundle.host_ipc {
             mount(Some("/dev/shm"), &path, NONE, MsFlags::MS_BIND, NONE)?;
         } else {
@@ -115,7 +116,7 @@ pub(super) fn mount_root(bundle: &Bundle) -> Result<PathBuf, String> {
     if !bundle.layers.is_empty() {
         overlay(bundle, &bundle.content.join("layers"), &root).context("mount the image")?;
     }
-    make_folder(&root, &bundle.working_dir).context(working_dir(bundle))?;
+    create_dir_in_root(&root, &bundle.working_dir).context(working_dir(bundle))?;
     Ok(root)
 }
 
@@ -139,7 +140,7 @@ pub(super) fn mount_idmapped(
     let mut trees = vec![match bundle.layers.is_empty() {
         true => {
             let copy = bundle.own.join("root");
-            make_folder(&copy, &bundle.working_dir).context(working_dir(bundle))?;
+            create_dir_in_root(&copy, &bundle.working_dir).context(working_dir(bundle))?;
             (idmapped(&copy)?, root.clone())
         }
         false => (idmapped(&bundle.content.join("layers"))?, layers.clone()),
@@ -188,7 +189,7 @@ pub(super) fn create_working_dir_in_volume(bundle: &Bundle, spec: &Spec) -> Resu
         && let Some(source) = bind_source(mount).filter(|_| !is_read_only(mount))
         && open_in(source, rest).is_err()
     {
-        make_folder(source, rest).context(working_dir(bundle))?;
+        create_dir_in_root(source, rest).context(working_dir(bundle))?;
     }
     Ok(())
 }
@@ -225,7 +226,7 @@ pub(super) fn open_as(root: &Path, path: &Path, flags: OFlag) -> io::Result<File
 fn create_owned(root: &Path, path: &Path, owner: Option<u32>) -> io::Result<()> {
     let missing = path.ancestors().take_while(|p| open_in(root, p).is_err());
     let missing: Vec<_> = missing.collect();
-    make_folder(root, path)?;
+    create_dir_in_root(root, path)?;
     for created in missing {
         fchown(open_as(root, created, OFlag::O_DIRECTORY)?, owner, owner)?;
     }
@@ -246,7 +247,7 @@ fn overlay(bundle: &Bundle, layers: &Path, at: &Path) -> io::Result<()> {
         "lowerdir={},upperdir={own}/upper,workdir={own}/work",
         bundle.layers.join(":")
     );
-    // The options must fit into a page, so the layers are named from their own folder
+    // The options must fit into a page, so the layers are named from their own directory
     std::env::set_current_dir(layers)?;
     let kind = Some("overlay");
     let mounted = mount(kind, at, kind, MsFlags::empty(), Some(&*options));

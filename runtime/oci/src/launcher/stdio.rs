@@ -1,4 +1,4 @@
-//! A container's terminal. It must belong to its user, or that cannot open `/dev/stdout`.
+//! A container's terminal. The container's user must own it, or cannot open `/dev/stdout`.
 #![allow(unsafe_code, reason = "the kernel returns descriptors as numbers")]
 
 use nix::{
@@ -18,17 +18,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Gives the inner end of a terminal to the host's user `uid`.
+/// Makes the host user `uid` the owner of the PTY slave that belongs to the master `outer`.
 pub(super) fn chown_terminal(outer: &OwnedFd, uid: u32) -> io::Result<()> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: it takes an integer and touches no memory.
     let inner = unsafe { libc::ioctl(outer.as_raw_fd(), libc::TIOCGPTPEER, flags) };
     let inner = Errno::result(inner)?;
-    // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+    // SAFETY: the kernel just created this descriptor, so it has no other owner.
     fchown(unsafe { OwnedFd::from_raw_fd(inner) }, Some(uid), None)
 }
 
-/// The socket to which libcontainer sends the outer end of the container's terminal.
+/// The console socket, to which libcontainer sends the master of the container's PTY.
 pub(super) struct Console {
     pub(super) path: PathBuf,
     listener: UnixListener,
@@ -54,7 +54,7 @@ impl Console {
     }
 }
 
-/// Receives the outer end of a terminal.
+/// Receives the descriptor of a PTY master.
 pub(super) fn receive_terminal(stream: &UnixStream) -> io::Result<OwnedFd> {
     let mut space = nix::cmsg_space!([i32; 1]);
     let mut name = [0; 64];
@@ -63,7 +63,7 @@ pub(super) fn receive_terminal(stream: &UnixStream) -> io::Result<OwnedFd> {
     let got = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
     match got.cmsgs()?.next() {
         Some(ControlMessageOwned::ScmRights(fds)) if fds.len() == 1 => {
-            // SAFETY: the kernel just made this descriptor for us, and nobody else knows it.
+            // SAFETY: the kernel just created this descriptor, so it has no other owner.
             Ok(unsafe { OwnedFd::from_raw_fd(fds[0]) })
         }
         _ => Err(io::Error::other("no descriptor was sent")),

@@ -3,9 +3,11 @@
 
 use super::{
     Context, diagnosis,
-    rootfs::{Detour, attach, bind_source, clone_tree, is_read_only, open_as, open_in},
+    rootfs::{
+        MountNamespaceGuard, attach, bind_source, clone_tree, is_read_only, open_as, open_in,
+    },
 };
-use crate::layer::make_folder;
+use crate::layer::create_dir_in_root;
 use libcontainer::{
     oci_spec::runtime::{Mount, Spec},
     syscall::{
@@ -30,7 +32,7 @@ use std::{
 /// and leaves only the outer ones in `spec`. So no link in a volume leads a mount out of it.
 /// Volumes that are recursively read-only are copied too, to keep the node's later mounts out.
 ///
-/// Returns whether `spec` was changed. The caller must be in a [`Detour`].
+/// Returns whether `spec` was changed. The caller must be in a [`MountNamespaceGuard`].
 pub(super) fn assemble(spec: &mut Spec, stage: &Path) -> Result<bool, String> {
     let all = spec.mounts().clone().unwrap_or_default();
     let mut outer = Vec::<Mount>::new();
@@ -79,7 +81,7 @@ fn copy_to_stage(mount: &mut Mount, at: &Path) -> io::Result<PathBuf> {
         }
         attach(&tree, at)?;
         mount.set_source(Some(at.to_owned()));
-        // It would cover the volumes inside too
+        // The recursive option would make the nested volumes read-only too
         let options = mount.options().iter().flatten().filter(|o| *o != "rro");
         mount.set_options(Some(options.cloned().collect()));
     }
@@ -92,7 +94,7 @@ fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
     if open_in(root, path).is_err() {
         match (tree.metadata()?.is_dir(), path.parent(), path.file_name()) {
             (false, Some(parent), Some(name)) => {
-                make_folder(root, parent)?;
+                create_dir_in_root(root, parent)?;
                 let parent = open_as(root, parent, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
                 let mode = Mode::from_bits_truncate(0o644);
                 match mknodat(parent, name, SFlag::S_IFREG, mode, 0) {
@@ -100,7 +102,7 @@ fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
                     Err(e) => return Err(e.into()),
                 }
             }
-            _ => make_folder(root, path)?,
+            _ => create_dir_in_root(root, path)?,
         }
     }
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
@@ -110,7 +112,7 @@ fn mount_inside(root: &Path, path: &Path, mount: &Mount) -> io::Result<()> {
         .map_err(io::Error::other)
 }
 
-/// Returns a detached copy of a volume's source, read-only as far as its options say.
+/// Returns a detached copy of a volume's source, made read-only according to its options.
 fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
     let tree = clone_tree(bind_source(mount).ok_or(io::ErrorKind::InvalidInput)?)?;
     let (flags, propagation) = match (has_option(mount, "rro"), is_read_only(mount)) {
@@ -139,7 +141,7 @@ fn has_option(mount: &Mount, option: &str) -> bool {
 pub(super) struct Bidirectional(Vec<(OwnedFd, PathBuf)>);
 
 impl Bidirectional {
-    /// Copies them. The caller must be in the node's mount namespace.
+    /// Clones the mounts of these volumes. The caller must be in the node's mount namespace.
     pub(super) fn open(spec: &Spec) -> Result<Self, String> {
         let mounts = spec.mounts().iter().flatten();
         let shared = mounts.filter(|mount| has_option(mount, "rshared"));
@@ -156,12 +158,13 @@ impl Bidirectional {
         shared.map(open).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Mounts them over libcontainer's copies, which only receive, in the container of `pid`.
+    /// Mounts the clones in the container of `pid`, over libcontainer's mounts, which only receive
+    /// propagation.
     pub(super) fn mount(&self, pid: i32) -> io::Result<()> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let _inside = Detour::enter(&File::open(format!("/proc/{pid}/ns/mnt"))?)?;
+        let _inside = MountNamespaceGuard::enter(&File::open(format!("/proc/{pid}/ns/mnt"))?)?;
         self.0.iter().try_for_each(|(tree, at)| attach(tree, at))
     }
 }

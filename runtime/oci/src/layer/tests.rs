@@ -11,7 +11,7 @@ const PAX: EntryType = EntryType::XHeader;
 
 type Entries<'a> = &'a [(&'a str, EntryType, &'a str)];
 
-/// An archive of any entries, also malformed ones. They have mode 1777 and owner 7:8.
+/// Builds an archive of any entries, including malformed ones, with mode 1777 and owner 7:8.
 fn archive(entries: Entries<'_>) -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     for (path, kind, content) in entries {
@@ -66,7 +66,7 @@ impl Stack {
         done.map(|()| root)
     }
 
-    /// The merged file system.
+    /// Merges the layers and returns the root of the result.
     fn flattened(&self) -> PathBuf {
         let root = self.dir.path().join("root");
         fs::create_dir(&root).unwrap();
@@ -84,7 +84,7 @@ fn list(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn nothing_climbs_out_of_a_layer() {
+fn no_entry_escapes_the_layer_directory() {
     for refused in [
         ("../secret", FILE, "changed"),
         ("a/../../secret", FILE, "changed"),
@@ -112,7 +112,7 @@ fn nothing_climbs_out_of_a_layer() {
 }
 
 #[test]
-fn whiteouts_become_those_of_overlayfs_where_they_hide_something() {
+fn whiteouts_are_converted_to_overlayfs_only_if_they_hide_an_entry() {
     let Some(mut stack) = Stack::new() else {
         return;
     };

@@ -1,7 +1,7 @@
 //! Authentication challenges (RFC 9110, 11.6.1) and the distribution project's token protocol.
 
 use super::url;
-use crate::fault::{Fault, Faulty};
+use crate::error::{ImageError, ImageResult};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::{HeaderMap, HeaderValue, header};
 use luthier_runtime::ImageFailure;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Challenge {
-    /// Lowercase, as are the keys.
+    /// The scheme in lowercase. Parameter names are lowercase too.
     scheme: String,
     parameters: BTreeMap<String, String>,
 }
@@ -92,17 +92,17 @@ fn parameter_value(text: &str) -> (String, &str) {
     (value, chars.as_str())
 }
 
-pub(super) fn basic(username: &str, password: &str) -> Faulty<HeaderValue> {
+pub(super) fn basic(username: &str, password: &str) -> ImageResult<HeaderValue> {
     let encoded = BASE64_STANDARD.encode(format!("{username}:{password}"));
     authorization(format!("Basic {encoded}"))
 }
 
-pub(super) fn bearer(token: &str) -> Faulty<HeaderValue> {
+pub(super) fn bearer(token: &str) -> ImageResult<HeaderValue> {
     authorization(format!("Bearer {token}"))
 }
 
 /// Reads a token service's response.
-pub(super) fn issued(body: &[u8]) -> Faulty<HeaderValue> {
+pub(super) fn issued(body: &[u8]) -> ImageResult<HeaderValue> {
     #[derive(Deserialize)]
     struct Issued {
         token: Option<String>,
@@ -112,14 +112,14 @@ pub(super) fn issued(body: &[u8]) -> Faulty<HeaderValue> {
     let mut tokens = tokens.into_iter().flatten().flatten();
     match tokens.find(|token| !token.is_empty()) {
         Some(token) => bearer(&token),
-        None => Err(Fault::registry("the token service returned no token")),
+        None => Err(ImageError::registry("the token service returned no token")),
     }
 }
 
-fn authorization(text: String) -> Faulty<HeaderValue> {
+fn authorization(text: String) -> ImageResult<HeaderValue> {
     let mut value = HeaderValue::try_from(text).map_err(|_| {
         let why = "the token has characters that a header cannot carry";
-        Fault::new(ImageFailure::Unauthorized, why)
+        ImageError::new(ImageFailure::Unauthorized, why)
     })?;
     value.set_sensitive(true);
     Ok(value)

@@ -25,11 +25,12 @@ const DOCKER_HUB: &str = "registry-1.docker.io";
 /// let registries = Registries::load_if_exists("/var/lib/example/registries.yaml")?;
 /// let options = Options::new("/var/lib/example/images", ProcessOptions::new("/run/example"))
 ///     .with_registries(registries.with_environment());
+/// assert!(options.registries.is_some());
 /// # Ok::<(), luthier_runtime::Error>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct Registries {
-    /// By canonical host, or `*`.
+    /// The mirrors by canonical host, or `*`.
     mirrors: BTreeMap<String, Mirror>,
     hosts: BTreeMap<String, Host>,
     default_endpoint: bool,
@@ -53,14 +54,14 @@ pub(super) struct Host {
 /// The root of a registry's API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Address {
-    /// `None` is HTTPS, or on loopback whichever the server speaks.
+    /// Whether to use HTTPS. `None` means HTTPS, with a fallback to HTTP on loopback.
     pub(super) tls: Option<bool>,
     pub(super) authority: String,
-    /// Usually `/v2`.
+    /// The path prefix, usually `/v2`.
     pub(super) path: String,
 }
 
-/// One place to pull an image from.
+/// A registry or mirror, and the repository to pull from there.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub(super) address: Address,

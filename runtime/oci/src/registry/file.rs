@@ -137,7 +137,7 @@ fn given(value: Option<String>) -> Option<String> {
     value.filter(|value| !value.is_empty())
 }
 
-/// The order of precedence is containerd's.
+/// Converts an `auth` entry to credentials, with containerd's order of precedence.
 fn auth(entry: AuthEntry) -> Result<Option<Auth>, String> {
     let password = given(entry.password);
     if let Some(username) = given(entry.username) {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     digest,
-    fault::{Fault, Faulty},
+    error::{ImageError, ImageResult},
     manifest::{MAX_DOCUMENT_BYTES, MEDIA_TYPES},
 };
 use bytes::Bytes;
@@ -43,7 +43,7 @@ pub(crate) struct Session {
 
 #[derive(Default)]
 struct State {
-    /// Whether a loopback registry turned out to speak plain HTTP.
+    /// Whether a loopback registry was found to serve plain HTTP.
     fell_back: bool,
     /// Whether the endpoint has asked for credentials.
     challenged: bool,
@@ -57,7 +57,7 @@ impl Session {
         endpoint: Endpoint,
         pod_auth: Option<&Auth>,
     ) -> Self {
-        // The pod's are meant for the registry in the image's name
+        // The pod's credentials are meant for the registry in the image's name
         let has_own = endpoint.mirror_of.is_some() && endpoint.auth.is_some();
         Self {
             pod_auth: pod_auth.filter(|_| !has_own).cloned(),
@@ -73,7 +73,7 @@ impl Session {
         &self.endpoint.address.authority
     }
 
-    /// Whether the same request would get the same response in both sessions of one host.
+    /// Returns whether two sessions of one host would get the same response to the same request.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         (&self.endpoint.repository, &self.pod_auth) == (&other.endpoint.repository, &other.pod_auth)
     }
@@ -85,7 +85,7 @@ impl Session {
 
     /// Returns the digest that a HEAD request reports, which rate limits do not count. `None` if
     /// the registry refuses it: the response to a GET then has the reason.
-    pub(crate) async fn manifest_digest(&self, tag_or_digest: &str) -> Faulty<Option<String>> {
+    pub(crate) async fn manifest_digest(&self, tag_or_digest: &str) -> ImageResult<Option<String>> {
         let response = (self.request(Method::HEAD, "manifests", tag_or_digest)).await?;
         let digest = response.header(DIGEST_HEADER);
         let digest =
@@ -94,7 +94,7 @@ impl Session {
     }
 
     /// Returns a manifest or index and its verified digest.
-    pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Faulty<(Vec<u8>, String)> {
+    pub(crate) async fn manifest(&self, tag_or_digest: &str) -> ImageResult<(Vec<u8>, String)> {
         let response = self
             .request(Method::GET, "manifests", tag_or_digest)
             .await?;
@@ -103,27 +103,27 @@ impl Session {
         let claimed = [Some(tag_or_digest), response.header(DIGEST_HEADER)];
         let claimed = (claimed.into_iter().flatten()).find(|d| ImageReference::is_digest(d));
         let digest = claimed.map_or_else(|| digest::sha256(&body), Into::into);
-        let verified = digest::verify(&body, &digest).map_err(Fault::from);
-        verified.map_err(|e| e.within(url::shown(&response.url)))?;
+        let verified = digest::verify(&body, &digest).map_err(ImageError::from);
+        verified.map_err(|e| e.context(url::shown(&response.url)))?;
         Ok((body, digest))
     }
 
     /// Requests a blob. The caller verifies it.
-    pub(crate) async fn blob(&self, digest: &str) -> Faulty<Response> {
+    pub(crate) async fn blob(&self, digest: &str) -> ImageResult<Response> {
         successful(self.request(Method::GET, "blobs", digest).await?).await
     }
 
     /// Returns the first response that is neither a redirect nor a challenge that can be answered.
-    async fn request(&self, method: Method, kind: &str, name: &str) -> Faulty<Response> {
+    async fn request(&self, method: Method, kind: &str, name: &str) -> ImageResult<Response> {
         let mut url = self.url(kind, name)?;
-        let (mut redirects, mut answered) = (0, false);
+        let (mut redirects, mut authorized) = (0, false);
         loop {
             let origin = Origin::of(&url);
             let authorization = self.state().authorization.get(&origin).cloned();
             let accept = if kind == "blobs" { "*/*" } else { MEDIA_TYPES };
             let request = build(method.clone(), &url, accept, authorization);
             let response = match self.send(request).await {
-                Err(e) if e.no_tls && redirects == 0 && !answered && self.fall_back(&origin) => {
+                Err(e) if e.no_tls && redirects == 0 && !authorized && self.fall_back(&origin) => {
                     url = self.url(kind, name)?;
                     continue;
                 }
@@ -131,18 +131,18 @@ impl Session {
             };
             // A blob's digest is known, so it may come from storage without TLS
             if let Some(next) = redirect(&response, &mut redirects, kind == "blobs")? {
-                answered &= Origin::of(&next) == origin;
+                authorized &= Origin::of(&next) == origin;
                 url = next;
                 continue;
             }
-            if response.status != StatusCode::UNAUTHORIZED || answered {
+            if response.status != StatusCode::UNAUTHORIZED || authorized {
                 return Ok(response);
             }
-            let Some(authorization) = self.answer(&response).await? else {
+            let Some(authorization) = self.authorize(&response).await? else {
                 return Ok(response);
             };
             self.state().authorization.insert(origin, authorization);
-            answered = true;
+            authorized = true;
         }
     }
 
@@ -154,7 +154,7 @@ impl Session {
     }
 
     /// Returns the `Authorization` for a 401 response, if there is one to try.
-    async fn answer(&self, refusal: &Response) -> Faulty<Option<HeaderValue>> {
+    async fn authorize(&self, refusal: &Response) -> ImageResult<Option<HeaderValue>> {
         let (origin, own) = (Origin::of(&refusal.url), Origin::of(&self.url("", "")?));
         let upgraded =
             (own.port, origin.port) == (80, 443) && origin.tls && own.host == origin.host;
@@ -167,7 +167,7 @@ impl Session {
             (Some(Auth::Bearer(token)), _) => auth::bearer(token).map(Some),
             (credentials, Some((challenge, realm))) => {
                 let token = self.token(&origin, challenge, realm, credentials).await;
-                token.map(Some).map_err(|e| e.within("token request"))
+                token.map(Some).map_err(|e| e.context("token request"))
             }
             (Some(Auth::Basic(user, password)), None) => auth::basic(user, password).map(Some),
             _ => Ok(None),
@@ -180,14 +180,17 @@ impl Session {
         challenge: &Challenge,
         realm: &str,
         credentials: Option<&Auth>,
-    ) -> Faulty<HeaderValue> {
-        let malformed = || Fault::registry(format!("the realm {realm:.200} is not an HTTP URL"));
+    ) -> ImageResult<HeaderValue> {
+        let malformed =
+            || ImageError::registry(format!("the realm {realm:.200} is not an HTTP URL"));
         let service = url::parse(realm).ok_or_else(malformed)?;
         let origin = Origin::of(&service);
         let local = registry.is_loopback() && origin.is_loopback();
         if credentials.is_some() && registry.tls && !origin.tls && !local {
             let why = "credentials for an HTTPS registry are not sent over plain HTTP";
-            return Err(Fault::new(ImageFailure::Unauthorized, why).within(url::shown(&service)));
+            return Err(
+                ImageError::new(ImageFailure::Unauthorized, why).context(url::shown(&service))
+            );
         }
         let (repository, accept) = (&self.endpoint.repository, "application/json");
         let mut response = if let Some(Auth::Identity(token)) = credentials {
@@ -226,18 +229,18 @@ impl Session {
         auth::issued(&response.bytes(MAX_TOKEN_BYTES).await?)
     }
 
-    fn url(&self, kind: &str, name: &str) -> Faulty<Uri> {
+    fn url(&self, kind: &str, name: &str) -> ImageResult<Uri> {
         let (address, repository) = (&self.endpoint.address, &self.endpoint.repository);
         let tls = address.tls.unwrap_or(!self.state().fell_back);
         let scheme = if tls { "https" } else { "http" };
         let root = format!("{scheme}://{}{}", address.authority, address.path);
-        // A mirror of several registries learns from this which one is meant
+        // The `ns` parameter identifies the upstream registry to a mirror of several
         let query = match &self.endpoint.mirror_of {
             Some(registry) => format!("?{}", url::form(&[("ns", registry)])),
             None => String::new(),
         };
         url::parse(&format!("{root}/{repository}/{kind}/{name}{query}"))
-            .ok_or_else(|| Fault::registry(format!("{root}/{repository} is not a URL")))
+            .ok_or_else(|| ImageError::registry(format!("{root}/{repository} is not a URL")))
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response, Failure> {
@@ -265,7 +268,11 @@ fn build(
 }
 
 /// Returns the target of a redirect, or `None` for any other response.
-fn redirect(response: &Response, count: &mut usize, may_leave_tls: bool) -> Faulty<Option<Uri>> {
+fn redirect(
+    response: &Response,
+    count: &mut usize,
+    may_leave_tls: bool,
+) -> ImageResult<Option<Uri>> {
     if !matches!(response.status.as_u16(), 301..=303 | 307 | 308) {
         return Ok(None);
     }
@@ -278,10 +285,10 @@ fn redirect(response: &Response, count: &mut usize, may_leave_tls: bool) -> Faul
         Some(next) if leaves_tls(&next) && !may_leave_tls => "a redirect from HTTPS to plain HTTP",
         next => return Ok(next),
     };
-    Err(Fault::registry(why).within(url::shown(&response.url)))
+    Err(ImageError::registry(why).context(url::shown(&response.url)))
 }
 
-async fn successful(mut response: Response) -> Faulty<Response> {
+async fn successful(mut response: Response) -> ImageResult<Response> {
     match response.status {
         StatusCode::OK => Ok(response),
         _ => Err(refusal(&mut response).await),
@@ -290,7 +297,7 @@ async fn successful(mut response: Response) -> Faulty<Response> {
 
 /// Describes an error response. Only a registry's error list is quoted: the text reaches a pod's
 /// status, and the pod's author chose the host.
-async fn refusal(response: &mut Response) -> Fault {
+async fn refusal(response: &mut Response) -> ImageError {
     #[derive(Deserialize)]
     struct Envelope {
         errors: Vec<Entry>,
@@ -313,5 +320,5 @@ async fn refusal(response: &mut Response) -> Fault {
     if let Some(Entry { code, message }) = errors.first() {
         why += &format!(" ({code:.50}: {message:.300})").replace(char::is_control, " ");
     }
-    Fault::new(failure, why)
+    ImageError::new(failure, why)
 }

@@ -29,9 +29,9 @@ const SYSTEM_BUNDLES: [&str; 5] = [
 /// The machine's CA certificates, read at the first TLS handshake. There may be none.
 #[derive(Debug, Default)]
 pub(super) struct SystemRoots {
-    /// Replaces the usual bundles.
+    /// A CA bundle that replaces the default ones.
     file: Option<PathBuf>,
-    /// Has further certificates, a file each.
+    /// Directories with additional certificate files.
     directories: Vec<PathBuf>,
     loaded: OnceLock<RootCertStore>,
 }
@@ -72,7 +72,7 @@ impl SystemRoots {
 /// The `tls` section of one host, with its files read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tls {
-    /// Trusted in addition to the system's.
+    /// The CAs that are trusted in addition to the system's.
     authorities: Vec<CertificateDer<'static>>,
     identity: Option<Arc<CertifiedKey>>,
     skip_verify: bool,

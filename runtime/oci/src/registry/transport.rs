@@ -4,7 +4,7 @@ use super::{
     Registries,
     url::{self, Origin},
 };
-use crate::fault::{Fault, Faulty};
+use crate::error::{ImageError, ImageResult};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
@@ -31,12 +31,12 @@ const USER_AGENT: &str = concat!("luthier/", env!("CARGO_PKG_VERSION"));
 
 /// A failed exchange.
 pub(super) struct Failure {
-    pub(super) fault: Fault,
-    /// Whether the server does not speak TLS, as opposed to having a bad certificate.
+    pub(super) fault: ImageError,
+    /// Whether the server does not support TLS, as opposed to having a bad certificate.
     pub(super) no_tls: bool,
 }
 
-impl From<Failure> for Fault {
+impl From<Failure> for ImageError {
     fn from(failure: Failure) -> Self {
         failure.fault
     }
@@ -74,7 +74,7 @@ pub(super) async fn send(
 ) -> Result<Response, Failure> {
     let url = request.uri().clone();
     let failed = |why: String, no_tls: bool| Failure {
-        fault: Fault::registry(format!("{}: {why}", url::shown(&url))),
+        fault: ImageError::registry(format!("{}: {why}", url::shown(&url))),
         no_tls,
     };
     let limit = registries.idle_timeout;
@@ -197,7 +197,7 @@ fn causes(e: &(dyn std::error::Error + 'static)) -> String {
 
 impl Response {
     /// Returns the next part of the body, or `None` at its end.
-    pub(crate) async fn chunk(&mut self) -> Faulty<Option<Bytes>> {
+    pub(crate) async fn chunk(&mut self) -> ImageResult<Option<Bytes>> {
         loop {
             let began = self.env.now();
             let left = self.idle_timeout.saturating_sub(self.step.1);
@@ -221,17 +221,17 @@ impl Response {
                     self.idle_timeout
                 ),
             };
-            return Err(Fault::registry(why).within(url::shown(&self.url)));
+            return Err(ImageError::registry(why).context(url::shown(&self.url)));
         }
     }
 
     /// Reads a body of at most `limit` bytes.
-    pub(crate) async fn bytes(&mut self, limit: u64) -> Faulty<Vec<u8>> {
+    pub(crate) async fn bytes(&mut self, limit: u64) -> ImageResult<Vec<u8>> {
         let mut all = Vec::new();
         while let Some(chunk) = self.chunk().await? {
             if (all.len() + chunk.len()) as u64 > limit {
                 let why = format!("the response is over {limit} bytes");
-                return Err(Fault::invalid(why).within(url::shown(&self.url)));
+                return Err(ImageError::invalid(why).context(url::shown(&self.url)));
             }
             all.extend_from_slice(&chunk);
         }

@@ -1,7 +1,7 @@
 //! Seccomp, the device filter, and what a container or an image must not reach on the node.
 
 use super::{
-    Place, image_with,
+    TestNode, image_with,
     pod::{Pod, idle, script, user},
     shims,
 };
@@ -21,8 +21,8 @@ use std::{
 
 const NONE: Option<&str> = None;
 
-fn directory(place: &Place, name: &str) -> PathBuf {
-    let path = place.dir.path().join(name);
+fn directory(node: &TestNode, name: &str) -> PathBuf {
+    let path = node.dir.path().join(name);
     fs::create_dir_all(&path).unwrap();
     path
 }
@@ -46,7 +46,7 @@ impl Drop for Tmpfs {
 }
 
 /// Checks a script's output as the container's program, and under exec with and without a terminal.
-async fn expect(pod: &Pod<'_>, config: ContainerConfig, text: &str, wanted: &str) {
+async fn assert_output(pod: &Pod<'_>, config: ContainerConfig, text: &str, wanted: &str) {
     let with = |text: &str| match config.image.starts_with("host:") {
         true => config.clone().with_args(["-c".to_owned(), text.to_owned()]),
         false => config.clone().with_args([text.to_owned()]),
@@ -60,8 +60,8 @@ async fn expect(pod: &Pod<'_>, config: ContainerConfig, text: &str, wanted: &str
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_seccomp_holds_for_every_user_and_grants_nothing() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let text = "echo $(grep -E '^(CapPrm|CapBnd|NoNewPrivs|Seccomp):' /proc/self/status | tr -dc '0-9\\n'); \
         busybox unshare -U true 2>/dev/null || echo denied";
     for base in [idle(), ContainerConfig::new("main", "host:/bin/sh")] {
@@ -75,52 +75,52 @@ async fn default_seccomp_holds_for_every_user_and_grants_nothing() {
                 .with_seccomp(Seccomp::RuntimeDefault);
             let (permitted, flag) = (u8::from(uid == 0), u8::from(no_new_privileges));
             let wanted = format!("{permitted:016} {:016} {flag} 2\ndenied", 1);
-            expect(&pod, config, text, &wanted).await;
+            assert_output(&pod, config, text, &wanted).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seccomp_holds_in_a_user_namespace_and_not_with_privilege() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| {
         c.with_user_namespace(IdRange::new(1 << 20, 65536))
     })
     .await;
     let config = idle().with_seccomp(Seccomp::RuntimeDefault);
     let text = "grep Seccomp: /proc/self/status | tr -dc 0-9";
-    expect(&pod, config.clone().with_user(user(33)), text, "2").await;
+    assert_output(&pod, config.clone().with_user(user(33)), text, "2").await;
     let own = fs::read_to_string("/proc/self/status").unwrap();
     let own = own.lines().find_map(|l| l.strip_prefix("Seccomp:\t"));
-    expect(&pod, config.with_privileged(true), text, own.unwrap()).await;
+    assert_output(&pod, config.with_privileged(true), text, own.unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_given_devices_can_be_opened() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     // No driver has these numbers, so an open that the filter allows fails with another error
-    let node = place.dir.path().join("node");
-    mknod(&node, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(120, 7)).unwrap();
+    let device_node = node.dir.path().join("node");
+    mknod(&device_node, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(120, 7)).unwrap();
     let text = "cd /dev; try() { \"$@\" 2>&1 | grep -q 'not permitted' && echo no || echo yes; }; \
         { mknod same c 120 7; mknod other c 120 8; mknod block b 120 7; } 2>/dev/null; \
         echo $(try cat same; try sh -c ': >same'; try cat other; try cat block; try cat null)";
-    expect(&pod, idle(), text, "no no no no yes").await;
+    assert_output(&pod, idle(), text, "no no no no yes").await;
     let device = Device {
-        host_path: node,
+        host_path: device_node,
         container_path: "/dev/given".into(),
         permissions: "r".into(),
     };
     let given = idle().with_devices([device]);
-    expect(&pod, given, text, "yes no no no yes").await;
+    assert_output(&pod, given, text, "yes no no no yes").await;
     let privileged = idle().with_privileged(true);
-    expect(&pod, privileged, text, "yes yes yes yes yes").await;
+    assert_output(&pod, privileged, text, "yes yes yes yes yes").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_sees_its_own_cgroup_as_the_root() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let text = "grep -E ':(memory|devices):' /proc/self/cgroup || cat /proc/self/cgroup";
     let lines = pod.output(script(text)).await;
     assert!(lines.contains(':'), "{lines}");
@@ -139,10 +139,10 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
     // A bind mount, because a new mount would set the options of the whole machine
     let text = r#"mount --bind "$0" "$1" && umount -R /sys/fs/cgroup &&
         mount --move "$1" /sys/fs/cgroup && shift && exec "$@""#;
-    let parking = tempfile::tempdir().unwrap();
+    let staging = tempfile::tempdir().unwrap();
     let output = Command::new("unshare")
         .args(["-m", "sh", "-c", text, unified])
-        .args([parking.path(), &std::env::current_exe().unwrap()])
+        .args([staging.path(), &std::env::current_exe().unwrap()])
         .args([
             "only_given_devices",
             "own_cgroup_as",
@@ -156,9 +156,9 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn file_of_the_shim_and_of_the_pods_init_is_read_only() {
-    let Some(place) = Place::new() else { return };
-    let _pod = Pod::new(&place, |c| c.with_share_pids(true)).await;
-    let pids = shims(&place);
+    let Some(node) = TestNode::new() else { return };
+    let _pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
+    let pids = shims(&node);
     assert_eq!(pids.len(), 2);
     for pid in pids {
         let file = format!("/proc/{pid}/exe");
@@ -170,8 +170,8 @@ async fn file_of_the_shim_and_of_the_pods_init_is_read_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_of_a_shared_pid_namespace_waits_under_a_seccomp_filter() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c.with_share_pids(true)).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
     let text = "grep -E '^(State|Seccomp):' /proc/1/status";
     let status = pod.output(script(text)).await;
     assert_eq!(status, "State:\tS (sleeping)\nSeccomp:\t2");
@@ -179,10 +179,10 @@ async fn init_of_a_shared_pid_namespace_waits_under_a_seccomp_filter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_descriptor_of_the_shim_reaches_a_container() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     // 3 is the directory that ls reads
-    expect(&pod, idle(), "echo $(ls /proc/self/fd)", "0 1 2 3").await;
+    assert_output(&pod, idle(), "echo $(ls /proc/self/fd)", "0 1 2 3").await;
     for fd in 3..24 {
         let config = idle().with_working_dir(format!("/proc/self/fd/{fd}"));
         assert!(pod.start(config).await.is_err(), "{fd}");
@@ -191,8 +191,8 @@ async fn no_descriptor_of_the_shim_reaches_a_container() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_does_not_open_what_the_container_put_at_dev_null() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle()).await.unwrap();
     pod.exec(&id, "busybox ln -sf /new /dev/null", false).await;
     assert_eq!(pod.exec(&id, "cat; echo end", false).await, "end");
@@ -200,26 +200,26 @@ async fn exec_does_not_open_what_the_container_put_at_dev_null() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_home_is_taken_from_the_image_before_the_start() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let config = idle().with_env([("HOME".to_owned(), String::new())]);
-    expect(&pod, config.with_user(user(33)), "echo $HOME", "/srv").await;
+    assert_output(&pod, config.with_user(user(33)), "echo $HOME", "/srv").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_groups_leave_out_those_of_the_image() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let mut config = idle().with_user(user(33));
     config.user.supplemental_groups = vec![7];
-    expect(&pod, config.clone(), "id -G", "34 7 50").await;
-    expect(&pod, config.with_strict_groups(true), "id -G", "34 7").await;
+    assert_output(&pod, config.clone(), "id -G", "34 7 50").await;
+    assert_output(&pod, config.with_strict_groups(true), "id -G", "34 7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proc_is_masked_unless_asked_otherwise() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let text = "grep -cE ' /proc/(interrupts|sys) ' /proc/self/mounts";
     assert_eq!(pod.output(script(text)).await, "2");
     assert_eq!(pod.output(script(text).with_unmasked_proc(true)).await, "0");
@@ -227,12 +227,12 @@ async fn proc_is_masked_unless_asked_otherwise() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_whose_dev_is_a_link_writes_nothing_on_the_node() {
-    let Some(place) = Place::new() else { return };
-    let canary = directory(&place, "canary");
+    let Some(node) = TestNode::new() else { return };
+    let canary = directory(&node, "canary");
     let link = format!("->{}", canary.display());
-    let archive = place.options().archives.join("busybox.tar");
+    let archive = node.options().archives.join("busybox.tar");
     fs::write(archive, image_with(&[("dev", link.as_bytes())])).unwrap();
-    let pod = Pod::new(&place, |c| c).await;
+    let pod = Pod::new(&node, |c| c).await;
     let error = pod.start(idle()).await.unwrap_err().to_string();
     assert!(error.contains("/dev is not a directory"), "{error}");
     assert_eq!(fs::read_dir(canary).unwrap().count(), 0);
@@ -240,14 +240,14 @@ async fn image_whose_dev_is_a_link_writes_nothing_on_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_in_a_volume_does_not_lead_a_mount_out_of_it() {
-    let Some(place) = Place::new() else { return };
-    let (outer, inner) = (directory(&place, "outer"), directory(&place, "inner"));
+    let Some(node) = TestNode::new() else { return };
+    let (outer, inner) = (directory(&node, "outer"), directory(&node, "inner"));
     fs::create_dir(outer.join("dev")).unwrap();
     symlink("/dev", outer.join("link")).unwrap();
     fs::write(inner.join("file"), "").unwrap();
     let mounts = [Mount::new(outer, "/v"), Mount::new(&inner, "/v/link")];
     let config = script("ls /v/dev /dev/file 2>&1 | grep -c '^file\\|No such'").with_mounts(mounts);
-    let pod = Pod::new(&place, |c| {
+    let pod = Pod::new(&node, |c| {
         c.with_user_namespace(IdRange::new(1 << 20, 65536))
     })
     .await;
@@ -257,14 +257,14 @@ async fn link_in_a_volume_does_not_lead_a_mount_out_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recursively_read_only_volume_gets_no_later_mount_and_spares_inner_volumes() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
-    let volume = Tmpfs::new(place.dir.path().join("volume"));
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let volume = Tmpfs::new(node.dir.path().join("volume"));
     let _earlier = Tmpfs::new(volume.0.join("earlier"));
     fs::create_dir(volume.0.join("inner")).unwrap();
     let mounts = [
         Mount::new(&volume.0, "/v").with_recursive_read_only(true),
-        Mount::new(directory(&place, "inner"), "/v/inner"),
+        Mount::new(directory(&node, "inner"), "/v/inner"),
     ];
     let id = pod.start(idle().with_mounts(mounts)).await.unwrap();
     let _later = Tmpfs::new(volume.0.join("later"));
@@ -274,9 +274,9 @@ async fn recursively_read_only_volume_gets_no_later_mount_and_spares_inner_volum
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
-    let volume = Tmpfs::new(place.dir.path().join("volume"));
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let volume = Tmpfs::new(node.dir.path().join("volume"));
     let shared = Mount::new(&volume.0, "/v").with_propagation(Propagation::Bidirectional);
     let text = "busybox mkdir /v/new && mount -t tmpfs new /v/new && touch /v/new/file";
     let config = script(text).with_mounts([shared]);
@@ -291,9 +291,9 @@ async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn view_names_the_directory_that_the_container_writes_to() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+async fn status_reports_the_writable_layer() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     assert_eq!(pod.output(script("touch /written")).await, "");
     let view = pod.runtime.view("p").await.unwrap();
     let layer: &Path = view.containers[0].writable_layer.as_ref().unwrap();

@@ -1,7 +1,7 @@
 //! A pod's network, PID and user namespaces, read from inside its containers.
 
 use super::{
-    MINUTE, Place, kill_shims,
+    MINUTE, TestNode, kill_shims,
     pod::{Pod, idle, open, script, user},
     shims,
 };
@@ -36,9 +36,9 @@ fn netns(pod: &Pod<'_>) -> PathBuf {
     }
 }
 
-fn has_mounts(place: &Place) -> bool {
+fn has_mounts(node: &TestNode) -> bool {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    mounts.contains(place.dir.path().to_str().unwrap())
+    mounts.contains(node.dir.path().to_str().unwrap())
 }
 
 /// Starts a web server for the image's files. It listens when this returns.
@@ -57,22 +57,22 @@ async fn forward(pod: &Pod<'_>, port: u16) -> luthier_runtime::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn containers_of_a_pod_meet_on_localhost_in_their_own_network() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+async fn containers_of_a_pod_share_localhost_in_their_own_network_namespace() {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
-    let look = r"ls /sys/class/net | grep -x -e lo -e eth0; busybox readlink /proc/self/ns/net
+    let probe = r"ls /sys/class/net | grep -x -e lo -e eth0; busybox readlink /proc/self/ns/net
         printf 'GET /new HTTP/1.0\r\n\r\n' | busybox nc 127.0.0.1 80 | busybox tail -1";
     let inode = fs::metadata(netns(&pod)).unwrap().ino();
     assert_ne!(inode, fs::metadata("/proc/self/ns/net").unwrap().ino());
     let expected = format!("lo\nnet:[{inode}]\nnew");
-    assert_eq!(pod.output(script(look)).await, expected);
+    assert_eq!(pod.output(script(probe)).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pod_with_host_network_stays_in_the_nodes_network() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c.with_host_network(true)).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c.with_host_network(true)).await;
     assert_eq!(pod.sandbox.network, SandboxNetwork::Host);
     let inside = pod
         .output(script("busybox readlink /proc/self/ns/net"))
@@ -85,8 +85,8 @@ async fn pod_with_host_network_stays_in_the_nodes_network() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_and_dial_reach_the_pod_and_not_the_node() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
     assert!(forward(&pod, 80).await.unwrap().ends_with("new"));
     let (runtime, id) = (&pod.runtime, &pod.sandbox.id);
@@ -109,11 +109,11 @@ async fn port_forward_and_dial_reach_the_pod_and_not_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_falls_back_to_ipv6_localhost() {
-    let Some(place) = Place::new() else { return };
+    let Some(node) = TestNode::new() else { return };
     if !fs::exists("/proc/sys/net/ipv6").unwrap() {
         return eprintln!("SKIPPED port-forward to ::1: the kernel has no IPv6");
     }
-    let pod = Pod::new(&place, |c| c).await;
+    let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "[::1]:81").await;
     assert!(forward(&pod, 81).await.unwrap().ends_with("new"));
 }
@@ -121,10 +121,10 @@ async fn port_forward_falls_back_to_ipv6_localhost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctls_and_their_defaults_are_set_inside_the_pod_only() {
     for (users, groups) in [(false, "0\t2147483647"), (true, "0\t65535")] {
-        let Some(place) = Place::new() else { return };
+        let Some(node) = TestNode::new() else { return };
         let wanted = sysctls(&[("net.ipv4.tcp_fin_timeout", "17"), ("kernel/shmmni", "99")]);
         let with = |c| if users { with_users(c) } else { c }.with_sysctls(wanted);
-        let pod = Pod::new(&place, with).await;
+        let pod = Pod::new(&node, with).await;
         let read = "cd /proc/sys/net/ipv4
             cat tcp_fin_timeout ../../kernel/shmmni ip_unprivileged_port_start ping_group_range";
         assert_eq!(
@@ -140,24 +140,24 @@ async fn sysctls_and_their_defaults_are_set_inside_the_pod_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctl_that_the_kernel_rejects_fails_the_sandbox_and_leaves_nothing() {
-    let Some(place) = Place::new() else { return };
-    let runtime = open(&place).await;
-    let config = super::pod(&place).with_sysctls(sysctls(&[("net.ipv4.tcp_fin_timeout", "x")]));
+    let Some(node) = TestNode::new() else { return };
+    let runtime = open(&node).await;
+    let config = super::pod(&node).with_sysctls(sysctls(&[("net.ipv4.tcp_fin_timeout", "x")]));
     let error = runtime
         .create_sandbox(&config)
         .await
         .unwrap_err()
         .to_string();
     assert!(error.contains("net.ipv4.tcp_fin_timeout=x"), "{error}");
-    let left = fs::read_dir(place.options().process.run_dir).unwrap();
-    assert_eq!((left.count(), shims(&place).len()), (0, 0));
+    let left = fs::read_dir(node.options().process.run_dir).unwrap();
+    assert_eq!((left.count(), shims(&node).len()), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctl_of_an_interface_is_set_when_the_first_container_starts() {
-    let Some(place) = Place::new() else { return };
+    let Some(node) = TestNode::new() else { return };
     let wanted = sysctls(&[("net.ipv4.conf.eth0.arp_ignore", "2")]);
-    let pod = Pod::new(&place, |c| c.with_sysctls(wanted)).await;
+    let pod = Pod::new(&node, |c| c.with_sysctls(wanted)).await;
     let error = pod.start(idle()).await.unwrap_err().to_string();
     assert!(error.contains("eth0.arp_ignore"), "{error}");
     // Stands in for the network plugin
@@ -178,13 +178,13 @@ async fn sysctl_of_an_interface_is_set_when_the_first_container_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_agent_finds_the_network_namespace_even_without_its_mount() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
     let path = netns(&pod);
     drop(pod);
     nix::mount::umount(&path).unwrap();
-    let pod = Pod::new(&place, |c| c).await;
+    let pod = Pod::new(&node, |c| c).await;
     let view = pod.runtime.view("p").await.unwrap();
     assert_eq!(view.sandboxes[0].network, SandboxNetwork::AttachTo(path));
     assert!(forward(&pod, 80).await.unwrap().ends_with("new"));
@@ -193,39 +193,39 @@ async fn next_agent_finds_the_network_namespace_even_without_its_mount() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_killed() {
     for (killed, purged) in [(false, false), (false, true), (true, false), (true, true)] {
-        let Some(place) = Place::new() else { return };
-        let pod = Pod::new(&place, |c| with_users(c).with_share_pids(true)).await;
+        let Some(node) = TestNode::new() else { return };
+        let pod = Pod::new(&node, |c| with_users(c).with_share_pids(true)).await;
         pod.start(idle()).await.unwrap();
         if killed {
-            assert_eq!(kill_shims(&place), 2);
+            assert_eq!(kill_shims(&node), 2);
             let stopped = pod
                 .runtime
                 .until("p", |p| (!p.sandbox()?.ready).then_some(()));
-            place.env.timeout(MINUTE, stopped).await.unwrap().unwrap();
+            node.env.timeout(MINUTE, stopped).await.unwrap().unwrap();
         }
-        assert!(has_mounts(&place));
+        assert!(has_mounts(&node));
         match purged {
-            true => luthier_runtime_oci::purge(&place.env, &place.options()).await,
+            true => luthier_runtime_oci::purge(&node.env, &node.options()).await,
             false => pod.runtime.remove_sandbox(&pod.sandbox.id).await,
         }
         .unwrap();
-        assert!(!has_mounts(&place) && !netns(&pod).exists());
-        // A shim exits just after it has answered its last request
+        assert!(!has_mounts(&node) && !netns(&pod).exists());
+        // A shim exits just after it has replied to its last request
         let gone = async {
-            while !shims(&place).is_empty() {
+            while !shims(&node).is_empty() {
                 tokio::task::yield_now().await;
             }
         };
-        place.env.timeout(MINUTE, gone).await.unwrap();
+        node.env.timeout(MINUTE, gone).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shared_pid_namespace_has_a_confined_init_that_reaps_orphans() {
     for users in [false, true] {
-        let Some(place) = Place::new() else { return };
+        let Some(node) = TestNode::new() else { return };
         let with = |c| if users { with_users(c) } else { c }.with_share_pids(true);
-        let pod = Pod::new(&place, with).await;
+        let pod = Pod::new(&node, with).await;
         let first = pod.start(idle()).await.unwrap();
         // The loop ends once the orphan has been reaped
         let orphan =
@@ -234,8 +234,8 @@ async fn shared_pid_namespace_has_a_confined_init_that_reaps_orphans() {
         let pid = pod
             .exec(&first, "sleep 999 >/dev/null 2>&1 & echo $!", false)
             .await;
-        let look = script(&format!("test -d /proc/{pid} && echo seen"));
-        assert_eq!(pod.output(look).await, "seen");
+        let probe = script(&format!("test -d /proc/{pid} && echo seen"));
+        assert_eq!(pod.output(probe).await, "seen");
         // In a user namespace, not even CAP_SYS_PTRACE opens these directories
         let quiet = if users { "2>/dev/null" } else { "" };
         let init = script(&format!(
@@ -250,32 +250,32 @@ async fn shared_pid_namespace_has_a_confined_init_that_reaps_orphans() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_sees_the_processes_of_its_target_only_when_it_names_one() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let target = pod.start(idle()).await.unwrap();
-    let look = || script("test $$ = 1 && echo own; busybox readlink /proc/self/ns/pid");
+    let probe = || script("test $$ = 1 && echo own; busybox readlink /proc/self/ns/pid");
     let targets = pod
         .exec(&target, "busybox readlink /proc/1/ns/pid", false)
         .await;
-    assert!(pod.output(look()).await.starts_with("own\n"));
-    assert_eq!(pod.output(look().with_pid_target(target)).await, targets);
+    assert!(pod.output(probe()).await.starts_with("own\n"));
+    assert_eq!(pod.output(probe().with_pid_target(target)).await, targets);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_of_a_user_namespace_is_unprivileged_and_owns_its_image_and_volumes() {
     for host_network in [false, true] {
-        let Some(place) = Place::new() else { return };
-        let pod = Pod::new(&place, |c| with_users(c).with_host_network(host_network)).await;
-        let volume = place.dir.path().join("volume");
+        let Some(node) = TestNode::new() else { return };
+        let pod = Pod::new(&node, |c| with_users(c).with_host_network(host_network)).await;
+        let volume = node.dir.path().join("volume");
         fs::create_dir(&volume).unwrap();
-        fs::set_permissions(place.dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
+        fs::set_permissions(node.dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
         fs::write(volume.join("old"), "").unwrap();
         chown(volume.join("old"), Some(33), Some(34)).unwrap();
         let mounts = [
             Mount::new(&volume, "/data"),
             Mount::new(&volume, "/fixed").with_read_only(true),
         ];
-        let look = "echo $(cat /proc/self/uid_map /proc/self/gid_map); hostname >/dev/stdout
+        let probe = "echo $(cat /proc/self/uid_map /proc/self/gid_map); hostname >/dev/stdout
             touch /new /bin/x x /data/new /dev/shm/x /etc/hosts; touch /fixed/x 2>&1
             echo $(busybox stat -c %u:%g / /bin/busybox . /data/new /data/old)";
         let map = format!("0 {FIRST_HOST_ID} 65536");
@@ -287,22 +287,26 @@ async fn root_of_a_user_namespace_is_unprivileged_and_owns_its_image_and_volumes
             "{map} {map}\n{hostname}\ntouch: /fixed/x: Read-only file system\n0:0 0:0 0:0 0:0 33:34"
         );
         assert_eq!(
-            pod.output(script(look).with_mounts(mounts.clone())).await,
+            pod.output(script(probe).with_mounts(mounts.clone())).await,
             expected
         );
         let running = pod.start(idle().with_mounts(mounts)).await.unwrap();
-        assert_eq!(pod.exec(&running, look, false).await, expected);
-        assert_eq!(pod.exec(&running, look, true).await, expected);
+        assert_eq!(pod.exec(&running, probe, false).await, expected);
+        assert_eq!(pod.exec(&running, probe, true).await, expected);
         assert_eq!(fs::metadata(volume.join("new")).unwrap().uid(), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_namespace_supports_other_users_terminals_read_only_roots_and_privilege() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, with_users).await;
-    let look = || script("id -u >/dev/stdout; touch /x 2>&1").with_user(user(33));
-    for config in [look(), look().with_tty(true), look().with_privileged(true)] {
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, with_users).await;
+    let probe = || script("id -u >/dev/stdout; touch /x 2>&1").with_user(user(33));
+    for config in [
+        probe(),
+        probe().with_tty(true),
+        probe().with_privileged(true),
+    ] {
         let seen = pod.output(config.with_read_only_root(true)).await;
         assert_eq!(seen, "33\ntouch: /x: Read-only file system");
     }
@@ -310,8 +314,8 @@ async fn user_namespace_supports_other_users_terminals_read_only_roots_and_privi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_namespace_rejects_what_it_cannot_confine() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, with_users).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, with_users).await;
     for (config, fault) in [
         (ContainerConfig::new("h", "host:/bin/sh"), "hostUsers"),
         (idle().with_user(user(65536)), "65536 is outside"),

@@ -1,6 +1,6 @@
 //! A sandbox in which tests run scripts.
 
-use super::{MINUTE, Place};
+use super::{MINUTE, TestNode};
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, ProcessRuntime, Result,
     Sandbox, SandboxConfig, StreamRequest, User,
@@ -11,7 +11,7 @@ use std::{
 };
 
 pub(crate) struct Pod<'a> {
-    place: &'a Place,
+    node: &'a TestNode,
     pub(crate) runtime: ProcessRuntime,
     pub(crate) sandbox: Sandbox,
     containers: AtomicU32,
@@ -20,14 +20,14 @@ pub(crate) struct Pod<'a> {
 impl<'a> Pod<'a> {
     /// Creates the pod `p` on a runtime that gives pods their own network.
     pub(crate) async fn new(
-        place: &'a Place,
+        node: &'a TestNode,
         with: impl FnOnce(SandboxConfig) -> SandboxConfig,
     ) -> Self {
-        let runtime = open(place).await;
-        let config = with(super::pod(place));
+        let runtime = open(node).await;
+        let config = with(super::pod(node));
         let sandbox = runtime.create_sandbox(&config).await.unwrap();
         Self {
-            place,
+            node,
             runtime,
             sandbox,
             containers: AtomicU32::new(0),
@@ -50,8 +50,8 @@ impl<'a> Pod<'a> {
             let container = pod.by_id(&id)?;
             container.state.exit().map(|_| container.attempt)
         });
-        let attempt = self.place.env.timeout(MINUTE, ended).await.unwrap();
-        let log = self.place.logs().join(format!("{}.log", attempt.unwrap()));
+        let attempt = self.node.env.timeout(MINUTE, ended).await.unwrap();
+        let log = self.node.logs().join(format!("{}.log", attempt.unwrap()));
         let log = fs::read_to_string(log).unwrap();
         let lines = log.lines().map(|l| l.splitn(4, ' ').last().unwrap());
         lines.collect::<Vec<_>>().join("\n")
@@ -72,10 +72,10 @@ impl<'a> Pod<'a> {
     }
 }
 
-pub(crate) async fn open(place: &Place) -> ProcessRuntime {
-    let mut options = place.options();
+pub(crate) async fn open(node: &TestNode) -> ProcessRuntime {
+    let mut options = node.options();
     options.process.pod_network = true;
-    let runtime = luthier_runtime_oci::open(place.env.clone(), options);
+    let runtime = luthier_runtime_oci::open(node.env.clone(), options);
     runtime.await.unwrap()
 }
 

@@ -1,7 +1,7 @@
 //! The user, capabilities, devices, signals and mounts with which a container's process starts.
 
 use super::{
-    BUSYBOX, Place, ended,
+    BUSYBOX, TestNode, ended,
     pod::{Pod, idle, script, user},
 };
 use luthier_runtime::{ContainerConfig, ContainerRuntime, Dns, IdRange, Mount, User};
@@ -24,8 +24,8 @@ fn host_script(text: &str) -> ContainerConfig {
     ContainerConfig::new("main", "host:/bin/sh").with_args(names(&["-c", text]))
 }
 
-fn directory(place: &Place, name: &str) -> PathBuf {
-    let path = place.dir.path().join(name);
+fn directory(node: &TestNode, name: &str) -> PathBuf {
+    let path = node.dir.path().join(name);
     fs::create_dir_all(&path).unwrap();
     path
 }
@@ -34,25 +34,25 @@ fn directory(place: &Place, name: &str) -> PathBuf {
 #[allow(unsafe_code, reason = "the agent ignores a signal")]
 async fn process_starts_with_the_usual_defaults_also_under_exec() {
     use nix::sys::signal::{SigHandler, Signal, signal};
-    let Some(place) = Place::new() else { return };
+    let Some(node) = TestNode::new() else { return };
     // SAFETY: it installs no handler.
     unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) }.unwrap();
-    let pod = Pod::new(&place, |c| c).await;
-    let who = User {
+    let pod = Pod::new(&node, |c| c).await;
+    let identity = User {
         uid: Some(1000),
         gid: Some(3000),
         supplemental_groups: vec![4000],
     };
-    let look = "echo $(grep -e Groups -e Umask -e CapEff -e CapBnd /proc/self/status) $HOME
+    let probe = "echo $(grep -e Groups -e Umask -e CapEff -e CapBnd /proc/self/status) $HOME
         wc -c </proc/interrupts; ls /proc/self/fd | wc -l";
     let expected = "Umask: 0022 Groups: 3000 4000 CapEff: 0000000000000000 \
         CapBnd: 00000000a80425fb /\n0\n4";
     assert_eq!(
-        pod.output(script(look).with_user(who.clone())).await,
+        pod.output(script(probe).with_user(identity.clone())).await,
         expected
     );
-    let running = pod.start(idle().with_user(who)).await.unwrap();
-    assert_eq!(pod.exec(&running, look, false).await, expected);
+    let running = pod.start(idle().with_user(identity)).await.unwrap();
+    assert_eq!(pod.exec(&running, probe, false).await, expected);
 
     // Without a shell, which changes dispositions itself
     let signals = names(&["grep", "-e", "SigIgn", "-e", "SigBlk", "/proc/self/status"]);
@@ -68,8 +68,8 @@ async fn process_starts_with_the_usual_defaults_also_under_exec() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_root_user_can_open_dev_stdout_and_stderr() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let write = "echo line >/dev/stdout; echo line >/dev/stderr";
     let running = pod.start(idle().with_user(user(1000))).await.unwrap();
     for tty in [false, true] {
@@ -82,8 +82,8 @@ async fn non_root_user_can_open_dev_stdout_and_stderr() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(unsafe_code, reason = "setxattr has no safe wrapper")]
 async fn file_capability_is_granted_without_privilege_escalation() {
-    let Some(place) = Place::new() else { return };
-    let program = directory(&place, "capable").join("busybox");
+    let Some(node) = TestNode::new() else { return };
+    let program = directory(&node, "capable").join("busybox");
     fs::copy(BUSYBOX, &program).unwrap();
     // Revision 2 and effective, then NET_BIND_SERVICE permitted (capability.h)
     let value = [0x0200_0001u32, 1 << 10, 0, 0, 0].map(u32::to_le);
@@ -92,7 +92,7 @@ async fn file_capability_is_granted_without_privilege_escalation() {
     // SAFETY: it reads two strings and `size` bytes, which live until it returns.
     let set = unsafe { nix::libc::setxattr(path.as_ptr(), name, value.as_ptr().cast(), size, 0) };
     assert_eq!(set, 0);
-    let pod = Pod::new(&place, |c| c).await;
+    let pod = Pod::new(&node, |c| c).await;
     let config = idle()
         .with_command(names(&["/c/busybox", "grep", "CapEff"]))
         .with_args(names(&["/proc/self/status"]))
@@ -106,40 +106,40 @@ async fn file_capability_is_granted_without_privilege_escalation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_capability_is_dropped_from_all_also_under_exec() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let config = idle()
         .with_add_capabilities(names(&["ALL"]))
         .with_drop_capabilities(names(&["SYS_ADMIN"]))
         .with_no_new_privileges(true);
     let id = pod.start(config).await.unwrap();
     // NET_ADMIN is bit 12, SYS_ADMIN bit 21
-    let look = "for p in 1 self; do set -- $(grep -e CapEff -e NoNewPrivs /proc/$p/status)
+    let probe = "for p in 1 self; do set -- $(grep -e CapEff -e NoNewPrivs /proc/$p/status)
         echo $((0x$2 >> 12 & 1)) $((0x$2 >> 21 & 1)) $4; done";
-    assert_eq!(pod.exec(&id, look, false).await, "1 0 1\n1 0 1");
+    assert_eq!(pod.exec(&id, probe, false).await, "1 0 1\n1 0 1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn privileged_container_has_the_nodes_devices_in_subdirectories_too() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c.with_privileged(true)).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c.with_privileged(true)).await;
     let is_device =
         |path: &&str| fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_char_device());
     let devices = ["/dev/null", "/dev/kmsg", "/dev/net/tun"].into_iter();
     let devices = devices.filter(is_device).collect::<Vec<_>>().join(" ");
-    let look = format!(
+    let probe = format!(
         "for d in {devices}; do test -c $d || echo no $d; done; test -L /dev/stdin && echo link"
     );
     assert_eq!(
-        pod.output(script(&look).with_privileged(true)).await,
+        pod.output(script(&probe).with_privileged(true)).await,
         "link"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cgroups_are_read_only_in_an_unprivileged_container() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let modes = "grep ' /sys/fs/cgroup[^ ]* [^ ]* .*- cgroup' /proc/self/mountinfo \
         | busybox cut -d' ' -f6 | busybox cut -c1-2 | busybox sort -u";
     assert_eq!(pod.output(script(modes)).await, "ro");
@@ -147,9 +147,9 @@ async fn cgroups_are_read_only_in_an_unprivileged_container() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nested_mounts_work_in_any_order_inside_a_read_only_parent() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
-    let (outer, inner) = (directory(&place, "outer"), directory(&place, "inner"));
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let (outer, inner) = (directory(&node, "outer"), directory(&node, "inner"));
     fs::create_dir(outer.join("b")).unwrap();
     for (path, text) in [(outer.join("key"), "outer"), (inner.join("key"), "inner")] {
         fs::write(path, text).unwrap();
@@ -167,10 +167,10 @@ async fn nested_mounts_work_in_any_order_inside_a_read_only_parent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_container_sees_new_mounts_of_the_node_and_the_pods_dev_shm() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     assert_eq!(pod.output(script("echo first >/dev/shm/f")).await, "");
-    let (volume, tmpfs) = (directory(&place, "volume"), Some("tmpfs"));
+    let (volume, tmpfs) = (directory(&node, "volume"), Some("tmpfs"));
     mount(tmpfs, &volume, tmpfs, MsFlags::empty(), None::<&str>).unwrap();
     fs::write(volume.join("f"), "later\n").unwrap();
     let config = script("cat /dev/shm/f /v/f").with_mounts([Mount::new(&volume, "/v")]);
@@ -181,9 +181,9 @@ async fn later_container_sees_new_mounts_of_the_node_and_the_pods_dev_shm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_mount_names_its_path_and_cause() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
-    let dir = directory(&place, "dir");
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let dir = directory(&node, "dir");
     let file = dir.join("file");
     fs::write(&file, "").unwrap();
     let read_only = Mount::new(&dir, "/a").with_read_only(true);
@@ -213,9 +213,9 @@ async fn failed_mount_names_its_path_and_cause() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn program_that_only_its_owner_may_execute_runs_for_its_owner_alone() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
-    let program = directory(&place, "dir").join("run");
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
+    let program = directory(&node, "dir").join("run");
     fs::write(&program, "#!/bin/sh\necho ran").unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
     let config = idle()
@@ -235,28 +235,28 @@ async fn exec_joins_the_containers_cgroups_and_leaves_no_files() {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| 1 + files(&entry.path())).sum()
     }
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle()).await.unwrap();
-    let before = files(&place.options().process.run_dir);
+    let before = files(&node.options().process.run_dir);
     for tty in [false, true] {
         let same = "busybox cmp /proc/1/cgroup /proc/self/cgroup && echo same";
         assert_eq!(pod.exec(&id, same, tty).await, "same");
     }
-    assert_eq!(files(&place.options().process.run_dir), before);
+    assert_eq!(files(&node.options().process.run_dir), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn real_time_stop_signal_is_sent_and_its_death_reported() {
-    let Some(place) = Place::new() else { return };
+    let Some(node) = TestNode::new() else { return };
     // Process 1 of a PID namespace would ignore the signal
-    let pod = Pod::new(&place, |c| c.with_share_pids(true)).await;
+    let pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
     let id = pod
         .start(idle().with_stop_signal("SIGRTMIN+3"))
         .await
         .unwrap();
-    let suicide = names(&["sh", "-c", "kill -34 $$"]);
-    let exec = pod.runtime.exec_sync(&id, &suicide, super::MINUTE).await;
+    let self_kill = names(&["sh", "-c", "kill -34 $$"]);
+    let exec = pod.runtime.exec_sync(&id, &self_kill, super::MINUTE).await;
     assert_eq!(exec.unwrap().code, 128 + 34);
     pod.runtime.stop(&id, super::MINUTE).await.unwrap();
     let exit = ended(&pod.runtime, &id).await;
@@ -265,8 +265,8 @@ async fn real_time_stop_signal_is_sent_and_its_death_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_root_host_program_can_open_dev_stdout_and_stderr() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c.with_host_network(true)).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c.with_host_network(true)).await;
     let write = host_script("echo line >/dev/stdout; echo line >/dev/stderr");
     for tty in [false, true] {
         let config = write.clone().with_user(user(1000)).with_tty(tty);
@@ -276,14 +276,14 @@ async fn non_root_host_program_can_open_dev_stdout_and_stderr() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_program_gets_the_resolv_conf_of_its_sandbox_and_the_agents_user() {
-    let Some(place) = Place::new() else { return };
+    let Some(node) = TestNode::new() else { return };
     let dns = Dns {
         servers: names(&["192.0.2.53"]),
         ..Dns::default()
     };
-    let pod = Pod::new(&place, |c| c.with_host_network(true).with_dns(dns)).await;
-    let look = host_script("cat /etc/resolv.conf").with_user(user(1000));
-    assert_eq!(pod.output(look).await, "nameserver 192.0.2.53");
+    let pod = Pod::new(&node, |c| c.with_host_network(true).with_dns(dns)).await;
+    let probe = host_script("cat /etc/resolv.conf").with_user(user(1000));
+    assert_eq!(pod.output(probe).await, "nameserver 192.0.2.53");
     let image = pod.runtime.images().unwrap().status("host:/bin/sh").await;
     assert_eq!(image.unwrap().unwrap().user, "0");
 }
@@ -291,17 +291,17 @@ async fn host_program_gets_the_resolv_conf_of_its_sandbox_and_the_agents_user() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_umask_of_the_agent_does_not_reach_containers() {
     for own_users in [false, true] {
-        let Some(place) = Place::new() else { return };
-        let volume = directory(&place, "volume");
+        let Some(node) = TestNode::new() else { return };
+        let volume = directory(&node, "volume");
         fs::write(volume.join("file"), "read").unwrap();
         let before = umask(Mode::from_bits_truncate(0o077));
         let ids = own_users.then(|| IdRange::new(196_608, 65536));
-        let pod = Pod::new(&place, |c| {
+        let pod = Pod::new(&node, |c| {
             c.with_user_namespace(ids).with_host_network(!own_users)
         })
         .await;
-        let look = if own_users { script } else { host_script };
-        let config = look("umask; cat /deep/er/file");
+        let probe = if own_users { script } else { host_script };
+        let config = probe("umask; cat /deep/er/file");
         let config = config.with_mounts([Mount::new(&volume, "/deep/er")]);
         let seen = pod.output(config.with_user(user(1000))).await;
         umask(before);
@@ -311,8 +311,8 @@ async fn strict_umask_of_the_agent_does_not_reach_containers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_only_root_covers_the_files_that_the_pod_shares_but_not_dev_shm() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let write = "for f in /etc/hostname /etc/resolv.conf /dev/shm/x
         do touch $f 2>/dev/null && echo $f; done";
     let seen = pod.output(script(write).with_read_only_root(true)).await;
@@ -321,8 +321,8 @@ async fn read_only_root_covers_the_files_that_the_pod_shares_but_not_dev_shm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_id_selects_the_image_whatever_the_tag_names() {
-    let Some(place) = Place::new() else { return };
-    let pod = Pod::new(&place, |c| c).await;
+    let Some(node) = TestNode::new() else { return };
+    let pod = Pod::new(&node, |c| c).await;
     let image = pod.runtime.images().unwrap().status("busybox:test").await;
     let mut moved = script("cat /new").with_image_id(image.unwrap().unwrap().id);
     moved.image = "busybox:moved".into();

@@ -1,4 +1,4 @@
-//! Authentication, where credentials may go, and who may use a private image.
+//! Authentication, the recipients of credentials, and access to private images.
 
 use crate::{
     docker_registry::{authority, issue, publish, start},
@@ -147,7 +147,7 @@ async fn expired_token_is_renewed_during_a_pull() {
                 let token = issued.fetch_add(1, Ordering::Relaxed).to_string();
                 Reply::body(json!({ "token": token }).to_string())
             }
-            false if r.authorization() == format!("Bearer {valid}") => Reply::Usual,
+            false if r.authorization() == format!("Bearer {valid}") => Reply::Default,
             false => Reply::challenge(r#"Bearer realm="http://127.0.0.1:5000/token""#),
         }
     });
@@ -166,13 +166,13 @@ async fn target_of_a_redirect_gets_no_credentials_even_if_it_asks() {
             None => Reply::body(r#"{"token": "anonymous"}"#),
             Some("basic") => Reply::challenge("Basic realm=x"),
             Some("bearer") if r.authorization().is_empty() => Reply::challenge(&realm),
-            Some(_) => Reply::Usual,
+            Some(_) => Reply::Default,
         });
         let other = other.await;
         other.publish("1", &image);
         let host = format!("127.0.0.1:{}", [5000, 5002][i]);
         let registry = Mock::start(&node, &host, move |r| match r.authorization() {
-            BASIC if r.target.contains("/manifests/") => Reply::Usual,
+            BASIC if r.target.contains("/manifests/") => Reply::Default,
             BASIC => Reply::redirect(&format!("http://{storage}{}?signature=x", r.target)),
             _ => Reply::challenge("Basic realm=x"),
         });
@@ -197,8 +197,8 @@ async fn pull_without_credentials_does_not_join_one_in_progress() {
     let (layer, held) = (image.layers[0].clone(), gate.clone());
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| match r.authorization() {
         BASIC if r.target.ends_with(&layer) => Reply::After(held.clone()),
-        _ if r.target.contains("/manifests/") => Reply::Usual,
-        BASIC => Reply::Usual,
+        _ if r.target.contains("/manifests/") => Reply::Default,
+        BASIC => Reply::Default,
         _ => Reply::challenge("Basic realm=x"),
     });
     let mock = mock.await;
@@ -220,7 +220,7 @@ async fn pull_without_credentials_does_not_join_one_in_progress() {
 #[tokio::test]
 async fn registry_that_does_not_ask_gets_no_credentials_and_its_image_is_public() {
     let Some(node) = Node::new(&[]) else { return };
-    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     mock.publish("1", &Image::of(&["public"]));
     let images = node.images("");
     images.pull(&login(NAME, "u", "secret")).await.unwrap();

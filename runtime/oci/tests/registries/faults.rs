@@ -27,7 +27,7 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
             "manifest" if kind == "manifests" => &served.digest,
             "config" if name == served.id => &served.id,
             "layer" if name == served.layers[1] => &served.layers[1],
-            _ => return Reply::Usual,
+            _ => return Reply::Default,
         };
         let mut changed = served.blobs[digest].clone();
         changed[4] ^= 1;
@@ -54,12 +54,14 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
     edit("sealed", |m| {
         m["layers"][1]["mediaType"] = "x+encrypted".into();
     });
-    let patient = node.images("");
-    let hasty = node
+    let default_timeout = node.images("");
+    let short_timeout = node
         .registries("")
         .with_idle_timeout(Duration::from_secs(2));
-    let hasty = node.offline().with_registries(hasty);
-    pull(&patient, "127.0.0.1:5000/a/b:good").await.unwrap();
+    let short_timeout = node.offline().with_registries(short_timeout);
+    pull(&default_timeout, "127.0.0.1:5000/a/b:good")
+        .await
+        .unwrap();
     let by_digest = format!("manifest/unlabelled@{}", image.digest);
     for (name, failure, reason) in [
         ("manifest/silent:1", Registry, "no response within 2s"),
@@ -85,16 +87,20 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
         ("layer/403:1", Unauthorized, "403 Forbidden"),
     ] {
         let slow = name.contains("silent") || name.contains("trickle");
-        let images = if slow { &hasty } else { &patient };
+        let images = if slow {
+            &short_timeout
+        } else {
+            &default_timeout
+        };
         let pulled = pull(images, &format!("127.0.0.1:5000/{name}")).await;
         assert_fails(pulled, failure, reason);
         assert_eq!(images.list().await.unwrap().len(), 1, "{name}");
         assert_eq!(node.unpacked("file"), ["good"], "{name}");
         assert_eq!(node.count("store/ingest"), 0, "{name}");
     }
-    let refused = pull(&patient, "127.0.0.1:1/a").await;
+    let refused = pull(&default_timeout, "127.0.0.1:1/a").await;
     assert_fails(refused, Registry, "Connection refused");
-    let pulled = pull(&patient, "127.0.0.1:5000/a/b:1").await;
+    let pulled = pull(&default_timeout, "127.0.0.1:5000/a/b:1").await;
     assert_eq!(pulled.unwrap(), image.id);
 }
 
@@ -106,12 +112,12 @@ async fn stalled_registry_does_not_delay_the_same_layer_from_another() {
     let stalled = Mock::start(&node, "127.0.0.1:5000", move |r| {
         match r.target.ends_with(&layer) {
             true => Reply::Silence,
-            false => Reply::Usual,
+            false => Reply::Default,
         }
     });
     let stalled = stalled.await;
     stalled.publish("1", &image);
-    (Mock::start(&node, "127.0.0.1:5001", |_| Reply::Usual).await).publish("1", &image);
+    (Mock::start(&node, "127.0.0.1:5001", |_| Reply::Default).await).publish("1", &image);
     let images = node.images("");
     let healthy = async {
         let requested = || !stalled.requests(&image.layers[0]).is_empty();
@@ -129,7 +135,7 @@ async fn image_too_large_for_the_disk_frees_its_space_again() {
     let Some(node) = Node::new(&[]) else { return };
     let (store, small) = (node.path("store"), Image::of(&["small"]));
     std::fs::create_dir(&store).unwrap();
-    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     mock.publish("large", &Image::of(&["base", &"0".repeat(34 << 20)]));
     mock.publish("small", &small);
     for (size, reason) in [("2m", "No space left"), ("150m", "less than 128 MiB")] {

@@ -52,13 +52,13 @@ pub(crate) fn zstd(plain: &[u8]) -> Vec<u8> {
 }
 
 impl Image {
-    /// An image with a gzip layer for each text, which is the content of its `file`.
+    /// Builds an image with one gzip layer per text, which becomes the content of its `file`.
     pub(crate) fn of(texts: &[&str]) -> Self {
         let layers = texts.iter().map(|text| tar([("file", text)]));
         Self::new(ARCHITECTURE, layers.map(|plain| (gzip(&plain), plain)))
     }
 
-    /// Each layer is its blob and its uncompressed form.
+    /// Builds an image from layers, each given as its blob and its uncompressed form.
     pub(crate) fn new(
         architecture: &str,
         layers: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
@@ -84,7 +84,7 @@ impl Image {
         image
     }
 
-    /// An index of images by architecture. Its id is that of the last.
+    /// Builds an index of images by architecture. Its ID is that of the last image.
     pub(crate) fn index(media_type: &str, images: &[(&str, &Self)]) -> Self {
         let (mut index, mut entries) = (Self::default(), Vec::new());
         for (architecture, image) in images {
@@ -98,7 +98,7 @@ impl Image {
         index
     }
 
-    /// Returns it with a changed manifest.
+    /// Returns a copy with an edited manifest.
     pub(crate) fn edited(&self, edit: impl FnOnce(&mut Value)) -> Self {
         let (mut image, mut top) = (self.clone(), self.top());
         edit(&mut top);
@@ -106,7 +106,7 @@ impl Image {
         image
     }
 
-    /// Returns it as an OCI layout in a tar.
+    /// Returns the image as an OCI layout in a tar.
     pub(crate) fn archive(&self, name: &str) -> Vec<u8> {
         let mut entry = self.descriptor();
         entry["annotations"] = json!({"io.containerd.image.name": name});

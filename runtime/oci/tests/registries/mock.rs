@@ -18,7 +18,7 @@ use tokio::{
 pub(crate) struct Request {
     pub(crate) method: String,
     pub(crate) target: String,
-    /// With lowercase names.
+    /// The headers, with lowercase names.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
 }
@@ -31,14 +31,14 @@ impl Request {
 
 pub(crate) enum Reply {
     /// The published content, or 404.
-    Usual,
-    /// The usual reply, once the semaphore is closed.
+    Default,
+    /// The default reply, once the semaphore is closed.
     After(Arc<Semaphore>),
     /// A status, one header line and a body.
     With(u16, String, Vec<u8>),
-    /// Half of the usual body, then the connection closes.
+    /// Half of the default body, after which the connection closes.
     CutOff,
-    /// The usual body at ten bytes a second.
+    /// The default body at ten bytes per second.
     Trickle,
     /// A body without end.
     Endless,
@@ -141,7 +141,7 @@ impl Mock {
                 stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
                 return (tokio::io::copy_bidirectional(&mut stream, &mut server).await).map(drop);
             }
-            Reply::Usual | Reply::CutOff | Reply::Trickle => {}
+            Reply::Default | Reply::CutOff | Reply::Trickle => {}
         }
         let length = body.len();
         let head = format!("HTTP/1.1 {status} -\r\n{header}\r\ncontent-length: {length}\r\n\r\n");

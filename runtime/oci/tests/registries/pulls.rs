@@ -72,7 +72,7 @@ async fn mirrors_are_tried_in_order_with_rewrites_and_path_prefixes() {
     publish(&node, "cache/nginx", "1", &image);
     publish(&node, "team/app", "1", &image);
     let _registry = start(&node, 5000, &[("HTTP_PREFIX", "/hub/")]).await;
-    let empty = Mock::start(&node, "127.0.0.1:5001", |_| Reply::Usual).await;
+    let empty = Mock::start(&node, "127.0.0.1:5001", |_| Reply::Default).await;
     let yaml = r#"
 mirrors:
   docker.io:
@@ -95,7 +95,7 @@ mirrors:
 async fn default_endpoint_follows_the_mirrors_unless_it_is_disabled() {
     let Some(node) = Node::new(&[]) else { return };
     let (image, name) = (Image::of(&["origin"]), "127.0.0.1:5000/app:1");
-    let origin = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let origin = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     origin.publish("1", &image);
     Mock::start(&node, "127.0.0.1:5001", |_| Reply::status(503)).await;
     let yaml = "mirrors: {'*': {endpoint: ['http://127.0.0.1:5001'], rewrite: {app: other}}}";
@@ -201,7 +201,7 @@ async fn proxy_and_authorities_of_the_environment_are_used_on_request() {
 async fn pull_resolves_the_tag_again_and_fetches_only_new_layers() {
     let Some(node) = Node::new(&[]) else { return };
     let (first, second) = (Image::of(&["base", "1"]), Image::of(&["base", "2"]));
-    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     let (images, name) = (node.images(""), "127.0.0.1:5000/app");
     mock.publish("latest", &first);
     assert_eq!(pull(&images, name).await.unwrap(), first.id);
@@ -230,7 +230,7 @@ async fn concurrent_pulls_share_downloads_and_survive_the_first_ones_cancellatio
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
         match r.target.ends_with(&base) {
             true => Reply::After(held.clone()),
-            false => Reply::Usual,
+            false => Reply::Default,
         }
     });
     let mock = mock.await;

@@ -23,7 +23,7 @@ fn record(image: &Image) -> String {
 #[tokio::test]
 async fn archive_stands_in_for_the_registry_and_is_read_again_when_rebuilt() {
     let Some(node) = Node::new(&[]) else { return };
-    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     let (images, name) = (node.images(""), "127.0.0.1:5000/app:latest");
     // The same length and, most likely, the same second
     for image in [Image::of(&["1"]), Image::of(&["2"])] {
@@ -67,7 +67,7 @@ async fn removal_spares_the_layers_of_a_pull_in_progress() {
         if r.target.ends_with(&upper) {
             assert!(store.remove("base").unwrap());
         }
-        Reply::Usual
+        Reply::Default
     });
     mock.await.publish("1", &image);
     let pulled = pull(&node.images(""), "127.0.0.1:5000/app:1").await;
@@ -184,7 +184,7 @@ async fn kill_at_any_moment_of_a_pull_leaves_a_whole_image_or_none() {
     let contents = ["a", "b", "c"].map(|letter| letter.repeat(200_000));
     let layers = (contents.iter()).map(|text| tar([("first", text), ("last", text)]));
     let image = Image::new(ARCHITECTURE, layers.map(|plain| (gzip(&plain), plain)));
-    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Usual).await;
+    let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     mock.publish("1", &image);
     let (name, bystander) = ("127.0.0.1:5000/app:1", Image::of(&["bystander"]));
     store(&node)

@@ -1,13 +1,9 @@
-//! Real containers of a busybox image that the test packs itself. As root; otherwise there is nothing to test.
+//! Runs real containers from a busybox image that the tests build. They are skipped without root.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-#[path = "containers/confinement.rs"]
 mod confinement;
-#[path = "containers/namespaces.rs"]
 mod namespaces;
-#[path = "containers/pod.rs"]
 mod pod;
-#[path = "containers/process.rs"]
 mod process;
 
 use luthier_env::Env;
@@ -25,17 +21,17 @@ use tempfile::TempDir;
 const MINUTE: Duration = Duration::from_secs(60);
 const BUSYBOX: &str = "/bin/busybox";
 
-/// Folders for one runtime; nothing of it is left afterwards, whatever happens.
-struct Place {
+/// Temporary directories for one runtime, which is purged on drop.
+struct TestNode {
     env: Env,
     dir: TempDir,
 }
 
-impl Place {
-    /// `None` where containers cannot be run.
+impl TestNode {
+    /// Returns `None` if containers cannot run on this machine.
     fn new() -> Option<Self> {
         if !nix::unistd::geteuid().is_root() || !PathBuf::from(BUSYBOX).exists() {
-            // Not by a macro, whose output is kept back when a test passes
+            // Bypasses `eprintln!`, whose output is captured when a test passes
             let missing = format!("SKIPPED containers: they need root and {BUSYBOX}\n");
             std::io::stderr().write_all(missing.as_bytes()).unwrap();
             return None;
@@ -66,7 +62,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TestNode {
     fn drop(&mut self) {
         let (env, options) = (self.env.clone(), self.options());
         let purge = async move { purge(&env, &options).await.unwrap() };
@@ -74,7 +70,7 @@ impl Drop for Place {
     }
 }
 
-/// A layer: files with their content, or links to what begins with `->`.
+/// Builds a layer from paths and contents. A content of `->TARGET` creates a symbolic link.
 fn layer(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     for (path, content) in files {
@@ -96,7 +92,7 @@ fn layer(files: &[(&str, &[u8])]) -> Vec<u8> {
     tar.into_inner().unwrap()
 }
 
-/// What `docker save` writes: busybox with a shell, a user and an entry point.
+/// Builds a `docker save` archive of busybox with a shell, a user and an entrypoint.
 fn image() -> Vec<u8> {
     image_with(&[])
 }
@@ -143,19 +139,19 @@ fn image_with(more: &[(&str, &[u8])]) -> Vec<u8> {
     ])
 }
 
-fn pod(place: &Place) -> SandboxConfig {
+fn pod(node: &TestNode) -> SandboxConfig {
     SandboxConfig::new("p", 0u32)
         .with_hostname("pod-host")
-        .with_log_directory(place.logs())
+        .with_log_directory(node.logs())
 }
 
 async fn run(
-    place: &Place,
+    node: &TestNode,
     runtime: &ProcessRuntime,
     script: &str,
     with: impl FnOnce(ContainerConfig) -> ContainerConfig,
 ) -> ContainerId {
-    let sandbox = runtime.create_sandbox(&pod(place)).await.unwrap().id;
+    let sandbox = runtime.create_sandbox(&pod(node)).await.unwrap().id;
     let config = ContainerConfig::new("main", "busybox:test")
         .with_args([script.to_owned()])
         .with_log_path("main.log");
@@ -169,9 +165,9 @@ async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
     exit.await.unwrap()
 }
 
-/// Lists this place's shims and their init processes.
-fn shims(place: &Place) -> Vec<nix::unistd::Pid> {
-    let run_dir = place.options().process.run_dir;
+/// Lists this node's shims and their init processes.
+fn shims(node: &TestNode) -> Vec<nix::unistd::Pid> {
+    let run_dir = node.options().process.run_dir;
     let shims = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
         line.starts_with("luthier-shim") && line.contains(run_dir.to_str().unwrap())
@@ -180,9 +176,9 @@ fn shims(place: &Place) -> Vec<nix::unistd::Pid> {
     pids.map(nix::unistd::Pid::from_raw).collect()
 }
 
-/// Kills them, and returns how many there were.
-fn kill_shims(place: &Place) -> usize {
-    let pids = shims(place);
+/// Kills this node's shims and their init processes, and returns their number.
+fn kill_shims(node: &TestNode) -> usize {
+    let pids = shims(node);
     for pid in &pids {
         // The runtime may have been faster
         let _ = nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL);
@@ -190,9 +186,9 @@ fn kill_shims(place: &Place) -> usize {
     pids.len()
 }
 
-/// What the container wrote, without times and stream names.
-fn said(place: &Place) -> Vec<String> {
-    let text = fs::read_to_string(place.logs().join("main.log")).unwrap_or_default();
+/// Returns the container's log lines, without timestamps and stream names.
+fn output(node: &TestNode) -> Vec<String> {
+    let text = fs::read_to_string(node.logs().join("main.log")).unwrap_or_default();
     let text = text.lines().map(|l| l.splitn(4, ' ').last().unwrap());
     text.map(str::to_owned).collect()
 }
@@ -200,9 +196,9 @@ fn said(place: &Place) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_of_images_keep_the_contract() {
     let mut failed = Vec::new();
-    for clause in test_cases() {
-        let Some(place) = Place::new() else { return };
-        let (env, options) = (place.env.clone(), place.options());
+    for case in test_cases() {
+        let Some(node) = TestNode::new() else { return };
+        let (env, options) = (node.env.clone(), node.options());
         let open = move || -> futures::future::BoxFuture<'static, _> {
             let (env, options) = (env.clone(), options.clone());
             Box::pin(async move {
@@ -210,59 +206,59 @@ async fn containers_of_images_keep_the_contract() {
                 Ok(Arc::new(runtime) as Arc<dyn ContainerRuntime>)
             })
         };
-        let fixture = ShellFixture::new(place.env.clone(), "busybox:test", place.logs(), open);
+        let fixture = ShellFixture::new(node.env.clone(), "busybox:test", node.logs(), open);
         let fixture: Arc<dyn Fixture> = Arc::new(fixture.await.unwrap());
-        let verdict = clause.check(fixture).await;
-        let word = match &verdict {
+        let result = case.check(fixture).await;
+        let word = match &result {
             TestResult::Passed => "yes",
             TestResult::Failed(_) => "NO",
             TestResult::NotClaimed => "-",
         };
-        eprintln!("CLAUSE ContainerRuntime | oci | {word} | {}", clause.name);
-        if verdict != TestResult::Passed {
-            failed.push((clause.name, verdict));
+        eprintln!("CLAUSE ContainerRuntime | oci | {word} | {}", case.name);
+        if result != TestResult::Passed {
+            failed.push((case.name, result));
         }
     }
     assert_eq!(failed, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_sees_its_own_root_processes_and_names() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+async fn container_has_its_own_root_pid_namespace_and_hostname() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let script = "ls /; hostname; cat /etc/hostname; cat /new; echo; pwd; echo $FROM $HOME; ls /proc | grep -c '^[0-9]'; ls /dev/shm | wc -l; grep -c pod-host /etc/hosts; echo $$";
-    let id = run(&place, &runtime, script, |c| c).await;
+    let id = run(&node, &runtime, script, |c| c).await;
     assert_eq!(ended(&runtime, &id).await.code, 0);
-    let said = said(&place);
+    let output = output(&node);
     let root = ["bin", "dev", "etc", "new", "proc", "srv", "sys", "tmp"];
-    assert_eq!(said[..root.len()], root);
+    assert_eq!(output[..root.len()], root);
     let rest = ["pod-host", "pod-host", "new", "/srv/work", "image /root"];
-    assert_eq!(said[root.len()..][..5], rest);
+    assert_eq!(output[root.len()..][..5], rest);
     // The shell, ls and grep
     assert!(
-        said[root.len() + 5].parse::<u32>().unwrap() <= 3,
-        "{said:?}"
+        output[root.len() + 5].parse::<u32>().unwrap() <= 3,
+        "{output:?}"
     );
-    assert_eq!(said[root.len() + 6..], ["0", "1", "1"]);
+    assert_eq!(output[root.len() + 6..], ["0", "1", "1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_image_says_what_runs_unless_told_otherwise() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+async fn container_without_args_runs_the_images_default_command() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let plain = |mut c: ContainerConfig| {
         c.args.clear();
         c
     };
-    let id = run(&place, &runtime, "", plain).await;
+    let id = run(&node, &runtime, "", plain).await;
     assert_eq!(ended(&runtime, &id).await.code, 0);
-    assert_eq!(said(&place), ["by default"]);
+    assert_eq!(output(&node), ["by default"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_mounts_and_rights_are_as_asked() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+async fn container_gets_its_configured_user_mounts_and_capabilities() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "mounted\n").unwrap();
     let user = User {
@@ -278,9 +274,9 @@ async fn users_mounts_and_rights_are_as_asked() {
             .with_drop_capabilities(["ALL".to_owned()])
     };
     let script = "id; cat /config/file; touch /config/x; touch /x; grep -E 'CapEff|CapBnd|NoNewPrivs' /proc/self/status";
-    let id = run(&place, &runtime, script, with).await;
+    let id = run(&node, &runtime, script, with).await;
     ended(&runtime, &id).await;
-    let said = said(&place).join("\n");
+    let output = output(&node).join("\n");
     for part in [
         "uid=33(web) gid=34 groups=34,50(logs)",
         "mounted",
@@ -290,14 +286,14 @@ async fn users_mounts_and_rights_are_as_asked() {
         "CapEff:\t0000000000000000",
         "NoNewPrivs:\t1",
     ] {
-        assert!(said.contains(part), "{part} is missing in:\n{said}");
+        assert!(output.contains(part), "{part} is missing in:\n{output}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_over_its_memory_limit_is_told_as_such() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+async fn container_over_its_memory_limit_is_oom_killed() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let mut limits = Resources::default();
     limits.memory_limit = Some(32 << 20);
     limits.pids_limit = Some(20);
@@ -305,20 +301,20 @@ async fn a_container_over_its_memory_limit_is_told_as_such() {
     limits.oom_score_adj = Some(-998);
     let limited = |c: ContainerConfig| c.with_resources(limits);
     let script = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max 2>/dev/null; x=$(head -c 200000000 /dev/zero | tr '\\0' x)";
-    let id = run(&place, &runtime, script, limited).await;
+    let id = run(&node, &runtime, script, limited).await;
     let exit = ended(&runtime, &id).await;
     assert_eq!(
         (exit.code, exit.oom, &*exit.reason),
         (137, true, "OOMKilled")
     );
-    assert_eq!(said(&place), ["33554432"]);
+    assert_eq!(output(&node), ["33554432"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_terminal_belongs_to_the_container() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
-    let container = run(&place, &runtime, "sleep 1000", |c| c).await;
+async fn exec_with_tty_gets_a_resizable_terminal_in_the_container() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
+    let container = run(&node, &runtime, "sleep 1000", |c| c).await;
     let script = "read go; stty size; ls /dev/pts; echo done >/dev/tty; exit 4";
     let exec = StreamRequest::Exec {
         container,
@@ -345,11 +341,11 @@ async fn a_terminal_belongs_to_the_container() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn programs_of_the_host_run_beside_containers_in_one_pod() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
-    let id = run(&place, &runtime, "sleep 1000", |c| c).await;
-    let sandbox = runtime.create_sandbox(&pod(&place)).await.unwrap().id;
+async fn host_program_and_oci_container_run_in_one_pod() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
+    let id = run(&node, &runtime, "sleep 1000", |c| c).await;
+    let sandbox = runtime.create_sandbox(&pod(&node)).await.unwrap().id;
     let host = ContainerConfig::new("host", "host:/bin/sh")
         .with_args(["-c", "test -d /proc/1 && exit 6"].map(str::to_owned));
     let host = runtime.create(&sandbox, &host).await.unwrap();
@@ -361,44 +357,44 @@ async fn programs_of_the_host_run_beside_containers_in_one_pod() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_from_an_archive_is_listed_until_it_is_removed() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let images = runtime.images().unwrap();
     assert!(images.status("absent").await.unwrap().is_none());
-    let there = images.status("busybox:test").await.unwrap().unwrap();
-    assert_eq!(there.tags, ["docker.io/library/busybox:test"]);
+    let image = images.status("busybox:test").await.unwrap().unwrap();
+    assert_eq!(image.tags, ["docker.io/library/busybox:test"]);
     images.remove("busybox:test").await.unwrap();
     assert!(images.list().await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_left_when_shim_and_agent_are_killed() {
-    let Some(place) = Place::new() else { return };
-    let runtime = place.open().await;
+async fn killing_shim_and_agent_leaves_no_mount_or_cgroup() {
+    let Some(node) = TestNode::new() else { return };
+    let runtime = node.open().await;
     let dns = Dns {
         servers: vec!["10.43.0.10".into()],
         ..Dns::default()
     };
-    let sandbox = runtime.create_sandbox(&pod(&place).with_dns(dns)).await;
+    let sandbox = runtime.create_sandbox(&pod(&node).with_dns(dns)).await;
     let id = run(
-        &place,
+        &node,
         &runtime,
         "sleep 1000 & cat /etc/resolv.conf; wait",
         |c| c,
     )
     .await;
     drop(runtime);
-    let run_dir = place.options().process.run_dir;
-    assert!(kill_shims(&place) > 0);
-    let runtime = place.open().await;
-    let exit = place
+    let run_dir = node.options().process.run_dir;
+    assert!(kill_shims(&node) > 0);
+    let runtime = node.open().await;
+    let exit = node
         .env
         .timeout(MINUTE, ended(&runtime, &id))
         .await
         .unwrap();
     assert_eq!(&*exit.reason, "ContainerStatusUnknown");
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    assert!(!mounts.contains(place.dir.path().to_str().unwrap()));
+    assert!(!mounts.contains(node.dir.path().to_str().unwrap()));
     runtime.remove_sandbox(&sandbox.unwrap().id).await.unwrap();
     let name = run_dir.file_name().unwrap().to_string_lossy().into_owned();
     let groups = fs::read_dir("/sys/fs/cgroup").unwrap().flatten();

@@ -1,4 +1,4 @@
-//! The error of the image side, before it is attached to an operation and an image.
+//! The internal error of image operations, before the operation and the image are attached.
 
 use luthier_runtime::{Error, ErrorKind, ImageFailure};
 use std::{fmt::Display, io};
@@ -6,14 +6,14 @@ use std::{fmt::Display, io};
 /// A failure to obtain or store an image.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{why}")]
-pub(crate) struct Fault {
+pub(crate) struct ImageError {
     pub(crate) failure: ImageFailure,
     pub(crate) why: String,
 }
 
-pub(crate) type Faulty<T> = Result<T, Fault>;
+pub(crate) type ImageResult<T> = Result<T, ImageError>;
 
-impl Fault {
+impl ImageError {
     pub(crate) fn new(failure: ImageFailure, why: impl Into<String>) -> Self {
         let why = why.into();
         Self { failure, why }
@@ -28,7 +28,7 @@ impl Fault {
     }
 
     /// Prefixes the message with the part that failed.
-    pub(crate) fn within(self, part: impl Display) -> Self {
+    pub(crate) fn context(self, part: impl Display) -> Self {
         Self::new(self.failure, format!("{part}: {}", self.why))
     }
 
@@ -37,7 +37,7 @@ impl Fault {
     }
 }
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for ImageError {
     fn from(e: io::Error) -> Self {
         let failure = match e.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ImageFailure::NoSpace,
@@ -47,7 +47,7 @@ impl From<io::Error> for Fault {
     }
 }
 
-impl From<luthier_env::Gone> for Fault {
+impl From<luthier_env::Gone> for ImageError {
     fn from(_: luthier_env::Gone) -> Self {
         Self::invalid("the work was interrupted")
     }

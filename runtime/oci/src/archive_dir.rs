@@ -1,8 +1,8 @@
-//! The directory of archives, which stands in for the registry of the images in it.
+//! The directory of image archives, which takes precedence over registries.
 
 use crate::{
-    content::Content,
-    fault::{Fault, Faulty},
+    content::ContentStore,
+    error::{ImageError, ImageResult},
     import,
 };
 use luthier_runtime::ImageFailure;
@@ -17,27 +17,27 @@ const EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
 
 /// The archives of a directory, as they were last imported. All methods block.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct ArchiveDir {
     path: PathBuf,
-    content: Content,
-    /// In the order of their imports.
-    archives: Vec<Seen>,
+    content: ContentStore,
+    /// The archives, in the order of their imports.
+    archives: Vec<ArchiveState>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct ArchiveState {
     path: PathBuf,
     version: Version,
     /// The image id of each name and repo digest, as of the last import that succeeded.
     provides: BTreeMap<String, String>,
-    fault: Option<Fault>,
+    fault: Option<ImageError>,
 }
 
 /// Inode, length and ctime: `cp -p` and reproducible builds keep the mtime.
 type Version = (u64, u64, i64, i64);
 
-impl Folder {
-    pub(crate) fn new(path: PathBuf, content: Content) -> Self {
+impl ArchiveDir {
+    pub(crate) fn new(path: PathBuf, content: ContentStore) -> Self {
         Self {
             path,
             content,
@@ -51,12 +51,12 @@ impl Folder {
         let present: BTreeMap<_, _> = entries
             .filter_map(|entry| Some((entry.path(), version(&entry.path())?)))
             .collect();
-        (self.archives).retain(|seen| present.contains_key(&seen.path));
+        (self.archives).retain(|archive| present.contains_key(&archive.path));
         for (path, version) in present {
-            let current = |seen: &Seen| {
-                let no_space = |fault: &Fault| fault.failure == ImageFailure::NoSpace;
-                (&seen.path, seen.version) == (&path, version)
-                    && !seen.fault.as_ref().is_some_and(no_space)
+            let current = |archive: &ArchiveState| {
+                let no_space = |fault: &ImageError| fault.failure == ImageFailure::NoSpace;
+                (&archive.path, archive.version) == (&path, version)
+                    && !archive.fault.as_ref().is_some_and(no_space)
             };
             if !self.archives.iter().any(current) {
                 self.import(path, version);
@@ -64,40 +64,45 @@ impl Folder {
         }
     }
 
-    /// Returns the id of the image that an archive has under a name or repo digest, and makes the
-    /// store agree. `None` if no archive has it.
-    pub(crate) fn pull(&mut self, key: &str) -> Faulty<Option<String>> {
+    /// Returns the ID of the image that an archive provides under a name or repo digest, and
+    /// imports it again if the store differs. Returns `None` if no archive provides it.
+    pub(crate) fn pull(&mut self, key: &str) -> ImageResult<Option<String>> {
         self.scan();
-        let Some(seen) = self.provider(key) else {
+        let Some(archive) = self.provider(key) else {
             return Ok(None);
         };
         let stored = self.content.find(key).ok().flatten().map(|r| r.id);
-        if seen.fault.is_none() && stored.as_ref() != seen.provides.get(key) {
-            self.import(seen.path.clone(), seen.version);
+        if archive.fault.is_none() && stored.as_ref() != archive.provides.get(key) {
+            self.import(archive.path.clone(), archive.version);
         }
         match self.provider(key) {
-            Some(Seen {
+            Some(ArchiveState {
                 fault: Some(fault), ..
             }) => Err(fault.clone()),
-            seen => Ok(seen.and_then(|seen| seen.provides.get(key).cloned())),
+            archive => Ok(archive.and_then(|archive| archive.provides.get(key).cloned())),
         }
     }
 
     /// Returns the faults of the archives that could not be imported.
-    pub(crate) fn faults(&self) -> impl Iterator<Item = &Fault> {
-        self.archives.iter().filter_map(|seen| seen.fault.as_ref())
+    pub(crate) fn faults(&self) -> impl Iterator<Item = &ImageError> {
+        self.archives
+            .iter()
+            .filter_map(|archive| archive.fault.as_ref())
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    fn provider(&self, key: &str) -> Option<&Seen> {
-        (self.archives.iter()).rfind(|seen| seen.provides.contains_key(key))
+    fn provider(&self, key: &str) -> Option<&ArchiveState> {
+        (self.archives.iter()).rfind(|archive| archive.provides.contains_key(key))
     }
 
     fn import(&mut self, path: PathBuf, version: Version) {
-        let before = self.archives.iter().position(|seen| seen.path == path);
+        let before = self
+            .archives
+            .iter()
+            .position(|archive| archive.path == path);
         let before = before.map(|i| self.archives.remove(i).provides);
         let (provides, fault) = match import::file(&self.content, &path) {
             Ok(images) => {
@@ -112,11 +117,11 @@ impl Folder {
             }
             Err(error) => {
                 tracing::warn!(archive = %path.display(), %error, "cannot import an archive");
-                let fault = error.within(path.display());
+                let fault = error.context(path.display());
                 (before.unwrap_or_default(), Some(fault))
             }
         };
-        self.archives.push(Seen {
+        self.archives.push(ArchiveState {
             path,
             version,
             provides,
