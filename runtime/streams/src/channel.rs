@@ -1,23 +1,25 @@
+//! The channels, protocol versions and messages of exec and attach.
+
 use crate::Error;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The byte streams of one exec or attach.
+/// A byte stream of an exec or attach session.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Channel {
-    /// From the client to the process.
+    /// Input from the client to the process.
     Stdin = 0,
-    /// From the process; with a terminal, all its output.
+    /// The process's stdout, or all its output if it has a terminal.
     Stdout = 1,
-    /// From the process, without a terminal.
+    /// The process's stderr. Unused with a terminal.
     Stderr = 2,
-    /// How it ended, once, as an [`Outcome`](crate::Outcome).
+    /// The final [`Outcome`](crate::Outcome), which is sent once.
     Error = 3,
     /// [`TerminalSize`]s from the client.
     Resize = 4,
 }
 
 impl Channel {
-    /// The channel's name in SPDY's `streamtype` header.
+    /// Returns the channel's name in SPDY's `streamtype` header.
     pub fn stream_type(self) -> &'static str {
         match self {
             Self::Stdin => "stdin",
@@ -28,7 +30,7 @@ impl Channel {
         }
     }
 
-    /// The channel of a `streamtype` header.
+    /// Returns the channel that a `streamtype` header names.
     pub fn of_stream_type(name: &str) -> Option<Self> {
         [
             Self::Stdin,
@@ -53,17 +55,17 @@ impl Channel {
     }
 }
 
-/// What exec and attach speak, over WebSocket or inside SPDY.
+/// A version of the exec and attach protocol, which runs over WebSocket or SPDY.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// The end comes as a JSON status; over WebSocket stdin cannot be closed alone.
+    /// Reports the exit as a JSON `Status`. Over WebSocket, stdin cannot be closed separately.
     V4,
-    /// v4, and a channel can be closed: WebSocket only (KEP-4006).
+    /// Extends v4 with closing of single channels. WebSocket only (KEP-4006).
     V5,
 }
 
 impl Protocol {
-    /// Its name in `Sec-WebSocket-Protocol` and `X-Stream-Protocol-Version`.
+    /// Returns the name used in `Sec-WebSocket-Protocol` and `X-Stream-Protocol-Version`.
     pub fn name(self) -> &'static str {
         match self {
             Self::V4 => "v4.channel.k8s.io",
@@ -71,7 +73,8 @@ impl Protocol {
         }
     }
 
-    /// The newest one among what a client offers. Names may still be joined by commas, as in a header.
+    /// Returns the newest supported version that a client offers. Each item may be a
+    /// comma-separated list, as in a header.
     pub fn choose<'a>(offered: impl IntoIterator<Item = &'a str>) -> Option<Self> {
         offered
             .into_iter()
@@ -85,23 +88,31 @@ impl Protocol {
     }
 }
 
-/// One binary WebSocket message.
+/// A binary WebSocket message.
+///
+/// ```
+/// use luthier_streams::{Channel, Message};
+///
+/// let message = Message::Data(Channel::Stdout, "hi".into());
+/// assert_eq!(message.encode(), "\x01hi");
+/// assert_eq!(Message::decode(message.encode()), Ok(message));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Bytes of a channel. Empty ones come: clients send them to open a channel.
+    /// Data on a channel. It may be empty: clients send an empty message to open a channel.
     Data(Channel, Bytes),
-    /// The sender writes no more to this channel ([`Protocol::V5`]).
+    /// The end of the sender's data on this channel ([`Protocol::V5`]).
     Close(Channel),
 }
 
-/// The channel number that stands for closing another.
+/// The reserved channel number of a close message.
 const CLOSE: u8 = 255;
 
 impl Message {
-    /// Reads the payload of a message.
+    /// Decodes the payload of a WebSocket message.
     ///
     /// # Errors
-    /// [`Error::Channel`].
+    /// [`Error::Channel`] if the channel number is missing or unknown.
     pub fn decode(mut payload: Bytes) -> Result<Self, Error> {
         if payload.is_empty() {
             return Err(Error::Channel);
@@ -115,7 +126,7 @@ impl Message {
         Ok(Self::Data(channel, payload))
     }
 
-    /// The payload of a message.
+    /// Encodes the payload of a WebSocket message.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Data(channel, data) => {
@@ -132,14 +143,15 @@ impl Message {
 /// The size of a client's terminal, in characters.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Columns.
+    /// The number of columns.
     pub width: u16,
-    /// Rows.
+    /// The number of rows.
     pub height: u16,
 }
 
 impl TerminalSize {
-    /// Reads what the resize channel carries: `{"Width":80,"Height":24}`. `None` for anything else, which is to be ignored.
+    /// Parses a resize message such as `{"Width":80,"Height":24}`. Returns `None` for malformed
+    /// input, which the caller should ignore.
     pub fn from_json(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let number = |name: &str| {
@@ -154,7 +166,7 @@ impl TerminalSize {
         })
     }
 
-    /// What a client sends on the resize channel.
+    /// Encodes the size as a resize message.
     pub fn to_json(self) -> String {
         format!("{{\"Width\":{},\"Height\":{}}}", self.width, self.height)
     }
@@ -166,7 +178,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_newest_protocol_wins_wherever_it_stands() {
+    fn choose_picks_the_newest_offered_protocol() {
         assert_eq!(
             Protocol::choose(["v4.channel.k8s.io, v5.channel.k8s.io"]),
             Some(Protocol::V5)
@@ -179,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn terminal_sizes_are_read_and_nonsense_is_ignored() {
+    fn terminal_size_parses_valid_json_and_rejects_the_rest() {
         let size = TerminalSize {
             width: 80,
             height: 24,
@@ -204,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_message_panics_and_what_is_read_is_written_back(payload: Vec<u8>) {
+        fn decode_never_panics_and_messages_round_trip(payload: Vec<u8>) {
             let payload = Bytes::from(payload);
             if let Ok(m) = Message::decode(payload.clone()) {
                 let again = m.encode();

@@ -1,10 +1,11 @@
-//! How exec, attach and port-forward look on the wire: bytes in, events out, and no I/O.
+//! The wire protocols of Kubernetes exec, attach and port-forward, without I/O.
 //!
-//! Kubernetes speaks two framings here. New clients take a WebSocket on which each message begins with the number of
-//! a [`Channel`]; older ones, and port forwarding always, take [`spdy`], many byte streams in one connection. This crate
-//! turns bytes into events and back; who uses it owns the sockets.
+//! Kubernetes uses two framings. Recent clients use a WebSocket on which each message starts with a
+//! [`Channel`] number. Older clients, and all port-forward clients, use [`spdy`], which multiplexes
+//! byte streams over one connection. This crate converts between bytes and events; the caller owns
+//! the sockets.
 //!
-//! | client | asks for | read with |
+//! | client | requests | decode with |
 //! |---|---|---|
 //! | kubectl exec, attach | WebSocket, `v5.channel.k8s.io` | [`Message`] |
 //! | older clients in other languages | WebSocket, `v4.channel.k8s.io`, `channel.k8s.io`, their `base64` forms, or no subprotocol | [`Subprotocol`] |
@@ -14,7 +15,7 @@
 //! ```
 //! use luthier_streams::{Channel, Message, Outcome, Protocol};
 //!
-//! // the server's side of `kubectl exec`: choose, read, write, and say how it ended
+//! // The server side of `kubectl exec`: negotiate, decode input and encode the exit status
 //! let protocol = Protocol::choose(["v5.channel.k8s.io", "v4.channel.k8s.io"]).unwrap();
 //! assert_eq!(protocol, Protocol::V5);
 //! let typed = Message::decode(bytes::Bytes::from_static(b"\0ls\n")).unwrap();
@@ -24,9 +25,10 @@
 //! ```
 //!
 //! # Invariants
-//! - No input makes it panic, and memory for one connection is bounded: headers by [`spdy::MAX_HEADER_BLOCK_BYTES`], open streams
-//!   by [`spdy::MAX_OPEN_STREAMS`]; data is handed on as it comes and never gathered.
-//! - What it wrote, it reads back.
+//! - No input causes a panic, and memory per connection is bounded: headers by
+//!   [`spdy::MAX_HEADER_BLOCK_BYTES`] and open streams by [`spdy::MAX_OPEN_STREAMS`]. Data is
+//!   passed on as it arrives and never accumulated.
+//! - Everything that this crate encodes, it can also decode.
 
 mod channel;
 mod compat;
@@ -40,27 +42,28 @@ pub use compat::{PORT_FORWARD, TUNNEL};
 pub use outcome::Outcome;
 pub use websocket::Subprotocol;
 
-/// The WebSocket subprotocol that carries the bytes of SPDY in binary messages, for port forwarding (KEP-4006).
+/// The WebSocket subprotocol that carries the bytes of SPDY in binary messages, for port forwarding
+/// (KEP-4006).
 pub const PORT_FORWARD_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// The protocol of port forwarding over SPDY, as in `X-Stream-Protocol-Version`.
 pub const PORT_FORWARD_PROTOCOL: &str = "portforward.k8s.io";
-/// The header that names the protocol spoken inside SPDY.
+/// The header that negotiates the protocol used over SPDY.
 pub const PROTOCOL_HEADER: &str = "x-stream-protocol-version";
 
-/// The peer broke the protocol; the connection cannot go on.
+/// A protocol violation by the peer. The connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A WebSocket message without a channel number, or with one that does not exist.
-    #[error("a message for no known channel")]
+    #[error("WebSocket message has a missing or unknown channel number")]
     Channel,
     /// A message of a `base64` subprotocol whose data does not decode.
-    #[error("a message that is not base64")]
+    #[error("WebSocket message is not valid base64")]
     Base64,
-    /// A control frame with a length, version or flag that cannot be.
+    /// A control frame with an invalid length or version.
     #[error("malformed SPDY frame: {0}")]
     Frame(&'static str),
-    /// Headers that do not decompress, or are too many.
+    /// A header block that is too large or cannot be decoded.
     #[error("malformed SPDY headers: {0}")]
     Headers(&'static str),
 }

@@ -1,16 +1,18 @@
+//! The final status of an exec or attach session.
+
 use std::fmt::Write;
 
-/// How an exec or attach ended: what the error channel carries, as a Kubernetes `Status` in JSON.
+/// The result of an exec or attach, sent on the error channel as a Kubernetes `Status` in JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command ended with this exit code.
+    /// The command exited with this code.
     Exited(i32),
-    /// It could not be run, or the connection to it broke.
+    /// The command could not be run, or the connection to it failed.
     Failed(String),
 }
 
 impl Outcome {
-    /// The status object that clients look for an exit code in.
+    /// Encodes the outcome as the `Status` from which clients read the exit code.
     pub fn to_json(&self) -> String {
         match self {
             Self::Exited(0) => r#"{"metadata":{},"status":"Success"}"#.to_owned(),
@@ -29,7 +31,8 @@ impl Outcome {
         }
     }
 
-    /// Reads it back. What is no status counts as a failure with that text.
+    /// Decodes a `Status`. Any text without a success status or an exit code becomes
+    /// [`Failed`](Self::Failed).
     pub fn from_json(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
         if text.contains(r#""status":"Success""#) {
@@ -45,7 +48,7 @@ impl Outcome {
     }
 }
 
-/// A JSON string.
+/// Returns `text` as a JSON string literal.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -53,7 +56,7 @@ fn quoted(text: &str) -> String {
         match c {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
-            c if c < ' ' => write!(out, "\\u{:04x}", c as u32).expect("a String takes all"),
+            c if c < ' ' => write!(out, "\\u{:04x}", c as u32).expect("String writes never fail"),
             c => out.push(c),
         }
     }
@@ -66,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_survive_the_wire() {
+    fn exit_codes_round_trip_through_json() {
         for code in [0, 1, 137, -1] {
             let sent = Outcome::Exited(code);
             assert_eq!(Outcome::from_json(sent.to_json().as_bytes()), sent);
@@ -74,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_quoted_as_json() {
+    fn failure_message_is_escaped_as_json() {
         let text = Outcome::Failed("no \"sh\"\n".to_owned()).to_json();
         assert!(text.contains(r#""message":"no \"sh\"\u000a""#), "{text}");
     }

@@ -1,12 +1,14 @@
-//! SPDY/3.1 as Kubernetes uses it: many byte streams, each half of which ends on its own, in one connection.
+//! SPDY/3.1 as Kubernetes uses it: multiplexed byte streams that can be half-closed.
 //!
 //! # Expected flow
-//! Feed what arrives to [`Connection::receive`], act on the [`Event`]s, [`open`](Connection::open), [`reply`](Connection::reply) and
-//! [`send`](Connection::send), and after each of these write [`take_output`](Connection::take_output) to the socket.
+//! Pass received bytes to [`Connection::receive`] and handle the [`Event`]s. Use
+//! [`open`](Connection::open), [`reply`](Connection::reply) and [`send`](Connection::send) to
+//! write. After each of these calls, write [`take_output`](Connection::take_output) to the socket.
 //!
 //! # Flow control
-//! Peers of Kubernetes neither keep nor raise SPDY's windows and rely on the socket underneath; so nothing is held
-//! back here. Window updates are sent all the same, for a peer that waits for them.
+//! Kubernetes peers neither respect nor update SPDY's flow control windows, and rely on TCP
+//! instead. So this implementation never withholds data. It still sends window updates, for peers
+//! that wait for them.
 
 mod connection;
 mod dictionary;
@@ -17,7 +19,7 @@ pub use crate::compat::{HEADERS_LIMIT, STREAMS_LIMIT};
 pub use connection::{Connection, Event, Role, StreamId};
 pub use headers::Headers;
 
-/// The most bytes that one block of headers may have, packed or not.
+/// The maximum size of a header block, both compressed and decompressed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
-/// The most streams open at a time; more are refused one by one.
+/// The maximum number of concurrently open streams. Further streams are refused individually.
 pub const MAX_OPEN_STREAMS: usize = 4096;

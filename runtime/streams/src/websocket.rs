@@ -1,3 +1,5 @@
+//! Negotiation and framing of the WebSocket subprotocols.
+
 use crate::{Channel, Error, Message, Outcome, Protocol};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -86,8 +88,8 @@ impl Subprotocol {
         Ok(Message::Data(channel, data.into()))
     }
 
-    /// Returns what [`Channel::Error`] carries at the end: a `Status` in JSON from v4 on, and
-    /// before that the text of a failure or nothing.
+    /// Returns the final payload of [`Channel::Error`]. From v4 on it is a `Status` in JSON;
+    /// earlier versions send a failure's text, and nothing on success.
     pub fn report(self, outcome: &Outcome) -> Option<String> {
         match (self.version, outcome) {
             (Some(_), _) => Some(outcome.to_json()),

@@ -1,48 +1,50 @@
+//! The state machine of a SPDY connection.
+
 use super::{Headers, MAX_HEADER_BLOCK_BYTES, MAX_OPEN_STREAMS, headers::Codec};
 use crate::Error;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
 
-/// A stream's number: odd when the client opened it.
+/// A stream ID. Streams opened by the client have odd IDs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u32);
 
-/// Which end this is.
+/// The side of a connection.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It sent the upgrade request, and opens the streams in Kubernetes' protocols.
+    /// The side that sent the upgrade request. In Kubernetes' protocols it opens all streams.
     Client,
-    /// It answered.
+    /// The side that accepted the upgrade.
     Server,
 }
 
-/// What the peer did.
+/// An event received from the peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// It opened a stream, which is to be answered with [`Connection::reply`] or [`Connection::reset`].
+    /// The peer opened a stream. Respond with [`Connection::reply`] or [`Connection::reset`].
     Opened(StreamId, Headers),
-    /// It accepted a stream of ours.
+    /// The peer accepted a stream that this side opened.
     Replied(StreamId, Headers),
-    /// Bytes of a stream, in order.
+    /// The next bytes of a stream.
     Data(StreamId, Bytes),
-    /// It writes no more to this stream; we still may.
+    /// The peer half-closed the stream (FIN). This side may still send.
     Finished(StreamId),
-    /// It gave up the stream in both directions; the number says why (SPDY/3, section 2.4.2).
+    /// The peer reset the stream, with this status code (SPDY/3, section 2.4.2).
     Reset(StreamId, u32),
-    /// It opens no more streams and will close.
+    /// The peer sent GOAWAY: it opens no more streams and will close the connection.
     GoingAway,
 }
 
 #[derive(Debug)]
-struct Halves {
-    ours: bool,
-    theirs: bool,
-    unconfirmed: u32,
+struct StreamState {
+    local_open: bool,
+    remote_open: bool,
+    unacknowledged_bytes: u32,
 }
 
 #[derive(Debug)]
-enum Reading {
+enum ReadState {
     Head,
     Data {
         stream: StreamId,
@@ -56,15 +58,26 @@ enum Reading {
     },
 }
 
-/// One end of a SPDY/3.1 connection, without its socket. See [`spdy`](crate::spdy).
+/// One side of a SPDY/3.1 connection, without the socket. See [`spdy`](crate::spdy).
+///
+/// ```
+/// use luthier_streams::spdy::{Connection, Event, Headers, Role};
+///
+/// let (mut client, mut server) = (Connection::new(Role::Client), Connection::new(Role::Server));
+/// let headers = Headers::from_iter([("streamtype", "stdin")]);
+/// let id = client.open(&headers);
+/// client.send(id, b"ls");
+/// let events = server.receive(&client.take_output()).unwrap();
+/// assert_eq!(events, [Event::Opened(id, headers), Event::Data(id, "ls".into())]);
+/// ```
 #[derive(Debug)]
 pub struct Connection {
     role: Role,
     codec: Codec,
     next: u32,
-    streams: BTreeMap<StreamId, Halves>,
+    streams: BTreeMap<StreamId, StreamState>,
     input: BytesMut,
-    reading: Reading,
+    reading: ReadState,
     output: BytesMut,
 }
 
@@ -78,16 +91,16 @@ const HEADERS: u16 = 8;
 const WINDOW_UPDATE: u16 = 9;
 
 const PROTOCOL_ERROR: u32 = 1;
-const REFUSED: u32 = 3;
+const REFUSED_STREAM: u32 = 3;
 const CANCEL: u32 = 5;
 
-/// Half of SPDY's initial window: after so many bytes the peer is told that there is room again.
-const CONFIRM: u32 = 32 << 10;
-/// The longest data frame sent.
-const FRAME: usize = 64 << 10;
+/// The number of received bytes that triggers a window update: half of SPDY's initial window.
+const WINDOW_UPDATE_BYTES: u32 = 32 << 10;
+/// The maximum payload of a sent data frame.
+const MAX_DATA_FRAME_BYTES: usize = 64 << 10;
 
 impl Connection {
-    /// A connection on which nothing was said yet.
+    /// Creates a connection in its initial state.
     pub fn new(role: Role) -> Self {
         Self {
             role,
@@ -95,15 +108,15 @@ impl Connection {
             next: if role == Role::Client { 1 } else { 2 },
             streams: BTreeMap::new(),
             input: BytesMut::new(),
-            reading: Reading::Head,
+            reading: ReadState::Head,
             output: BytesMut::new(),
         }
     }
 
-    /// Takes in what arrived, in pieces of any size, and says what it means.
+    /// Consumes received bytes, in chunks of any size, and returns the resulting events.
     ///
     /// # Errors
-    /// When the peer broke the protocol. Nothing more can be read then; close the socket.
+    /// The peer violated the protocol. The connection is then unusable, so close the socket.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Event>, Error> {
         self.input.extend_from_slice(bytes);
         let mut events = Vec::new();
@@ -111,7 +124,7 @@ impl Connection {
         Ok(events)
     }
 
-    /// What is to be written to the socket now, in order. Empty if nothing is.
+    /// Removes and returns the pending bytes to write to the socket, which may be empty.
     pub fn take_output(&mut self) -> Bytes {
         self.output.split().freeze()
     }
@@ -123,10 +136,10 @@ impl Connection {
         let block = self.codec.encode(headers);
         self.control(SYN_STREAM, 0, 10 + block.len());
         self.output.put_u32(id.0);
-        self.output.put_u32(0); // belongs to no other stream
+        self.output.put_u32(0); // no associated stream
         self.output.put_u16(0); // highest priority, no credential slot
         self.output.put_slice(&block);
-        self.begin(id);
+        self.insert_stream(id);
         id
     }
 
@@ -141,39 +154,39 @@ impl Connection {
         self.output.put_slice(&block);
     }
 
-    /// Writes to a stream. Nothing happens if our half of it has ended.
+    /// Sends data on a stream. Does nothing if this side has finished the stream.
     pub fn send(&mut self, id: StreamId, data: &[u8]) {
-        if self.streams.get(&id).is_some_and(|s| s.ours) {
-            for piece in data.chunks(FRAME) {
-                self.data(id, 0, piece);
+        if self.streams.get(&id).is_some_and(|s| s.local_open) {
+            for chunk in data.chunks(MAX_DATA_FRAME_BYTES) {
+                self.data(id, 0, chunk);
             }
         }
     }
 
-    /// Says that we write no more to this stream; the peer still may.
+    /// Half-closes a stream (FIN). The peer may still send.
     pub fn finish(&mut self, id: StreamId) {
-        if self.streams.get(&id).is_some_and(|s| s.ours) {
+        if self.streams.get(&id).is_some_and(|s| s.local_open) {
             self.data(id, FIN, &[]);
-            self.end(id, true);
+            self.half_close(id, true);
         }
     }
 
-    /// Gives up a stream in both directions.
+    /// Resets a stream, which closes both directions.
     pub fn reset(&mut self, id: StreamId) {
         if self.streams.remove(&id).is_some() {
             self.rst(id, CANCEL);
         }
     }
 
-    /// Whether the stream is open in some direction.
+    /// Returns whether the stream is open in at least one direction.
     pub fn is_open(&self, id: StreamId) -> bool {
         self.streams.contains_key(&id)
     }
 
-    /// Reads one frame, or a part of a data frame. False when more input is needed.
+    /// Parses one frame, or part of a data frame. Returns `false` if more input is needed.
     fn step(&mut self, events: &mut Vec<Event>) -> Result<bool, Error> {
         match self.reading {
-            Reading::Head => {
+            ReadState::Head => {
                 if self.input.len() < 8 {
                     return Ok(false);
                 }
@@ -181,104 +194,105 @@ impl Connection {
                 let second = self.input.get_u32();
                 let (flags, len) = ((second >> 24) as u8, (second & 0x00ff_ffff) as usize);
                 self.reading = if first >> 31 == 0 {
-                    Reading::Data {
+                    ReadState::Data {
                         stream: StreamId(first),
                         left: len,
                         fin: flags & FIN != 0,
                     }
                 } else if (first >> 16) & 0x7fff != 3 {
-                    return Err(Error::Frame("not version 3"));
+                    return Err(Error::Frame("expected version 3"));
                 } else if len > MAX_HEADER_BLOCK_BYTES {
-                    return Err(Error::Frame("a control frame too long"));
+                    return Err(Error::Frame("control frame is too long"));
                 } else {
-                    Reading::Control {
+                    ReadState::Control {
                         kind: first as u16,
                         flags,
                         len,
                     }
                 };
             }
-            Reading::Data { stream, left, fin } => {
+            ReadState::Data { stream, left, fin } => {
                 if left > 0 && self.input.is_empty() {
                     return Ok(false);
                 }
-                let piece = self.input.split_to(left.min(self.input.len())).freeze();
-                let left = left - piece.len();
-                self.take_data(stream, piece, fin && left == 0, events);
+                let chunk = self.input.split_to(left.min(self.input.len())).freeze();
+                let left = left - chunk.len();
+                self.handle_data(stream, chunk, fin && left == 0, events);
                 self.reading = match left {
-                    0 => Reading::Head,
-                    left => Reading::Data { stream, left, fin },
+                    0 => ReadState::Head,
+                    left => ReadState::Data { stream, left, fin },
                 };
             }
-            Reading::Control { kind, flags, len } => {
+            ReadState::Control { kind, flags, len } => {
                 if self.input.len() < len {
                     return Ok(false);
                 }
                 let frame = self.input.split_to(len).freeze();
-                self.reading = Reading::Head;
-                self.take_control(kind, flags, frame, events)?;
+                self.reading = ReadState::Head;
+                self.handle_control(kind, flags, frame, events)?;
             }
         }
         Ok(true)
     }
 
-    fn take_data(&mut self, id: StreamId, piece: Bytes, fin: bool, events: &mut Vec<Event>) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|s| s.theirs) else {
-            return; // crossed with a reset of ours
+    fn handle_data(&mut self, id: StreamId, chunk: Bytes, fin: bool, events: &mut Vec<Event>) {
+        let Some(stream) = self.streams.get_mut(&id).filter(|s| s.remote_open) else {
+            return; // the data was in flight when the stream was reset
         };
-        if !piece.is_empty() {
-            stream.unconfirmed += piece.len() as u32;
-            if stream.unconfirmed >= CONFIRM {
-                let room = std::mem::take(&mut stream.unconfirmed);
+        if !chunk.is_empty() {
+            stream.unacknowledged_bytes += chunk.len() as u32;
+            if stream.unacknowledged_bytes >= WINDOW_UPDATE_BYTES {
+                let delta = std::mem::take(&mut stream.unacknowledged_bytes);
                 for of in [id.0, 0] {
                     self.control(WINDOW_UPDATE, 0, 8);
                     self.output.put_u32(of); // 0 is the connection itself
-                    self.output.put_u32(room);
+                    self.output.put_u32(delta);
                 }
             }
-            events.push(Event::Data(id, piece));
+            events.push(Event::Data(id, chunk));
         }
         if fin {
-            self.end(id, false);
+            self.half_close(id, false);
             events.push(Event::Finished(id));
         }
     }
 
-    fn take_control(
+    fn handle_control(
         &mut self,
         kind: u16,
         flags: u8,
         mut frame: Bytes,
         events: &mut Vec<Event>,
     ) -> Result<(), Error> {
-        const ID: u32 = 0x7fff_ffff;
-        let least = match kind {
+        const STREAM_ID_MASK: u32 = 0x7fff_ffff;
+        let min_len = match kind {
             SYN_STREAM => 10,
             RST_STREAM | GOAWAY => 8,
             SYN_REPLY | PING | HEADERS => 4,
-            _ => return Ok(()), // settings, window updates, and what is to be ignored
+            _ => return Ok(()), // SETTINGS, WINDOW_UPDATE and unknown frames are ignored
         };
-        if frame.len() < least {
-            return Err(Error::Frame("cut off"));
+        if frame.len() < min_len {
+            return Err(Error::Frame("control frame is truncated"));
         }
-        let id = StreamId(frame.get_u32() & ID);
+        let id = StreamId(frame.get_u32() & STREAM_ID_MASK);
         match kind {
             SYN_STREAM => {
                 frame.advance(6);
-                let headers = self.codec.decode(&frame)?; // even if refused: the zlib stream goes on
-                if self.is_ours(id) || id.0 == 0 || self.streams.contains_key(&id) {
+                // Decoded even for a refused stream, to keep the zlib state in sync
+                let headers = self.codec.decode(&frame)?;
+                if self.is_local_id(id) || id.0 == 0 || self.streams.contains_key(&id) {
                     self.rst(id, PROTOCOL_ERROR);
                 } else if self.streams.len() >= MAX_OPEN_STREAMS {
-                    self.rst(id, REFUSED);
+                    self.rst(id, REFUSED_STREAM);
                 } else {
-                    self.begin(id);
+                    self.insert_stream(id);
                     events.push(Event::Opened(id, headers));
                     self.fin_flag(id, flags, events);
                 }
             }
             SYN_REPLY | HEADERS => {
                 let headers = self.codec.decode(&frame)?;
-                if kind == SYN_REPLY && self.is_ours(id) && self.streams.contains_key(&id) {
+                if kind == SYN_REPLY && self.is_local_id(id) && self.streams.contains_key(&id) {
                     events.push(Event::Replied(id, headers));
                 }
                 self.fin_flag(id, flags, events);
@@ -289,7 +303,7 @@ impl Connection {
                 }
             }
             PING => {
-                if !self.is_ours(id) {
+                if !self.is_local_id(id) {
                     self.control(PING, 0, 4);
                     self.output.put_u32(id.0);
                 }
@@ -300,30 +314,34 @@ impl Connection {
     }
 
     fn fin_flag(&mut self, id: StreamId, flags: u8, events: &mut Vec<Event>) {
-        if flags & FIN != 0 && self.streams.get(&id).is_some_and(|s| s.theirs) {
-            self.end(id, false);
+        if flags & FIN != 0 && self.streams.get(&id).is_some_and(|s| s.remote_open) {
+            self.half_close(id, false);
             events.push(Event::Finished(id));
         }
     }
 
-    /// Numbers of streams and pings are odd if the client chose them.
-    fn is_ours(&self, id: StreamId) -> bool {
+    /// Returns whether this side chose a stream or ping ID. The client's are odd.
+    fn is_local_id(&self, id: StreamId) -> bool {
         (id.0 % 2 == 1) == (self.role == Role::Client)
     }
 
-    fn begin(&mut self, id: StreamId) {
-        let both = Halves {
-            ours: true,
-            theirs: true,
-            unconfirmed: 0,
+    fn insert_stream(&mut self, id: StreamId) {
+        let both = StreamState {
+            local_open: true,
+            remote_open: true,
+            unacknowledged_bytes: 0,
         };
         self.streams.insert(id, both);
     }
 
-    fn end(&mut self, id: StreamId, ours: bool) {
+    fn half_close(&mut self, id: StreamId, local: bool) {
         if let Some(s) = self.streams.get_mut(&id) {
-            *(if ours { &mut s.ours } else { &mut s.theirs }) = false;
-            if !s.ours && !s.theirs {
+            *(if local {
+                &mut s.local_open
+            } else {
+                &mut s.remote_open
+            }) = false;
+            if !s.local_open && !s.remote_open {
                 self.streams.remove(&id);
             }
         }
@@ -335,17 +353,17 @@ impl Connection {
         self.output.put_u32(u32::from(flags) << 24 | len as u32);
     }
 
-    fn data(&mut self, id: StreamId, flags: u8, piece: &[u8]) {
+    fn data(&mut self, id: StreamId, flags: u8, chunk: &[u8]) {
         self.output.put_u32(id.0);
         self.output
-            .put_u32(u32::from(flags) << 24 | piece.len() as u32);
-        self.output.put_slice(piece);
+            .put_u32(u32::from(flags) << 24 | chunk.len() as u32);
+        self.output.put_slice(chunk);
     }
 
-    fn rst(&mut self, id: StreamId, why: u32) {
+    fn rst(&mut self, id: StreamId, status: u32) {
         self.control(RST_STREAM, 0, 8);
         self.output.put_u32(id.0);
-        self.output.put_u32(why);
+        self.output.put_u32(status);
     }
 }
 
@@ -359,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_ends_one_half_at_a_time() {
+    fn stream_closes_after_both_sides_finish() {
         let mut client = Connection::new(Role::Client);
         let mut server = Connection::new(Role::Server);
         let headers = Headers::from_iter([("streamtype", "data"), ("port", "80")]);
@@ -391,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn long_data_comes_whole_and_is_confirmed() {
+    fn large_payload_arrives_completely_and_triggers_window_updates() {
         let mut client = Connection::new(Role::Client);
         let mut server = Connection::new(Role::Server);
         let id = client.open(&Headers::default());
@@ -405,22 +423,22 @@ mod tests {
             })
             .sum();
         assert_eq!(got, sent.len());
-        assert!(!server.take_output().is_empty(), "windows are raised");
+        assert!(!server.take_output().is_empty(), "expected a window update");
     }
 
     #[test]
-    fn pings_of_the_other_side_come_back() {
+    fn only_the_peers_pings_are_echoed() {
         let mut server = Connection::new(Role::Server);
         let ping = [0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 1];
         assert_eq!(server.receive(&ping).unwrap(), []);
         assert_eq!(server.take_output().as_ref(), ping);
-        let ours = [0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 2];
-        server.receive(&ours).unwrap();
+        let own_ping = [0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 2];
+        server.receive(&own_ping).unwrap();
         assert!(server.take_output().is_empty());
     }
 
     #[test]
-    fn a_reset_stream_is_gone_and_late_data_is_dropped() {
+    fn reset_closes_the_stream_and_drops_data_in_flight() {
         let mut client = Connection::new(Role::Client);
         let mut server = Connection::new(Role::Server);
         let id = client.open(&Headers::default());
@@ -436,8 +454,8 @@ mod tests {
         #[test]
         fn no_input_panics(pieces: Vec<Vec<u8>>) {
             let mut c = Connection::new(Role::Server);
-            for piece in pieces {
-                if c.receive(&piece).is_err() { break; }
+            for chunk in pieces {
+                if c.receive(&chunk).is_err() { break; }
             }
         }
 
@@ -457,7 +475,7 @@ mod tests {
         }
 
         #[test]
-        fn it_does_not_matter_how_bytes_are_cut(data in proptest::collection::vec(any::<u8>(), 0..300), cut in 1usize..40) {
+        fn data_is_received_from_chunks_of_any_size(data in proptest::collection::vec(any::<u8>(), 0..300), cut in 1usize..40) {
             let mut client = Connection::new(Role::Client);
             let id = client.open(&Headers::from_iter([("streamtype", "stdin")]));
             client.send(id, &data);
@@ -466,8 +484,8 @@ mod tests {
             let mut server = Connection::new(Role::Server);
             let mut got = Vec::new();
             let mut finished = false;
-            for piece in wire.chunks(cut) {
-                for event in server.receive(piece).unwrap() {
+            for chunk in wire.chunks(cut) {
+                for event in server.receive(chunk).unwrap() {
                     match event {
                         Event::Data(_, b) => got.extend_from_slice(&b),
                         Event::Finished(_) => finished = true,

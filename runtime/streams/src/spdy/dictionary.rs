@@ -1,5 +1,5 @@
-//! The dictionary that both ends give to zlib before the first header block (SPDY/3, section 2.6.10.1): words,
-//! each after its length in four bytes, and then text without lengths.
+//! The preset zlib dictionary for header blocks (SPDY/3, section 2.6.10.1): words with a 4-byte
+//! length prefix, followed by plain text.
 
 const WORDS: [&str; 65] = [
     "options",
@@ -79,7 +79,7 @@ const TAIL: &str = concat!(
     "-8charset=iso-8859-1,utf-,*,enq=0.",
 );
 
-/// The dictionary as zlib wants it.
+/// Returns the bytes of the dictionary.
 pub(super) fn dictionary() -> Vec<u8> {
     let mut all = Vec::with_capacity(1423);
     for word in WORDS {
@@ -93,8 +93,8 @@ pub(super) fn dictionary() -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn it_has_the_checksum_that_every_peer_names() {
-        // Adler-32, the number that stands in the head of each zlib stream made with it
+    fn dictionary_has_the_spdy_adler32_checksum() {
+        // Adler-32, which identifies the dictionary in the header of a zlib stream
         let (mut a, mut b) = (1u32, 0u32);
         for byte in super::dictionary() {
             a = (a + u32::from(byte)) % 65_521;

@@ -1,13 +1,15 @@
+//! SPDY header blocks and their zlib compression.
+
 use super::{MAX_HEADER_BLOCK_BYTES, dictionary::dictionary};
 use crate::Error;
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
-/// Names in lower case with their values; a name may come more than once.
+/// A list of headers with lowercase names. A name may occur more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(String, String)>);
 
 impl Headers {
-    /// The first value of a name, which is given in lower case.
+    /// Returns the first value of the header `name`, which must be lowercase.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
@@ -15,7 +17,7 @@ impl Headers {
             .map(|(_, v)| v.as_str())
     }
 
-    /// All of them, in order.
+    /// Iterates over all names and values in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(n, v)| (n.as_str(), v.as_str()))
     }
@@ -28,7 +30,7 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Headers {
     }
 }
 
-/// Both directions of header compression: one zlib stream each for the life of a connection.
+/// The header compression state: one zlib stream per direction, for the lifetime of a connection.
 #[derive(Debug)]
 pub(super) struct Codec {
     inflate: Decompress,
@@ -40,7 +42,7 @@ impl Codec {
         let mut deflate = Compress::new(Compression::default(), true);
         deflate
             .set_dictionary(&dictionary())
-            .expect("a fresh zlib stream takes a dictionary");
+            .expect("a fresh zlib stream accepts a dictionary");
         Self {
             inflate: Decompress::new(true),
             deflate,
@@ -60,16 +62,16 @@ impl Codec {
             let read = (self.deflate.total_in() - before) as usize;
             self.deflate
                 .compress_vec(&plain[read..], &mut out, FlushCompress::Sync)
-                .expect("deflating cannot fail while there is room");
+                .expect("deflating cannot fail while the buffer has capacity");
             if out.len() < out.capacity() {
-                return out; // room was left: all is flushed
+                return out; // spare capacity means that everything was flushed
             }
             out.reserve(256);
         }
     }
 
-    pub(super) fn decode(&mut self, packed: &[u8]) -> Result<Headers, Error> {
-        let plain = self.inflate(packed)?;
+    pub(super) fn decode(&mut self, compressed: &[u8]) -> Result<Headers, Error> {
+        let plain = self.inflate(compressed)?;
         let mut rest = plain.as_slice();
         let count = number(&mut rest)?;
         let mut headers = Vec::new();
@@ -79,31 +81,31 @@ impl Codec {
         Ok(Headers(headers))
     }
 
-    fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Error> {
+    fn inflate(&mut self, compressed: &[u8]) -> Result<Vec<u8>, Error> {
         let start = self.inflate.total_in();
         let mut out = Vec::with_capacity(1024);
         loop {
             let read = (self.inflate.total_in() - start) as usize;
             let done =
                 self.inflate
-                    .decompress_vec(&packed[read..], &mut out, FlushDecompress::Sync);
+                    .decompress_vec(&compressed[read..], &mut out, FlushDecompress::Sync);
             match done {
                 Err(e) if e.needs_dictionary().is_some() => {
                     self.inflate
                         .set_dictionary(&dictionary())
-                        .map_err(|_| Error::Headers("another dictionary"))?;
+                        .map_err(|_| Error::Headers("unknown zlib dictionary"))?;
                     continue;
                 }
-                Err(_) => return Err(Error::Headers("not zlib")),
+                Err(_) => return Err(Error::Headers("invalid zlib data")),
                 Ok(Status::StreamEnd) => return Err(Error::Headers("the zlib stream ended")),
                 Ok(_) => {}
             }
             let read = (self.inflate.total_in() - start) as usize;
             if out.len() < out.capacity() {
-                return if read == packed.len() {
+                return if read == compressed.len() {
                     Ok(out)
                 } else {
-                    Err(Error::Headers("stuck"))
+                    Err(Error::Headers("decompression made no progress"))
                 };
             }
             if out.len() >= MAX_HEADER_BLOCK_BYTES {
@@ -117,7 +119,7 @@ impl Codec {
 fn number(rest: &mut &[u8]) -> Result<usize, Error> {
     let (n, after) = rest
         .split_first_chunk::<4>()
-        .ok_or(Error::Headers("cut off"))?;
+        .ok_or(Error::Headers("truncated block"))?;
     *rest = after;
     Ok(u32::from_be_bytes(*n) as usize)
 }
@@ -126,9 +128,9 @@ fn text(rest: &mut &[u8]) -> Result<String, Error> {
     let len = number(rest)?;
     let (text, after) = rest
         .split_at_checked(len)
-        .ok_or(Error::Headers("cut off"))?;
+        .ok_or(Error::Headers("truncated block"))?;
     *rest = after;
-    String::from_utf8(text.to_vec()).map_err(|_| Error::Headers("not text"))
+    String::from_utf8(text.to_vec()).map_err(|_| Error::Headers("invalid UTF-8"))
 }
 
 #[cfg(test)]
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_block_that_unpacks_to_much_is_refused() {
+    fn block_that_decompresses_beyond_the_limit_is_rejected() {
         let mut a = Codec::new();
         let bomb = a.encode(&Headers::from_iter([("x", "0".repeat(1 << 20))]));
         assert!(bomb.len() < 8 << 10);
