@@ -4,6 +4,8 @@ mod bench;
 mod changes;
 mod conformance;
 mod contract;
+#[cfg(test)]
+mod docs_tests;
 mod features;
 mod fuzz;
 mod golden;

@@ -1,0 +1,59 @@
+//! Checks that the manual agrees with the repository.
+
+use crate::test::root;
+use std::{fs, path::Path};
+
+/// Returns the text of every file below `directory` whose name ends in `extension`.
+fn read_all(directory: &Path, extension: &str) -> String {
+    let mut text = String::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            text += &read_all(&path, extension);
+        } else if path.extension().is_some_and(|e| e == extension) {
+            text += &fs::read_to_string(path).unwrap();
+        }
+    }
+    text
+}
+
+#[test]
+fn every_test_that_the_threat_model_cites_exists() {
+    let folders = ["core", "examples", "net", "runtime", "sched", "store"];
+    let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
+    let page = fs::read_to_string(root().join("docs/security.md")).unwrap();
+    let is_test_name = |span: &&str| span.matches('_').count() >= 2 && !span.contains(['/', ' ']);
+    let cited: Vec<_> = page
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(is_test_name)
+        .collect();
+    assert!(cited.len() > 50, "the page's format has changed");
+    let is_missing = |name: &&&str| !code.contains(&format!("fn {name}("));
+    let missing: Vec<_> = cited.iter().filter(is_missing).collect();
+    assert!(missing.is_empty(), "no such tests: {missing:?}");
+}
+
+#[test]
+fn readme_links_every_page_and_no_link_is_broken() {
+    let readme = fs::read_to_string(root().join("README.md")).unwrap();
+    let mut pages = vec![root().join("README.md")];
+    for entry in fs::read_dir(root().join("docs")).unwrap() {
+        let entry = entry.unwrap();
+        let link = format!("(docs/{})", entry.file_name().display());
+        assert!(readme.contains(&link), "the README lacks {link}");
+        pages.push(entry.path());
+    }
+    for page in pages {
+        let text = fs::read_to_string(&page).unwrap();
+        let targets = text
+            .split("](")
+            .skip(1)
+            .filter_map(|t| t.split([')', '#']).next());
+        for target in targets.filter(|target| !target.contains("://")) {
+            let exists = page.with_file_name("").join(target).exists();
+            assert!(exists, "{} links to {target}", page.display());
+        }
+    }
+}
