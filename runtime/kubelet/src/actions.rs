@@ -1,53 +1,61 @@
-//! What has to be done for a pod, decided from what is and what should be, and from nothing else.
+//! Computes the actions for a pod as a pure function of its spec and its runtime status
+//! (Kubernetes: `computePodActions` in pkg/kubelet/kuberuntime).
 
-use crate::members::{Member, Role, back_off, members};
+use crate::pod_containers::{ContainerRole, PodContainer, back_off, pod_containers};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use luthier_env::Wall;
-use luthier_runtime::{ContainerId, ContainerView, PodView, SandboxId, State};
+use luthier_runtime::{
+    ContainerId, ContainerStatus as RuntimeContainerStatus, PodStatus, SandboxId, State,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-/// What the agent knows of a pod beside its spec and the runtime's view. All of it may be lost without harm.
+/// The in-memory state that the kubelet keeps for a pod between syncs.
+///
+/// It supplements the spec and the runtime status, and can be lost without harm.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
-    /// What probes found, by container.
-    pub probes: BTreeMap<ContainerId, Probed>,
-    /// Why containers could not be started, by name.
-    pub failures: BTreeMap<String, Failure>,
-    /// Containers that were ended to be replaced, whatever their exit code says.
+pub struct PodSyncState {
+    /// The probe results, by container ID.
+    pub probes: BTreeMap<ContainerId, ProbeResults>,
+    /// The last start failure of each container, by container name.
+    pub failures: BTreeMap<String, StartFailure>,
+    /// Containers that the kubelet killed in order to restart them, regardless of their exit code.
     pub replaced: BTreeSet<ContainerId>,
 }
 
-/// The last word of each probe of a container; `None` while it has not spoken.
+/// The current result of each probe of a container.
+///
+/// A result is `None` until the probe has reached its success or failure threshold.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Probed {
-    /// Whether it has started.
+pub struct ProbeResults {
+    /// Whether the startup probe succeeded.
     pub startup: Option<bool>,
-    /// Whether it lives.
+    /// Whether the liveness probe is passing.
     pub liveness: Option<bool>,
-    /// Whether it can serve.
+    /// Whether the readiness probe is passing.
     pub readiness: Option<bool>,
 }
 
-/// A failed try to start a container.
+/// A failed attempt to start a container, with its back-off.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// What its status says first, such as `ErrImagePull`.
-    pub first: Waiting,
-    /// What it says in the second half of the wait, such as `ImagePullBackOff`.
-    pub then: Waiting,
-    /// When it failed.
+pub struct StartFailure {
+    /// The waiting reason during the first half of the back-off, such as `ErrImagePull`.
+    pub first: StatusReason,
+    /// The waiting reason during the second half of the back-off, such as `ImagePullBackOff`.
+    pub then: StatusReason,
+    /// The time of the failure.
     pub at: Wall,
-    /// How long to wait before the next try.
+    /// The back-off before the next attempt.
+    #[doc(alias = "back_off")]
     pub wait: Duration,
 }
 
-impl Failure {
-    /// What the container's status says now.
-    fn shown(&self, now: Wall) -> &Waiting {
-        if left(self.at, self.wait / 2, now).is_some() {
+impl StartFailure {
+    /// Returns the waiting reason to report at `now`.
+    fn current_reason(&self, now: Wall) -> &StatusReason {
+        if remaining(self.at, self.wait / 2, now).is_some() {
             &self.first
         } else {
             &self.then
@@ -55,17 +63,17 @@ impl Failure {
     }
 }
 
-/// Why a container does not run yet, as in its status.
+/// A reason and message for a status: that of a waiting container, or of a failed pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waiting {
-    /// One word in camel case.
+pub struct StatusReason {
+    /// The machine-readable reason, in CamelCase.
     pub reason: String,
-    /// For people.
+    /// The human-readable message.
     pub message: String,
 }
 
-impl Waiting {
-    /// With both.
+impl StatusReason {
+    /// Creates a value from a reason and a message.
     pub fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
@@ -74,42 +82,46 @@ impl Waiting {
     }
 }
 
-/// What is to be done now. Nothing in it is there twice, and all of it may be done again.
+/// The actions that one sync of a pod has to perform. Each is listed once and is idempotent.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Actions {
-    /// Make a sandbox of this attempt; everything else follows when it is there.
+pub struct PodActions {
+    /// The attempt number of a sandbox to create. Containers start in a later sync.
     pub sandbox: Option<u32>,
-    /// End these, for the reason given.
-    pub stop: Vec<Stop>,
-    /// Start these, one after the other.
-    pub start: Vec<Start>,
-    /// Forget these: ended long ago, and nobody asks for them.
-    pub remove: Vec<ContainerView>,
-    /// Containers that wait, and what they wait for.
-    pub waiting: BTreeMap<String, Waiting>,
-    /// Nothing of the pod will run again: end what is left, and the sandbox.
+    /// The containers to stop while the pod keeps running.
+    pub stop: Vec<ContainerToStop>,
+    /// The containers to start, in order.
+    pub start: Vec<ContainerToStart>,
+    /// The exited containers to remove: those older than the previous attempt.
+    pub remove: Vec<RuntimeContainerStatus>,
+    /// The waiting reason of each container that is in back-off, by container name.
+    pub waiting: BTreeMap<String, StatusReason>,
+    /// Whether no container will run again. The remaining containers and the sandbox must be
+    /// stopped.
     pub finished: bool,
-    /// Look again after this time, even if nothing happens.
+    /// The delay after which to sync the pod again, even without an event.
+    #[doc(alias = "requeue_after")]
     pub again: Option<Duration>,
 }
 
-/// A container to end.
+/// A container to stop.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Stop {
-    /// Which.
+pub struct ContainerToStop {
+    /// The runtime's ID of the container.
     pub id: ContainerId,
-    /// Its name.
+    /// The container's name in the pod spec.
     pub name: String,
-    /// For the event.
-    pub why: Why,
-    /// Whether another takes its place.
+    /// The reason, which is reported in the `Killing` event.
+    #[doc(alias = "reason")]
+    pub why: StopReason,
+    /// Whether the container is restarted afterwards.
+    #[doc(alias = "restart")]
     pub replace: bool,
 }
 
-/// Why a container is ended while its pod goes on.
+/// The reason for stopping a container while its pod keeps running.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// Its spec says another image now.
+pub enum StopReason {
+    /// Its spec has changed: a new image, or a resize that requires a restart.
     Changed,
     /// Its liveness probe failed.
     Liveness,
@@ -119,98 +131,129 @@ pub enum Why {
 
 /// A container to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
-    /// Its name.
+pub struct ContainerToStart {
+    /// The container's name in the pod spec.
     pub name: String,
-    /// Counts from 0: the restart count.
+    /// The attempt number, from 0. It is reported as the restart count.
     pub attempt: u32,
-    /// How long its successor will have to wait.
+    /// The back-off that applies after this attempt exits.
     pub back_off: Duration,
 }
 
-impl Actions {
-    /// Whether a container of this name is to come, now or later.
-    pub fn comes(&self, name: &str) -> bool {
+impl PodActions {
+    /// Returns whether the named container starts now or after a back-off.
+    pub fn will_start(&self, name: &str) -> bool {
         self.waiting.contains_key(name) || self.start.iter().any(|s| s.name == name)
     }
 
-    fn again_in(&mut self, d: Duration) {
-        self.again = Some(self.again.map_or(d, |a| a.min(d)));
+    fn requeue_after(&mut self, duration: Duration) {
+        self.again = Some(self.again.map_or(duration, |a| a.min(duration)));
     }
 }
 
-/// Decides for one pod that is not being deleted.
+/// Computes the actions for a pod that is not being deleted.
 ///
-/// Init containers come one after the other; a sidecar lets the next one go once it has started. Main containers come
-/// together. What ended comes again if its policy says so, after its back-off. A sandbox that is gone is made anew if
-/// anything is still to run in it, and then init containers run again.
-pub fn compute_pod_actions(pod: &Pod, view: &PodView, memory: &Memory, now: Wall) -> Actions {
-    let members = members(pod);
-    let mut d = Deciding {
+/// Init containers run in order; the one after a sidecar starts once the sidecar has started. Main
+/// containers start together. An exited container is restarted after its back-off if its restart
+/// policy requires it. A missing or dead sandbox is recreated if a container still has to run, and
+/// the init containers then run again.
+///
+/// # Examples
+/// ```
+/// use luthier_env::Wall;
+/// use luthier_kubelet::{PodSyncState, compute_pod_actions};
+/// use luthier_runtime::{PodStatus, SandboxId, SandboxNetwork, SandboxStatus};
+///
+/// let pod = serde_json::json!({"spec": {"containers": [{"name": "web", "image": "nginx"}]}});
+/// let pod = serde_json::from_value(pod)?;
+/// let (state, now) = (PodSyncState::default(), Wall(0));
+///
+/// // A new pod needs a sandbox first.
+/// let mut status = PodStatus::new("uid");
+/// assert_eq!(compute_pod_actions(&pod, &status, &state, now).sandbox, Some(0));
+///
+/// let id = SandboxId("sandbox".into());
+/// status.sandboxes.push(SandboxStatus::new(id, 0, SandboxNetwork::Host, now));
+/// assert_eq!(compute_pod_actions(&pod, &status, &state, now).start[0].name, "web");
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+pub fn compute_pod_actions(
+    pod: &Pod,
+    view: &PodStatus,
+    sync_state: &PodSyncState,
+    now: Wall,
+) -> PodActions {
+    let pod_containers = pod_containers(pod);
+    let mut planner = Planner {
         pod,
         view,
-        memory,
+        sync_state,
         now,
         sandbox: view.sandbox().filter(|s| s.ready).map(|s| &s.id),
-        actions: Actions::default(),
+        actions: PodActions::default(),
     };
-    d.remove_old(&members);
-    if d.sandbox.is_none() {
-        d.sandbox_needed(&members);
-        return d.actions;
+    planner.remove_old(&pod_containers);
+    if planner.sandbox.is_none() {
+        planner.plan_sandbox(&pod_containers);
+        return planner.actions;
     }
-    for member in members.iter().filter(|m| m.role == Role::Ephemeral) {
+    for pod_container in pod_containers
+        .iter()
+        .filter(|m| m.role == ContainerRole::Ephemeral)
+    {
         if view
-            .container(member.name())
+            .container(pod_container.name())
             .is_none_or(|c| c.state == State::Created)
         {
-            d.start(member, None);
+            planner.start(pod_container, None);
         }
     }
-    if d.initialised(&members) {
-        d.mains(&members);
+    if planner.plan_init_containers(&pod_containers) {
+        planner.plan_main_containers(&pod_containers);
     }
-    if d.actions.finished {
-        d.actions.start.clear();
+    if planner.actions.finished {
+        planner.actions.start.clear();
     }
-    d.actions
+    planner.actions
 }
 
-struct Deciding<'a> {
+/// The inputs and the accumulated result of [`compute_pod_actions`].
+struct Planner<'a> {
     pod: &'a Pod,
-    view: &'a PodView,
-    memory: &'a Memory,
+    view: &'a PodStatus,
+    sync_state: &'a PodSyncState,
     now: Wall,
     sandbox: Option<&'a SandboxId>,
-    actions: Actions,
+    actions: PodActions,
 }
 
-/// Where an init container stands.
+/// The progress of an init container or sidecar.
 enum Progress {
     Done,
-    Waits,
+    Pending,
     Failed,
 }
 
-impl Deciding<'_> {
-    fn sandbox_needed(&mut self, members: &[Member<'_>]) {
+impl Planner<'_> {
+    /// Requests a new sandbox if a container still has to run, or else marks the pod as finished.
+    fn plan_sandbox(&mut self, pod_containers: &[PodContainer<'_>]) {
         let attempt = self.view.sandbox().map_or(0, |s| s.attempt + 1);
-        let ran = members
+        let ran = pod_containers
             .iter()
-            .any(|m| m.role != Role::Ephemeral && self.view.container(m.name()).is_some());
-        let to_come = || {
-            members.iter().any(|m| match self.exit(m) {
-                _ if m.role != Role::Main => false,
-                Some((last, code)) => self.comes_again(m, last, code),
-                None => !ended_before(self.pod, m),
+            .any(|m| m.role != ContainerRole::Ephemeral && self.view.container(m.name()).is_some());
+        let has_pending_main = || {
+            pod_containers.iter().any(|m| match self.exit(m) {
+                _ if m.role != ContainerRole::Main => false,
+                Some((last, code)) => self.will_restart(m, last, code),
+                None => !terminated_in_api(self.pod, m),
             })
         };
         let init_failed = || {
-            members.iter().any(|m| {
-                m.role == Role::Init
+            pod_containers.iter().any(|m| {
+                m.role == ContainerRole::Init
                     && self
                         .exit(m)
-                        .is_some_and(|(last, code)| code != 0 && !self.comes_again(m, last, code))
+                        .is_some_and(|(last, code)| code != 0 && !self.will_restart(m, last, code))
             })
         };
         let again = self
@@ -219,44 +262,48 @@ impl Deciding<'_> {
             .as_ref()
             .and_then(|s| s.restart_policy.as_deref())
             != Some("Never");
-        if to_come() && (!ran || (again && !init_failed())) {
+        if has_pending_main() && (!ran || (again && !init_failed())) {
             self.actions.sandbox = Some(attempt);
         } else {
             self.actions.finished = true;
         }
     }
 
-    /// Sees to the init containers. True when main ones may run.
-    fn initialised(&mut self, members: &[Member<'_>]) -> bool {
-        let here = |m: &Member<'_>| {
+    /// Adds the actions for init containers and sidecars. Returns whether main containers may run.
+    fn plan_init_containers(&mut self, pod_containers: &[PodContainer<'_>]) -> bool {
+        let in_sandbox = |m: &PodContainer<'_>| {
             self.view
                 .container(m.name())
                 .filter(|c| Some(&c.sandbox) == self.sandbox)
         };
-        // A main container in this very sandbox proves it, even if the init containers were forgotten since. Ended ones
-        // of an earlier sandbox prove nothing: the machine may have been restarted.
-        let proven = members
+        // A main container in the current sandbox proves that initialization finished, even if the
+        // init containers were removed since. One in an earlier sandbox does not: the node may have
+        // rebooted.
+        let initialized = pod_containers
             .iter()
-            .any(|m| m.role == Role::Main && here(m).is_some());
-        let inits: Vec<_> = members
+            .any(|m| m.role == ContainerRole::Main && in_sandbox(m).is_some());
+        let inits: Vec<_> = pod_containers
             .iter()
-            .filter(|m| matches!(m.role, Role::Init | Role::Sidecar))
+            .filter(|m| matches!(m.role, ContainerRole::Init | ContainerRole::Sidecar))
             .collect();
-        let reached = inits.iter().rposition(|m| here(m).is_some()).unwrap_or(0);
+        let reached = inits
+            .iter()
+            .rposition(|m| in_sandbox(m).is_some())
+            .unwrap_or(0);
         let mut all = true;
-        for (i, member) in inits.into_iter().enumerate() {
-            let passed = proven || i < reached;
-            let progress = match member.role {
-                Role::Sidecar => self.sidecar(member),
+        for (i, pod_container) in inits.into_iter().enumerate() {
+            let passed = initialized || i < reached;
+            let progress = match pod_container.role {
+                ContainerRole::Sidecar => self.plan_sidecar(pod_container),
                 _ if passed => Progress::Done,
-                _ => self.init(member),
+                _ => self.plan_init(pod_container),
             };
             match progress {
                 Progress::Failed => {
                     self.actions.finished = true;
                     return false;
                 }
-                Progress::Waits if !passed => {
+                Progress::Pending if !passed => {
                     all = false;
                     break;
                 }
@@ -266,56 +313,63 @@ impl Deciding<'_> {
         all
     }
 
-    fn init(&mut self, member: &Member<'_>) -> Progress {
-        let last = self.view.container(member.name());
+    fn plan_init(&mut self, pod_container: &PodContainer<'_>) -> Progress {
+        let last = self.view.container(pod_container.name());
         let Some(last) = last.filter(|c| Some(&c.sandbox) == self.sandbox) else {
-            self.start(member, last);
-            return Progress::Waits;
+            self.start(pod_container, last);
+            return Progress::Pending;
         };
         match &last.state {
-            State::Running { .. } => Progress::Waits,
+            State::Running { .. } => Progress::Pending,
             State::Exited(exit) if exit.code == 0 => Progress::Done,
-            State::Exited(exit) if !self.comes_again(member, last, exit.code) => Progress::Failed,
+            State::Exited(exit) if !self.will_restart(pod_container, last, exit.code) => {
+                Progress::Failed
+            }
             _ => {
-                self.start(member, Some(last));
-                Progress::Waits
+                self.start(pod_container, Some(last));
+                Progress::Pending
             }
         }
     }
 
-    fn sidecar(&mut self, member: &Member<'_>) -> Progress {
-        let last = self.view.container(member.name());
+    fn plan_sidecar(&mut self, pod_container: &PodContainer<'_>) -> Progress {
+        let last = self.view.container(pod_container.name());
         match last.filter(|c| c.state.is_running()) {
-            Some(running) if !self.unfit(member, running) => {
-                if self.has_started(member, running) {
+            Some(running) if !self.stop_if_needed(pod_container, running) => {
+                if self.has_started(pod_container, running) {
                     Progress::Done
                 } else {
-                    Progress::Waits
+                    Progress::Pending
                 }
             }
-            Some(_) => Progress::Waits,
+            Some(_) => Progress::Pending,
             None => {
-                self.start(member, last);
-                Progress::Waits
+                self.start(pod_container, last);
+                Progress::Pending
             }
         }
     }
 
-    fn mains(&mut self, members: &[Member<'_>]) {
+    fn plan_main_containers(&mut self, pod_containers: &[PodContainer<'_>]) {
         let mut alive = 0;
-        for member in members.iter().filter(|m| m.role == Role::Main) {
-            let last = self.view.container(member.name());
+        for pod_container in pod_containers
+            .iter()
+            .filter(|m| m.role == ContainerRole::Main)
+        {
+            let last = self.view.container(pod_container.name());
             match last.map(|c| (c, &c.state)) {
                 Some((running, State::Running { .. })) => {
-                    if !self.unfit(member, running) || member.is_replaced(self.pod) {
+                    if !self.stop_if_needed(pod_container, running)
+                        || pod_container.restarts_after_kill(self.pod)
+                    {
                         alive += 1;
                     }
                 }
-                Some((last, State::Exited(exit))) if !self.comes_again(member, last, exit.code) => {
-                }
-                None if ended_before(self.pod, member) => {}
+                Some((last, State::Exited(exit)))
+                    if !self.will_restart(pod_container, last, exit.code) => {}
+                None if terminated_in_api(self.pod, pod_container) => {}
                 _ => {
-                    self.start(member, last);
+                    self.start(pod_container, last);
                     alive += 1;
                 }
             }
@@ -323,104 +377,122 @@ impl Deciding<'_> {
         self.actions.finished = alive == 0 && self.actions.stop.is_empty();
     }
 
-    /// Ends a running container that must not go on. True if it does so.
-    fn unfit(&mut self, member: &Member<'_>, running: &ContainerView) -> bool {
-        let probed = self.memory.probes.get(&running.id).copied();
-        let probed = probed.unwrap_or_default();
-        let image = member.container.image.as_deref().unwrap_or_default();
+    /// Stops a running container whose image changed or whose startup or liveness probe failed.
+    /// Returns whether it is stopped.
+    fn stop_if_needed(
+        &mut self,
+        pod_container: &PodContainer<'_>,
+        running: &RuntimeContainerStatus,
+    ) -> bool {
+        let results = self.sync_state.probes.get(&running.id).copied();
+        let results = results.unwrap_or_default();
+        let image = pod_container.container.image.as_deref().unwrap_or_default();
         let why = if !running.image.is_empty() && running.image != image {
-            Why::Changed
-        } else if probed.startup == Some(false) {
-            Why::Startup
-        } else if probed.liveness == Some(false) {
-            Why::Liveness
+            StopReason::Changed
+        } else if results.startup == Some(false) {
+            StopReason::Startup
+        } else if results.liveness == Some(false) {
+            StopReason::Liveness
         } else {
             return false;
         };
-        self.actions.stop.push(Stop {
+        self.actions.stop.push(ContainerToStop {
             id: running.id.clone(),
-            name: member.name().to_owned(),
+            name: pod_container.name().to_owned(),
             why,
-            replace: why == Why::Changed || member.is_replaced(self.pod),
+            replace: why == StopReason::Changed || pod_container.restarts_after_kill(self.pod),
         });
         true
     }
 
-    fn has_started(&self, member: &Member<'_>, running: &ContainerView) -> bool {
-        let probed = self.memory.probes.get(&running.id);
-        member.container.startup_probe.is_none() || probed.is_some_and(|p| p.startup == Some(true))
+    fn has_started(
+        &self,
+        pod_container: &PodContainer<'_>,
+        running: &RuntimeContainerStatus,
+    ) -> bool {
+        let results = self.sync_state.probes.get(&running.id);
+        pod_container.container.startup_probe.is_none()
+            || results.is_some_and(|p| p.startup == Some(true))
     }
 
-    fn exit(&self, member: &Member<'_>) -> Option<(&ContainerView, i32)> {
-        let last = self.view.container(member.name())?;
+    fn exit(&self, pod_container: &PodContainer<'_>) -> Option<(&RuntimeContainerStatus, i32)> {
+        let last = self.view.container(pod_container.name())?;
         Some((last, last.state.exit()?.code))
     }
 
-    fn comes_again(&self, member: &Member<'_>, last: &ContainerView, code: i32) -> bool {
-        self.memory.replaced.contains(&last.id) || member.runs_again_after(self.pod, code)
+    fn will_restart(
+        &self,
+        pod_container: &PodContainer<'_>,
+        last: &RuntimeContainerStatus,
+        code: i32,
+    ) -> bool {
+        self.sync_state.replaced.contains(&last.id) || pod_container.should_restart(self.pod, code)
     }
 
-    /// Starts a container now, or says what it waits for.
-    fn start(&mut self, member: &Member<'_>, last: Option<&ContainerView>) {
-        let name = member.name().to_owned();
-        if let Some(failure) = self.memory.failures.get(&name)
-            && let Some(wait) = left(failure.at, failure.wait, self.now)
+    /// Starts a container, or records its waiting reason if it is in back-off.
+    fn start(&mut self, pod_container: &PodContainer<'_>, last: Option<&RuntimeContainerStatus>) {
+        let name = pod_container.name().to_owned();
+        if let Some(failure) = self.sync_state.failures.get(&name)
+            && let Some(wait) = remaining(failure.at, failure.wait, self.now)
         {
-            let half = left(failure.at, failure.wait / 2, self.now);
-            self.actions.again_in(half.unwrap_or(wait));
+            let half = remaining(failure.at, failure.wait / 2, self.now);
+            self.actions.requeue_after(half.unwrap_or(wait));
             self.actions
                 .waiting
-                .insert(name, failure.shown(self.now).clone());
+                .insert(name, failure.current_reason(self.now).clone());
             return;
         }
         let (attempt, next) = match last.map(|c| (c, &c.state)) {
-            None => (self.forgotten(&name), Duration::ZERO),
+            None => (self.attempt_from_api(&name), Duration::ZERO),
             Some((last, State::Exited(exit))) => {
                 let (wait, next) = back_off(last, exit);
-                if let Some(left) = left(exit.finished, wait, self.now) {
-                    self.actions.again_in(left);
+                if let Some(remaining) = remaining(exit.finished, wait, self.now) {
+                    self.actions.requeue_after(remaining);
                     let message = format!(
                         "back-off {} restarting failed container={name} pod={}",
-                        short(wait),
-                        described(self.pod)
+                        format_duration(wait),
+                        format_pod(self.pod)
                     );
                     self.actions
                         .waiting
-                        .insert(name, Waiting::new("CrashLoopBackOff", message));
+                        .insert(name, StatusReason::new("CrashLoopBackOff", message));
                     return;
                 }
                 (last.attempt + 1, next)
             }
             Some((last, _)) => {
-                let carried = last.annotations.get(crate::members::BACK_OFF);
-                let carried = carried.and_then(|s| s.parse().ok()).unwrap_or(0);
-                // Created and never started: the same one, unless its sandbox is gone
+                let annotated = last
+                    .annotations
+                    .get(crate::pod_containers::BACK_OFF_ANNOTATION);
+                let annotated = annotated.and_then(|s| s.parse().ok()).unwrap_or(0);
+                // Created but never started: the attempt is reused, unless its sandbox is gone.
                 let same = Some(&last.sandbox) == self.sandbox;
                 let attempt = last.attempt + u32::from(!same);
-                (attempt, Duration::from_secs(carried))
+                (attempt, Duration::from_secs(annotated))
             }
         };
-        self.actions.start.push(Start {
+        self.actions.start.push(ContainerToStart {
             name,
             attempt,
             back_off: next,
         });
     }
 
-    /// The attempt of a container that the runtime does not know: the API may remember earlier ones. Once its status no
-    /// longer names one, the next is counted there already.
-    fn forgotten(&self, name: &str) -> u32 {
-        reported(self.pod, name).map_or(0, |s| {
+    /// Returns the next attempt number of a container that is missing from the runtime, based on
+    /// its API status. A status without a container ID already counts the next attempt.
+    fn attempt_from_api(&self, name: &str) -> u32 {
+        api_status(self.pod, name).map_or(0, |s| {
             s.restart_count.max(0) as u32 + u32::from(s.container_id.is_some())
         })
     }
 
-    /// Of each name, the newest one and the one before it are kept: it is what `kubectl logs --previous` asks for.
-    fn remove_old(&mut self, members: &[Member<'_>]) {
-        for member in members {
-            if let Some(newest) = self.view.container(member.name()) {
+    /// Removes all but the last two attempts of each container. `kubectl logs --previous` needs the
+    /// second.
+    fn remove_old(&mut self, pod_containers: &[PodContainer<'_>]) {
+        for pod_container in pod_containers {
+            if let Some(newest) = self.view.container(pod_container.name()) {
                 let old = self.view.containers.iter().filter(|c| {
-                    c.name == member.name()
+                    c.name == pod_container.name()
                         && c.attempt + 1 < newest.attempt
                         && c.state.exit().is_some()
                 });
@@ -430,8 +502,8 @@ impl Deciding<'_> {
     }
 }
 
-/// The container's status as the API has it.
-pub(crate) fn reported<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+/// Returns the container's status as stored in the API.
+pub(crate) fn api_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
     [
         &status.container_statuses,
@@ -444,28 +516,31 @@ pub(crate) fn reported<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStat
     .find(|s| s.name == name)
 }
 
-/// Whether the API has it that a container ended for good, though the runtime does not know it any more.
-pub(crate) fn ended_before(pod: &Pod, member: &Member<'_>) -> bool {
-    let ended = reported(pod, member.name()).and_then(|s| s.state.as_ref()?.terminated.as_ref());
-    ended.is_some_and(|t| !member.runs_again_after(pod, t.exit_code))
+/// Returns whether the API status shows that the container terminated and must not restart. Used
+/// for containers that are missing from the runtime.
+pub(crate) fn terminated_in_api(pod: &Pod, pod_container: &PodContainer<'_>) -> bool {
+    let ended =
+        api_status(pod, pod_container.name()).and_then(|s| s.state.as_ref()?.terminated.as_ref());
+    ended.is_some_and(|t| !pod_container.should_restart(pod, t.exit_code))
 }
 
-/// What is left of `wait` since `from`; never more than `wait`, should the clock have gone back.
-fn left(from: Wall, wait: Duration, now: Wall) -> Option<Duration> {
+/// Returns the remainder of `wait` since `from`. It never exceeds `wait`, even if the clock went
+/// back.
+fn remaining(from: Wall, wait: Duration, now: Wall) -> Option<Duration> {
     let passed = Duration::from_nanos(now.0.saturating_sub(from.0));
-    wait.checked_sub(passed).filter(|d| !d.is_zero())
+    wait.checked_sub(passed).filter(|rest| !rest.is_zero())
 }
 
-/// `1m20s`, as people write durations.
-fn short(d: Duration) -> String {
-    match (d.as_secs() / 60, d.as_secs() % 60) {
+/// Formats a duration as `1m20s`.
+fn format_duration(duration: Duration) -> String {
+    match (duration.as_secs() / 60, duration.as_secs() % 60) {
         (0, s) => format!("{s}s"),
         (m, s) => format!("{m}m{s}s"),
     }
 }
 
-/// A pod in the words of events: `name_namespace(uid)`.
-pub(crate) fn described(pod: &Pod) -> String {
+/// Formats a pod as events do: `name_namespace(uid)`.
+pub(crate) fn format_pod(pod: &Pod) -> String {
     let meta = &pod.metadata;
     format!(
         "{}_{}({})",
@@ -476,5 +551,4 @@ pub(crate) fn described(pod: &Pod) -> String {
 }
 
 #[cfg(test)]
-#[path = "actions_table.rs"]
-mod table;
+mod tests;

@@ -1,6 +1,7 @@
-//! Admission: the pods that this node refuses to run, and why (Kubernetes: pkg/kubelet/lifecycle).
+//! Pod admission: the checks that reject pods this node cannot run (Kubernetes:
+//! pkg/kubelet/lifecycle).
 //!
-//! | module | holds a pod against |
+//! | module | checks a pod against |
 //! |---|---|
 //! | [`fields`] | the [`table`] of pod fields and the runtime's capabilities |
 //! | [`sysctls`] | the allow list |
@@ -23,12 +24,13 @@ use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
 use kube::Api;
 
 const OS_LABEL: &str = "kubernetes.io/os";
-/// The handler that containerd has by default. It promises no more than namespaces and cgroups.
+/// The name of containerd's default handler, which implies no isolation beyond namespaces and
+/// cgroups.
 const DEFAULT_HANDLER: &str = "runc";
 /// Kubernetes' reason for a pod that needs a feature which its node lacks.
 const UNSUPPORTED: &str = "PodFeatureUnsupported";
 
-/// The reason and message with which a pod is refused.
+/// The reason and message with which a pod is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
     pub(crate) reason: String,
@@ -47,7 +49,7 @@ impl Rejection {
 /// The settings of a node that admission depends on.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
-    /// As in `spec.os.name`.
+    /// The node's operating system, as in `spec.os.name`.
     pub(crate) os: String,
     pub(crate) sysctls: sysctls::AllowList,
     /// Whether the host has SELinux. Without it, `seLinuxOptions` have no effect.

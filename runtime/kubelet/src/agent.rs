@@ -1,12 +1,14 @@
+//! The configuration, clients and caches that the parts of a kubelet share.
+
 use crate::{
-    admission::{Policy, capacity::Ledger},
+    admission::{Policy, capacity::ResourceTracker},
     dns::{ClusterDns, ResolvConf},
     environment::namespace,
     id_ranges::IdRanges,
     locks::{KeyedLocks, lock},
-    members::{Member, Role},
     network::PodNetwork,
-    quantity::Amounts,
+    pod_containers::{ContainerRole, PodContainer},
+    quantity::ResourceList,
     watches::Watches,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -22,39 +24,39 @@ use std::{
     time::Duration,
 };
 
-/// How long a request to the API may take.
+/// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What all parts of one kubelet share.
+/// The state that all parts of one kubelet share.
 #[derive(Clone)]
 pub(crate) struct Agent {
     pub(crate) env: Env,
     pub(crate) client: Client,
     pub(crate) runtime: Arc<dyn ContainerRuntime>,
-    /// For runtimes that leave a pod's network to the agent.
+    /// The pod network, used if the runtime leaves networking to the agent.
     pub(crate) network: Arc<PodNetwork>,
     pub(crate) events: Option<Recorder>,
     pub(crate) services: Objects<Service>,
     /// The node's name.
     pub(crate) name: String,
-    /// The node's addresses, main one first.
+    /// The node's addresses, primary first.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Where pods' volumes and logs lie. Nothing is written without it.
+    /// The root directory for volumes and logs. Nothing is written to disk without it.
     pub(crate) root: Option<PathBuf>,
-    /// What the node has for pods.
-    pub(crate) allocatable: Amounts,
+    /// The node's allocatable resources.
+    pub(crate) allocatable: ResourceList,
     pub(crate) policy: Policy,
-    pub(crate) ledger: Arc<Mutex<Ledger>>,
+    pub(crate) tracker: Arc<Mutex<ResourceTracker>>,
     pub(crate) nodes: Objects<Node>,
-    /// The Node as last read, for as long as `nodes` lacks it.
+    /// The Node as last read from the API, used while `nodes` lacks it.
     pub(crate) last_node: Arc<Mutex<Arc<Node>>>,
     pub(crate) dns: ClusterDns,
     pub(crate) resolv_conf: ResolvConf,
     pub(crate) id_ranges: Arc<IdRanges>,
     pub(crate) watches: Arc<Watches>,
-    /// By pod UID. Held by whatever changes the pod's directory.
+    /// Locks by pod UID, held during every change to the pod's directory.
     pub(crate) pod_directory_locks: Arc<KeyedLocks>,
-    /// Where pods find the API, if not at its service's address.
+    /// The API server address to give to pods in place of the `kubernetes` Service's.
     pub(crate) api_address: Option<SocketAddr>,
 }
 
@@ -68,7 +70,7 @@ impl fmt::Debug for Agent {
 }
 
 impl Agent {
-    /// Awaits a request to the API, which a silent connection would otherwise never end.
+    /// Awaits an API request with a timeout, so that a dead connection cannot block it forever.
     pub(crate) async fn call<T>(
         &self,
         request: impl Future<Output = kube::Result<T>>,
@@ -86,52 +88,58 @@ impl Agent {
         watched.unwrap_or_else(|| lock(&self.last_node).clone())
     }
 
-    /// The pod's own folder: its volumes, and what the agent keeps for it.
-    pub(crate) fn pod_folder(&self, uid: &str) -> Option<PathBuf> {
+    /// Returns the pod's directory, which holds its volumes and the agent's files for it.
+    pub(crate) fn pod_dir(&self, uid: &str) -> Option<PathBuf> {
         self.root.as_ref().map(|root| root.join("pods").join(uid))
     }
 
-    /// The folder of a pod's logs: `<container>/<attempt>.log` in it.
-    pub(crate) fn log_folder(&self, namespace: &str, name: &str, uid: &str) -> Option<PathBuf> {
-        let folder = format!("{namespace}_{name}_{uid}");
+    /// Returns the pod's log directory, which holds `<container>/<attempt>.log`.
+    pub(crate) fn log_dir(&self, namespace: &str, name: &str, uid: &str) -> Option<PathBuf> {
+        let directory = format!("{namespace}_{name}_{uid}");
         self.root
             .as_ref()
-            .map(|root| root.join("logs").join(folder))
+            .map(|root| root.join("logs").join(directory))
     }
 
-    /// The same, for a pod.
-    pub(crate) fn logs_of(&self, pod: &Pod) -> Option<PathBuf> {
+    /// Returns the [`log_dir`](Self::log_dir) of a `Pod` object.
+    pub(crate) fn pod_log_dir(&self, pod: &Pod) -> Option<PathBuf> {
         let meta = &pod.metadata;
-        self.log_folder(
+        self.log_dir(
             namespace(pod),
             meta.name.as_deref().unwrap_or_default(),
             meta.uid.as_deref().unwrap_or_default(),
         )
     }
 
-    /// An event about a pod.
-    pub(crate) fn say(&self, pod: &Pod, warning: bool, reason: &str, note: impl Into<String>) {
-        if let Some(events) = &self.events {
-            events.about(pod, "", warning, reason, note);
-        }
-    }
-
-    /// An event about one of its containers.
-    pub(crate) fn say_of(
+    /// Records an event about a pod.
+    pub(crate) fn record_event(
         &self,
         pod: &Pod,
-        member: &Member<'_>,
         warning: bool,
         reason: &str,
         note: impl Into<String>,
     ) {
         if let Some(events) = &self.events {
-            let list = match member.role {
-                Role::Main => "containers",
-                Role::Ephemeral => "ephemeralContainers",
-                Role::Init | Role::Sidecar => "initContainers",
+            events.about(pod, "", warning, reason, note);
+        }
+    }
+
+    /// Records an event about one container of a pod.
+    pub(crate) fn record_container_event(
+        &self,
+        pod: &Pod,
+        pod_container: &PodContainer<'_>,
+        warning: bool,
+        reason: &str,
+        note: impl Into<String>,
+    ) {
+        if let Some(events) = &self.events {
+            let list = match pod_container.role {
+                ContainerRole::Main => "containers",
+                ContainerRole::Ephemeral => "ephemeralContainers",
+                ContainerRole::Init | ContainerRole::Sidecar => "initContainers",
             };
-            let field = format!("spec.{list}{{{}}}", member.name());
+            let field = format!("spec.{list}{{{}}}", pod_container.name());
             events.about(pod, &field, warning, reason, note);
         }
     }

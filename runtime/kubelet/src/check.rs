@@ -16,7 +16,7 @@ use k8s_openapi::{
     api::core::v1::{Container, Pod, TCPSocketAction},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use luthier_runtime::{ErrorKind, Output, SandboxNetwork, SandboxView, Session, StreamRequest};
+use luthier_runtime::{ErrorKind, Output, SandboxNetwork, SandboxStatus, Session, StreamRequest};
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
@@ -27,21 +27,21 @@ use tokio::{
     net::{TcpStream, lookup_host},
 };
 
-/// Why a check did not succeed.
+/// The cause of a failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refused(pub(crate) String);
+pub(crate) struct CheckError(pub(crate) String);
 
-impl fmt::Display for Refused {
+impl fmt::Display for CheckError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-pub(crate) fn refused(why: impl fmt::Display) -> Refused {
-    Refused(why.to_string())
+pub(crate) fn check_error(why: impl fmt::Display) -> CheckError {
+    CheckError(why.to_string())
 }
 
-/// Bytes both ways.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
@@ -49,20 +49,20 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 #[derive(Debug)]
 pub(crate) struct Origin<'a> {
     agent: &'a Agent,
-    sandbox: SandboxView,
+    sandbox: SandboxStatus,
     pod_ip: IpAddr,
 }
 
 impl<'a> Origin<'a> {
-    /// Finds the pod's sandbox and main address.
+    /// Finds the pod's sandbox and primary address.
     ///
     /// # Errors
-    /// One of them is not known, which says nothing about the pod's containers.
-    pub(crate) async fn of(agent: &'a Agent, pod: &Pod) -> Result<Self, Refused> {
+    /// The sandbox or the address is unknown. This is not a failure of the pod's containers.
+    pub(crate) async fn of(agent: &'a Agent, pod: &Pod) -> Result<Self, CheckError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let view = agent.runtime.view(uid).await.map_err(refused)?;
+        let view = agent.runtime.view(uid).await.map_err(check_error)?;
         let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
-        let sandbox = sandbox.ok_or_else(|| refused("the pod has no sandbox"))?;
+        let sandbox = sandbox.ok_or_else(|| check_error("the pod has no sandbox"))?;
         let attached = network::addresses(agent, &sandbox).and_then(|all| all.first().copied());
         // A restarted agent has only the status until it has attached the sandbox again.
         let reported = || pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok();
@@ -70,7 +70,7 @@ impl<'a> Origin<'a> {
         Ok(Self {
             agent,
             sandbox,
-            pod_ip: pod_ip.ok_or_else(|| refused("the pod has no address"))?,
+            pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
         })
     }
 
@@ -81,12 +81,12 @@ impl<'a> Origin<'a> {
     }
 
     /// Connects to an address, or to a name, which the node resolves.
-    async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, Refused> {
+    async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         if self.agent.env.is_simulated() {
             return self.forward(port).await;
         }
         let addresses = lookup_host((host, port)).await;
-        let addresses = addresses.map_err(|e| refused(format!("lookup {host}: {e}")))?;
+        let addresses = addresses.map_err(|e| check_error(format!("lookup {host}: {e}")))?;
         let mut failure = format!("lookup {host}: no address");
         for address in addresses {
             match self.connect(address).await {
@@ -94,27 +94,32 @@ impl<'a> Origin<'a> {
                 Err(e) => failure = format!("dial tcp {address}: {e}"),
             }
         }
-        Err(Refused(failure))
+        Err(CheckError(failure))
     }
 
-    async fn connect(&self, address: SocketAddr) -> Result<TcpStream, Refused> {
+    async fn connect(&self, address: SocketAddr) -> Result<TcpStream, CheckError> {
         if self.sandbox.network != SandboxNetwork::Host {
             match self.agent.runtime.dial(&self.sandbox.id, address).await {
-                Ok(stream) => return TcpStream::from_std(stream).map_err(refused),
+                Ok(stream) => return TcpStream::from_std(stream).map_err(check_error),
                 Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => {}
-                Err(e) => return Err(refused(e.kind)),
+                Err(e) => return Err(check_error(e.kind)),
             }
         }
-        TcpStream::connect(address).await.map_err(refused)
+        TcpStream::connect(address).await.map_err(check_error)
     }
 
-    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, Refused> {
+    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         let sandbox = self.sandbox.id.clone();
         let request = StreamRequest::PortForward { sandbox, port };
-        let session = self.agent.runtime.open(request).await.map_err(refused)?;
+        let session = self
+            .agent
+            .runtime
+            .open(request)
+            .await
+            .map_err(check_error)?;
         let (near, far) = tokio::io::duplex(16 << 10);
         let env = &self.agent.env;
-        env.spawn("simulated connection", pump(session, far))
+        env.spawn("simulated connection", copy_session(session, far))
             .detach();
         Ok(Box::new(near))
     }
@@ -125,15 +130,15 @@ pub(crate) async fn tcp(
     origin: &Origin<'_>,
     container: &Container,
     at: &TCPSocketAction,
-    limit: Duration,
-) -> Result<(), Refused> {
+    timeout: Duration,
+) -> Result<(), CheckError> {
     let (host, port) = (origin.host(at.host.as_deref()), port(container, &at.port)?);
-    let connected = origin.agent.env.timeout(limit, origin.dial(&host, port));
-    connected.await.map_err(refused)?.map(drop)
+    let connected = origin.agent.env.timeout(timeout, origin.dial(&host, port));
+    connected.await.map_err(check_error)?.map(drop)
 }
 
-/// A port by its number, or by the name that the container gives it.
-pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Refused> {
+/// Resolves a port number, or the name of one of the container's ports.
+pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, CheckError> {
     let number = match port {
         IntOrString::Int(n) => *n,
         IntOrString::String(name) => container
@@ -143,16 +148,16 @@ pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Ref
             .find(|p| p.name.as_deref() == Some(name))
             .map(|p| p.container_port)
             .or_else(|| name.parse().ok())
-            .ok_or_else(|| refused(format!("the container has no port {name:?}")))?,
+            .ok_or_else(|| check_error(format!("the container has no port {name:?}")))?,
     };
     u16::try_from(number)
         .ok()
         .filter(|n| *n > 0)
-        .ok_or_else(|| refused(format!("invalid port number: {number}")))
+        .ok_or_else(|| check_error(format!("invalid port number: {number}")))
 }
 
-/// Carries a session's bytes to and from a pipe until either side ends.
-async fn pump(session: Session, far: tokio::io::DuplexStream) {
+/// Copies bytes between a session and a pipe until either side closes.
+async fn copy_session(session: Session, far: tokio::io::DuplexStream) {
     let Session { input, mut output } = session;
     let (mut read, mut write) = tokio::io::split(far);
     let up = async {
@@ -166,8 +171,8 @@ async fn pump(session: Session, far: tokio::io::DuplexStream) {
         std::future::pending::<()>().await;
     };
     let down = async {
-        while let Some(Output::Stdout(piece)) = output.next().await {
-            if write.write_all(&piece).await.is_err() {
+        while let Some(Output::Stdout(chunk)) = output.next().await {
+            if write.write_all(&chunk).await.is_err() {
                 break;
             }
         }

@@ -44,16 +44,16 @@ pub(crate) async fn save_pod(agent: &Agent, pod: &Pod, addresses: &[IpAddr]) {
     save(agent, pod, Item::Pod, || json!([pod, addresses])).await;
 }
 
-/// Saves an item. A failure is logged, and costs only the restart without the API.
+/// Saves an item. A failure is logged, and only prevents restarts while the API is unreachable.
 pub(crate) async fn save(agent: &Agent, pod: &Pod, item: Item<'_>, value: impl FnOnce() -> Value) {
     if agent.root.is_none() {
         return;
     }
     let (name, text) = (item.file_name(), format!("{HEADER}{}", value()));
     let in_memory = volumes::may_mount(agent) && fetch::has_secrets_outside_volumes(pod);
-    let write = move |folder: &Path| {
-        let directory = folder.join(DIRECTORY);
-        fs::create_dir_all(folder)?;
+    let write = move |pod_dir: &Path| {
+        let directory = pod_dir.join(DIRECTORY);
+        fs::create_dir_all(pod_dir)?;
         volumes::private_directory(&directory, in_memory)?;
         let new = directory.join(".new");
         let mut options = fs::OpenOptions::new();
@@ -73,10 +73,7 @@ pub(crate) async fn load<T: DeserializeOwned>(
     uid: &str,
     item: Item<'_>,
 ) -> Option<T> {
-    let path = agent
-        .pod_folder(uid)?
-        .join(DIRECTORY)
-        .join(item.file_name());
+    let path = agent.pod_dir(uid)?.join(DIRECTORY).join(item.file_name());
     let text = agent
         .env
         .blocking(move || fs::read_to_string(path))
@@ -96,7 +93,8 @@ pub(crate) async fn load<T: DeserializeOwned>(
 
 /// Removes the saved pod, so that nothing of it restarts without the API.
 pub(crate) async fn remove_pod(agent: &Agent, uid: &str) {
-    let remove = |folder: &Path| tree::remove(&folder.join(DIRECTORY).join(Item::Pod.file_name()));
+    let remove =
+        |pod_dir: &Path| tree::remove(&pod_dir.join(DIRECTORY).join(Item::Pod.file_name()));
     if let Err(e) = volumes::in_pod_directory(agent, uid, remove).await {
         tracing::warn!(pod = uid, "cannot remove the checkpoint: {e}");
     }

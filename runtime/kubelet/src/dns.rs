@@ -35,7 +35,7 @@ pub(crate) enum ResolvConf {
     Empty,
     /// The machine's own.
     System,
-    /// A file that the operator chose. It must exist, and is used as it is.
+    /// A file that the operator chose. It must exist, and is used unchanged.
     File(PathBuf),
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, Str
             if own_network {
                 let note =
                     "The node has no cluster DNS address. Falling back to dnsPolicy Default.";
-                agent.say(pod, true, "MissingClusterDNS", note);
+                agent.record_event(pod, true, "MissingClusterDNS", note);
             }
             Policy::Node
         }
@@ -81,7 +81,7 @@ pub(crate) async fn for_pod(agent: &Agent, pod: &Pod) -> Result<Option<Dns>, Str
     }
     let mut dns = compose(policy, pod, node, &agent.dns);
     for warning in fit_limits(&mut dns) {
-        agent.say(pod, true, "DNSConfigForming", warning);
+        agent.record_event(pod, true, "DNSConfigForming", warning);
     }
     Ok(Some(dns))
 }
@@ -138,7 +138,7 @@ fn compose(policy: Policy, pod: &Pod, node: Dns, cluster: &ClusterDns) -> Dns {
     dns
 }
 
-/// Drops what resolvers cannot take, and returns a warning for each list that was cut.
+/// Truncates the lists to the resolver's limits, and returns a warning for each truncated list.
 fn fit_limits(dns: &mut Dns) -> Vec<String> {
     let mut warnings = Vec::new();
     if dns.servers.len() > MAX_SERVERS {

@@ -1,4 +1,4 @@
-//! A container's environment variables, from its spec and what that refers to.
+//! A container's environment variables, resolved from its spec and the objects it references.
 
 mod expand;
 mod fields;
@@ -7,38 +7,56 @@ mod services;
 pub(crate) use expand::Budget;
 pub(crate) use fields::{field, resource};
 
-use crate::quantity::Amounts;
+use crate::quantity::ResourceList;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret, Service};
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-/// Everything that a container's environment may refer to.
+/// The objects and values that a container's environment can reference.
 #[derive(Clone, Debug, Default)]
 pub struct References {
-    /// ConfigMaps of the pod's namespace by name; `None` for those that do not exist.
+    /// The ConfigMaps of the pod's namespace, by name. `None` marks one that does not exist.
     pub config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
-    /// Secrets, likewise.
+    /// The Secrets of the pod's namespace, by name. `None` marks one that does not exist.
     pub secrets: BTreeMap<String, Option<Arc<Secret>>>,
-    /// Services of the pod's namespace, and `kubernetes` of the namespace `default`.
+    /// The Services of the pod's namespace, and `default/kubernetes`.
     pub services: Vec<Arc<Service>>,
     /// The node's addresses.
     pub host_ips: Vec<IpAddr>,
-    /// The pod's.
+    /// The pod's addresses.
     pub pod_ips: Vec<IpAddr>,
-    /// What the node has for pods: the limit of containers that have none.
-    pub allocatable: Amounts,
+    /// The node's allocatable resources, which stand in for limits that a container does not set.
+    pub allocatable: ResourceList,
 }
 
-/// A container cannot be started because of what its spec refers to (`CreateContainerConfigError`). Trying again helps once that is there.
+/// An error in a container's configuration, reported as `CreateContainerConfigError`.
+///
+/// If the cause is a missing object or key, a retry succeeds once it exists.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
 
-/// Names in the order in which they are first set, each once, with their values.
+/// Resolves a container's environment variables to name-value pairs.
 ///
-/// Later sources win: services, then `envFrom` in order, then `env`, where `$(NAME)` stands for what was set before it.
+/// Each name appears once. The container's own variables come in the order of their first
+/// definition, followed by the Service variables. Later sources take precedence: Services, then
+/// `envFrom` in order, then `env`, where `$(NAME)` expands to an earlier definition.
 ///
 /// # Errors
-/// When something that is not optional is missing, or the variables exceed 6 MiB.
+/// A required object or key is missing, or the variables exceed 6 MiB.
+///
+/// # Examples
+/// ```
+/// use k8s_openapi::api::core::v1::Pod;
+/// use luthier_kubelet::{References, environment};
+///
+/// let container = serde_json::from_value(serde_json::json!({"name": "web", "env": [
+///     {"name": "HOST", "value": "db"},
+///     {"name": "ADDRESS", "value": "$(HOST):5432"}
+/// ]}))?;
+/// let variables = environment(&Pod::default(), &container, &References::default())?;
+/// assert_eq!(variables[1], ("ADDRESS".to_owned(), "db:5432".to_owned()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn environment(
     pod: &Pod,
     container: &Container,
@@ -91,7 +109,7 @@ pub fn environment(
 #[derive(Default)]
 struct Variables {
     all: Vec<(String, String)>,
-    /// By name, the index in `all`.
+    /// The index of each name in `all`.
     positions: BTreeMap<String, usize>,
     budget: Budget,
 }
@@ -104,7 +122,8 @@ impl Variables {
     fn set(&mut self, name: String, value: String) -> Result<(), ConfigError> {
         // The kernel also counts a pointer, `=` and the final NUL.
         self.budget.spend(name.len() + value.len() + 10)?;
-        // what no process can have: the kernel separates at the first '='
+        // Skip variables that a process cannot have: an entry is split at the first '=' and ends at
+        // NUL.
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Ok(());
         }
@@ -119,7 +138,8 @@ impl Variables {
     }
 }
 
-/// `None` for what is optional and missing: the variable is then not set.
+/// Resolves `valueFrom`. Returns `None` if an optional source is missing, which leaves the variable
+/// unset.
 fn value_from(
     pod: &Pod,
     container: &Container,
@@ -140,7 +160,7 @@ fn value_from(
     }
     if let Some(at) = &from.resource_field_ref {
         let of = match &at.container_name {
-            Some(name) => crate::members::member(pod, name)
+            Some(name) => crate::pod_containers::pod_container(pod, name)
                 .map(|m| m.container.into_owned())
                 .ok_or_else(|| ConfigError(format!("no container {name:?} in the pod")))?,
             None => container.clone(),
@@ -164,7 +184,7 @@ fn value_from(
         };
     }
     Err(ConfigError(format!(
-        "the variable {} takes its value from a source that this node does not know",
+        "the variable {} has a valueFrom source that this node does not support",
         var.name
     )))
 }

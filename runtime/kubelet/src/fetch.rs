@@ -1,7 +1,8 @@
-//! What a pod refers to, read from the API.
+//! Fetches the ConfigMaps, Secrets, claims and tokens that a pod references.
 
 use crate::{
-    admission::placement, agent::Agent, environment::namespace, members::members, watches::Source,
+    admission::placement, agent::Agent, environment::namespace, pod_containers::pod_containers,
+    watches::Source,
 };
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
@@ -19,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// Objects by name; `None` for those that do not exist.
+/// The objects that a pod references, by name. `None` marks one that does not exist.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fetched {
     pub(crate) config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
@@ -28,7 +29,7 @@ pub(crate) struct Fetched {
     pub(crate) claims: BTreeMap<String, PersistentVolume>,
     /// Tokens by the volume's name and the path in it.
     pub(crate) tokens: BTreeMap<(String, String), Token>,
-    /// By volume name, why its claim or token is missing.
+    /// The cause of a missing claim or token, by volume name.
     pub(crate) failures: BTreeMap<String, String>,
 }
 
@@ -68,11 +69,12 @@ impl Fetched {
 #[derive(Clone, Debug)]
 pub(crate) struct Token {
     pub(crate) text: String,
-    /// From then on another one is asked for: at four fifths of its life, a day at the latest.
+    /// The time of renewal: after 80 % of the token's lifetime, or after 24 hours if that is
+    /// earlier.
     pub(crate) renew: Wall,
 }
 
-/// What a pod refers to by name.
+/// The names of the ConfigMaps and Secrets that a pod references.
 #[derive(Debug, Default)]
 struct Names {
     config_maps: BTreeSet<String>,
@@ -81,14 +83,14 @@ struct Names {
 
 impl Names {
     fn of_environment(&mut self, pod: &Pod) {
-        for member in members(pod) {
-            for from in member.container.env_from.iter().flatten() {
+        for pod_container in pod_containers(pod) {
+            for from in pod_container.container.env_from.iter().flatten() {
                 self.config_maps
                     .extend(from.config_map_ref.iter().map(|r| r.name.clone()));
                 self.secrets
                     .extend(from.secret_ref.iter().map(|r| r.name.clone()));
             }
-            let vars = member.container.env.iter().flatten();
+            let vars = pod_container.container.env.iter().flatten();
             for from in vars.filter_map(|v| v.value_from.as_ref()) {
                 self.config_maps
                     .extend(from.config_map_key_ref.iter().map(|r| r.name.clone()));
@@ -125,7 +127,7 @@ fn projections(
     sources.flatten()
 }
 
-/// Returns whether the agent writes the volume's files, from what the API has.
+/// Returns whether the agent writes the volume's files from API objects.
 pub(crate) fn is_projected(v: &Volume) -> bool {
     v.config_map.is_some()
         || v.secret.is_some()
@@ -159,7 +161,7 @@ pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     })
 }
 
-/// Returns the objects whose content the pod's volumes have.
+/// Returns the ConfigMaps and Secrets that the pod's volumes mount.
 pub(crate) fn sources(pod: &Pod) -> Vec<Source> {
     let mut names = Names::default();
     names.of_volumes(pod);
@@ -169,21 +171,21 @@ pub(crate) fn sources(pod: &Pod) -> Vec<Source> {
         .collect()
 }
 
-/// Reads what the environment of the pod's containers refers to.
+/// Fetches the objects that the environment of the pod's containers references.
 ///
 /// # Errors
-/// The API does not answer. An object that does not exist is no error here.
+/// An API request fails. An object that does not exist is not an error here.
 pub(crate) async fn for_environment(agent: &Agent, pod: &Pod) -> Result<Fetched, String> {
     let mut names = Names::default();
     names.of_environment(pod);
     objects(agent, pod, names).await
 }
 
-/// Reads what the pod's volumes refer to, with their claims if `with_claims`. The tokens of
-/// `before` are kept until they are due and another is issued.
+/// Fetches the objects that the pod's volumes reference, and their claims if `with_claims`. The
+/// tokens in `before` are kept until they are due for renewal and a new one is issued.
 ///
 /// # Errors
-/// The API does not answer. An object, claim or token that is missing is no error here.
+/// An API request fails. A missing object, claim or token is not an error here.
 pub(crate) async fn for_volumes(
     agent: &Agent,
     pod: &Pod,
@@ -237,23 +239,26 @@ async fn claims_and_tokens(
     let mut out = Fetched::default();
     for volume in volumes(pod) {
         if let Some(name) = claim_name(pod, volume).filter(|_| with_claims) {
-            match bound(agent, pod, &name, volume.ephemeral.is_some()).await {
-                Ok(bound) => drop(out.claims.insert(name, bound)),
+            match bound_volume(agent, pod, &name, volume.ephemeral.is_some()).await {
+                Ok(bound_volume) => drop(out.claims.insert(name, bound_volume)),
                 Err(why) => drop(out.failures.insert(volume.name.clone(), why)),
             }
         }
         for wanted in projections(volume).filter_map(|s| s.service_account_token.as_ref()) {
-            let place = (volume.name.clone(), wanted.path.clone());
-            let old = before.tokens.get(&place);
+            let key = (volume.name.clone(), wanted.path.clone());
+            let old = before.tokens.get(&key);
             let token = match old.filter(|t| t.renew > agent.env.wall()) {
                 Some(token) => Ok(token.clone()),
                 None => request(agent, pod, wanted).await,
             };
             match (token, old) {
-                (Ok(token), _) => drop(out.tokens.insert(place, token)),
+                (Ok(token), _) => drop(out.tokens.insert(key, token)),
                 (Err(why), Some(old)) => {
-                    tracing::warn!(pod = pod.metadata.uid, "keeping a token that is due: {why}");
-                    out.tokens.insert(place, old.clone());
+                    tracing::warn!(
+                        pod = pod.metadata.uid,
+                        "cannot renew a token, keeping the old one: {why}"
+                    );
+                    out.tokens.insert(key, old.clone());
                 }
                 (Err(why), None) => drop(out.failures.insert(volume.name.clone(), why)),
             }
@@ -264,7 +269,7 @@ async fn claims_and_tokens(
 
 /// Returns the volume that a claim is bound to. Anyone may write any `volumeName` into a claim, so
 /// only the volume's `claimRef` proves the binding.
-async fn bound(
+async fn bound_volume(
     agent: &Agent,
     pod: &Pod,
     name: &str,
@@ -308,7 +313,7 @@ async fn request(
     let spec = pod.spec.as_ref();
     let account = spec.and_then(|s| s.service_account_name.as_deref());
     let account = account.unwrap_or("default");
-    let ask = TokenRequest {
+    let token_request = TokenRequest {
         spec: Some(TokenRequestSpec {
             audiences: Some(wanted.audience.iter().cloned().collect()),
             expiration_seconds: Some(wanted.expiration_seconds.unwrap_or(3600)),
@@ -322,18 +327,20 @@ async fn request(
         ..TokenRequest::default()
     };
     let accounts = Api::<ServiceAccount>::namespaced(agent.client.clone(), namespace(pod));
-    let made = agent
-        .call(accounts.create_token_request(account, &PostParams::default(), &ask))
+    let issued = agent
+        .call(accounts.create_token_request(account, &PostParams::default(), &token_request))
         .await
-        .map_err(|e| format!("asking for a token of service account {account}: {e}"))?;
-    let made = made.status.unwrap_or_default();
-    let text = made.token.ok_or("the API made no token")?;
+        .map_err(|e| format!("requesting a token for service account {account}: {e}"))?;
+    let issued = issued.status.unwrap_or_default();
+    let text = issued
+        .token
+        .ok_or("the TokenRequest response has no token")?;
     let now = agent.env.wall();
-    let ends = made.expiration_timestamp;
-    let ends = ends.map_or(0, |t| t.0.as_nanosecond());
-    let life =
-        Duration::from_nanos((ends - i128::from(now.0)).clamp(0, i128::from(i64::MAX)) as u64);
-    let renew = (life * 4 / 5).min(Duration::from_secs(24 * 3600));
+    let expiry = issued.expiration_timestamp;
+    let expiry = expiry.map_or(0, |t| t.0.as_nanosecond());
+    let lifetime =
+        Duration::from_nanos((expiry - i128::from(now.0)).clamp(0, i128::from(i64::MAX)) as u64);
+    let renew = (lifetime * 4 / 5).min(Duration::from_secs(24 * 3600));
     Ok(Token {
         text,
         renew: Wall(now.0 + renew.as_nanos() as u64),

@@ -1,7 +1,7 @@
 //! The host IDs of pods with a user namespace (`hostUsers: false`).
 //!
-//! A pod's range is recorded in `pods/<uid>/userns` before its sandbox exists, and goes with that
-//! directory.
+//! A pod's range is recorded in `pods/<uid>/userns` before its sandbox exists, and is removed with
+//! that directory.
 
 use crate::{agent::Agent, locks::lock};
 use luthier_runtime::IdRange;
@@ -55,7 +55,7 @@ impl IdRanges {
         if let Some(first) = all.get(pod_uid) {
             return Some(*first);
         }
-        // Nodes that share a kernel do not know each other's ranges. Starting at a hash of the UID
+        // Nodes that share a kernel cannot see each other's ranges. Starting at a hash of the UID
         // (FNV-1a) makes it unlikely that they choose the same one.
         let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         let start = pod_uid.bytes().fold(0x811c_9dc5, mix) % RANGE_COUNT;
@@ -72,7 +72,7 @@ impl IdRanges {
 pub(crate) async fn allocate(agent: &Agent, pod_uid: &str) -> Result<IdRange, String> {
     let first = agent.id_ranges.reserve(pod_uid);
     let first = first.ok_or_else(|| format!("all {RANGE_COUNT} user ID ranges are in use"))?;
-    if let Some(directory) = agent.pod_folder(pod_uid) {
+    if let Some(directory) = agent.pod_dir(pod_uid) {
         let guard = agent.pod_directory_locks.acquire(pod_uid).await;
         let write = move || {
             let _guard = guard;

@@ -3,11 +3,11 @@
 mod credentials;
 
 use crate::{
-    actions::{Failure, Waiting},
+    actions::{StartFailure, StatusReason},
     agent::Agent,
     checkpoint::{self, Item},
     environment::namespace,
-    members::Member,
+    pod_containers::PodContainer,
 };
 use credentials::Keyring;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -24,56 +24,64 @@ use std::{
     time::Duration,
 };
 
-const FIRST: Duration = Duration::from_secs(10);
-const LONGEST: Duration = Duration::from_secs(300);
-/// The time before a pull's first progress event. It doubles, up to `LONGEST`.
+const INITIAL_BACK_OFF: Duration = Duration::from_secs(10);
+const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+/// The delay before a pull's first progress event. It doubles, up to `MAX_BACK_OFF`.
 const FIRST_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A failure that doubles the wait of one of its kind before it, from 10 s to 300 s.
+/// Creates a start failure. Its back-off starts at 10 s, and doubles up to 300 s while the reason
+/// stays the same.
 pub(crate) fn failure(
     agent: &Agent,
-    before: Option<&Failure>,
-    first: Waiting,
-    then: Option<Waiting>,
-) -> Failure {
+    before: Option<&StartFailure>,
+    first: StatusReason,
+    then: Option<StatusReason>,
+) -> StartFailure {
     let same = before.filter(|b| b.first.reason == first.reason);
-    Failure {
-        wait: same.map_or(FIRST, |b| (b.wait * 2).min(LONGEST)),
+    StartFailure {
+        wait: same.map_or(INITIAL_BACK_OFF, |b| (b.wait * 2).min(MAX_BACK_OFF)),
         at: agent.env.wall(),
         then: then.unwrap_or_else(|| first.clone()),
         first,
     }
 }
 
-/// Sees to it that a container's image is there, as its pull policy says; answers what is known of it.
+/// Ensures that a container's image is present, according to its pull policy. Returns the image, or
+/// `None` if the runtime has no image service.
 ///
 /// # Errors
-/// What the container's status is to say.
+/// The waiting reason and back-off of the container.
 pub(crate) async fn ensure(
     agent: &Agent,
     pod: &Pod,
-    member: &Member<'_>,
-    before: Option<&Failure>,
-) -> Result<Option<Image>, Failure> {
-    let name = member.container.image.as_deref().unwrap_or_default();
+    pod_container: &PodContainer<'_>,
+    before: Option<&StartFailure>,
+) -> Result<Option<Image>, StartFailure> {
+    let name = pod_container.container.image.as_deref().unwrap_or_default();
     let fails = |reason: &str, message: String, back_off: bool| {
-        agent.say_of(pod, member, true, "Failed", format!("Error: {reason}"));
+        agent.record_container_event(
+            pod,
+            pod_container,
+            true,
+            "Failed",
+            format!("Error: {reason}"),
+        );
         let then = format!("Back-off pulling image {name:?}: {message}");
-        let then = back_off.then(|| Waiting::new("ImagePullBackOff", then));
-        failure(agent, before, Waiting::new(reason, message), then)
+        let then = back_off.then(|| StatusReason::new("ImagePullBackOff", then));
+        failure(agent, before, StatusReason::new(reason, message), then)
     };
-    let forms = &agent.runtime.capabilities().images;
-    if name.is_empty() || !forms.iter().any(|form| name.starts_with(form)) {
+    let prefixes = &agent.runtime.capabilities().images;
+    if name.is_empty() || !prefixes.iter().any(|form| name.starts_with(form)) {
         let message = format!(
             "this node runs images that begin with {}",
-            forms.join(" or ")
+            prefixes.join(" or ")
         );
         return Err(fails("InvalidImageName", message, false));
     }
     let Some(images) = agent.runtime.images() else {
         return Ok(None);
     };
-    let policy = member.container.image_pull_policy.as_deref();
+    let policy = pod_container.container.image_pull_policy.as_deref();
     let mut present = match images.status(name).await {
         Ok(present) => present.filter(|_| policy != Some("Always")),
         Err(e) if is_invalid_name(&e) => {
@@ -99,7 +107,7 @@ pub(crate) async fn ensure(
         let note = format!(
             "Container image {name:?} already present on machine and can be accessed by the pod"
         );
-        agent.say_of(pod, member, false, "Pulled", note);
+        agent.record_container_event(pod, pod_container, false, "Pulled", note);
         return Ok(present);
     }
     if policy == Some("Never") {
@@ -108,11 +116,11 @@ pub(crate) async fn ensure(
     }
     if before.is_some() {
         let note = format!("Back-off pulling image {name:?}");
-        agent.say_of(pod, member, false, "BackOff", note);
+        agent.record_container_event(pod, pod_container, false, "BackOff", note);
     }
-    agent.say_of(
+    agent.record_container_event(
         pod,
-        member,
+        pod_container,
         false,
         "Pulling",
         format!("Pulling image {name:?}"),
@@ -122,7 +130,7 @@ pub(crate) async fn ensure(
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
         let (done, total) = (megabytes(done), megabytes(total));
         let note = format!("Pulling image {name:?}: {done:.1} of {total:.1} MB");
-        agent.say_of(pod, member, false, "Pulling", note);
+        agent.record_container_event(pod, pod_container, false, "Pulling", note);
     };
     match pull_with_progress(agent, images, name, &credentials, report).await {
         Ok(None) => {
@@ -135,12 +143,12 @@ pub(crate) async fn ensure(
             let note = format!(
                 "Successfully pulled image {name:?} in {took:.3?} ({took:.3?} including waiting). Image size: {size} bytes."
             );
-            agent.say_of(pod, member, false, "Pulled", note);
+            agent.record_container_event(pod, pod_container, false, "Pulled", note);
             Ok(Some(image))
         }
         Err(e) => {
             let message = format!("failed to pull image {name:?}: {}", e.kind);
-            agent.say_of(pod, member, true, "Failed", message.clone());
+            agent.record_container_event(pod, pod_container, true, "Failed", message.clone());
             let invalid = is_invalid_name(&e);
             let reason = if invalid {
                 "InvalidImageName"
@@ -156,8 +164,8 @@ fn is_invalid_name(e: &luthier_runtime::Error) -> bool {
     matches!(e.kind, ErrorKind::Image(ImageFailure::InvalidName, _))
 }
 
-/// Whether a container of the pod has run this image. It then restarts without its pull secrets,
-/// which cannot be read while the API server is away.
+/// Returns whether a container of the pod has run this image. It then restarts without its pull
+/// secrets, which cannot be read while the API server is unreachable.
 fn has_run(pod: &Pod, image: &Image) -> bool {
     let lists =
         (pod.status.iter()).flat_map(|s| [&s.container_statuses, &s.init_container_statuses]);
@@ -187,30 +195,30 @@ async fn pull_with_progress(
         if progress.total > 0 {
             report(progress);
         }
-        interval = (interval * 2).min(LONGEST);
+        interval = (interval * 2).min(MAX_BACK_OFF);
     }
 }
 
-/// Tries each of the pod's credentials, then none, which leaves the node's own. Returns the
-/// image's id, or the first refusal.
+/// Pulls with each of the pod's credentials, then without any, which falls back to the node's.
+/// Returns the image ID, or the first denial.
 async fn pull(
     images: &dyn ImageService,
     request: PullRequest,
     credentials: &[Auth],
 ) -> luthier_runtime::Result<String> {
-    // Some registries hide a repository from those who may not read it
-    let is_refusal = |e: &luthier_runtime::Error| {
+    // Some registries return "not found" to unauthorized clients.
+    let is_denied = |e: &luthier_runtime::Error| {
         use ImageFailure::{NotFound, Unauthorized};
         matches!(e.kind, ErrorKind::Image(Unauthorized | NotFound, _))
     };
     let mut first = None;
     for auth in credentials {
         match images.pull(&request.clone().with_auth(auth.clone())).await {
-            Err(e) if is_refusal(&e) => first = first.or(Some(e)),
+            Err(e) if is_denied(&e) => first = first.or(Some(e)),
             other => return other,
         }
     }
-    (images.pull(&request).await).map_err(|e| first.filter(|_| is_refusal(&e)).unwrap_or(e))
+    (images.pull(&request).await).map_err(|e| first.filter(|_| is_denied(&e)).unwrap_or(e))
 }
 
 /// Returns the entries of the pod's imagePullSecrets that match the image.
@@ -237,12 +245,12 @@ async fn pull_credentials(agent: &Agent, pod: &Pod, image: &str) -> Vec<Auth> {
                 )
             }
         };
-        agent.say(pod, true, "FailedToRetrieveImagePullSecret", note);
+        agent.record_event(pod, true, "FailedToRetrieveImagePullSecret", note);
     }
     keyring.lookup(&image)
 }
 
-/// Reads a pull secret, from the pod's checkpoint if the API does not answer.
+/// Reads a pull secret, from the pod's checkpoint if the API request fails.
 async fn pull_secret(agent: &Agent, pod: &Pod, name: &str, index: usize) -> kube::Result<Secret> {
     let secrets = Api::<Secret>::namespaced(agent.client.clone(), namespace(pod));
     let (item, uid) = (Item::PullSecret(index), pod.metadata.uid.as_deref());

@@ -1,17 +1,19 @@
+//! [`Kubelet`] and its [`Builder`]: startup, shutdown and draining.
+
 use crate::{
     admission::{Policy, sysctls::AllowList},
     agent::Agent,
     dns::{ClusterDns, ResolvConf},
-    ending::{end_container, next_to_end},
     error::{Error, ErrorKind, Result},
     id_ranges::IdRanges,
     logs,
     machine::Machine,
     network::{self, PodNetwork},
-    node::NodeKeeper,
+    node::NodeManager,
     offline,
-    pods::Pods,
-    server::NodeApi,
+    pods::PodWorkers,
+    server::KubeletServer,
+    termination::{next_to_stop, stop_container},
     volumes,
 };
 use futures::future::join_all;
@@ -21,7 +23,7 @@ use luthier_core::{Options, Report, Runner};
 use luthier_env::{Cancel, Env, Mono, Task};
 use luthier_kube::{Informers, Objects, Recorder};
 use luthier_net::NetworkPlugin;
-use luthier_runtime::{ContainerRuntime, ContainerRuntimeExt, PodView};
+use luthier_runtime::{ContainerRuntime, ContainerRuntimeExt, PodStatus};
 use rustls::ServerConfig;
 use std::{
     collections::BTreeMap,
@@ -33,15 +35,41 @@ use std::{
 };
 use tokio::{io::DuplexStream, net::TcpListener};
 
-/// Whom the kubelet's server answers unless told otherwise: the user in the API server's client certificate.
-pub const API_SERVER: &str = "kube-apiserver-kubelet-client";
+/// The user name in the API server's client certificate. By default the kubelet's server authorizes
+/// only this user.
+pub const API_SERVER_USER: &str = "kube-apiserver-kubelet-client";
 
-/// How often logs are looked at.
-const ROTATE: Duration = Duration::from_secs(10);
+/// The interval between checks for log rotation.
+const LOG_ROTATION_PERIOD: Duration = Duration::from_secs(10);
 
-/// A running node agent. Dropping it ends the agent; its containers go on, and the next agent takes them over.
+/// A running node agent.
+///
+/// Dropping it stops the agent. Its containers keep running, and the next agent adopts them.
+///
+/// # Examples
+/// ```
+/// # use luthier_apiserver::{ApiServer, Identity};
+/// # use luthier_env::Env;
+/// # use luthier_store::MemoryStore;
+/// use luthier_kubelet::Kubelet;
+/// use luthier_runtime::Simulated;
+/// use std::sync::Arc;
+///
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> luthier_kubelet::Result<()> {
+/// # let env = Env::simulated(1);
+/// # let store = Arc::new(MemoryStore::new(&env));
+/// # let api = ApiServer::builder(env.clone(), store).build().await.unwrap();
+/// let client = api.client(Identity::new("system:node:n1").group("system:nodes"));
+/// let runtime = Arc::new(Simulated::new(env.clone()));
+/// let kubelet = Kubelet::builder(env.clone(), client, runtime).node_name("n1").start().await?;
+/// assert_eq!(kubelet.node_name(), "n1");
+/// kubelet.stop().await;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
-#[must_use = "dropping it ends the agent"]
+#[must_use = "dropping it stops the agent"]
 pub struct Kubelet {
     agent: Arc<Agent>,
     pods: Objects<Pod>,
@@ -51,7 +79,8 @@ pub struct Kubelet {
 }
 
 impl Kubelet {
-    /// An agent for `runtime`, which speaks to the API through `client` as its node (`system:node:<name>`).
+    /// Returns a builder for an agent that runs pods on `runtime`. `client` must authenticate as
+    /// the node (`system:node:<name>`).
     pub fn builder(env: Env, client: Client, runtime: Arc<dyn ContainerRuntime>) -> Builder {
         let machine = env
             .is_simulated()
@@ -84,21 +113,22 @@ impl Kubelet {
         }
     }
 
-    /// The node's name.
+    /// Returns the node's name.
     pub fn node_name(&self) -> &str {
         &self.agent.name
     }
 
-    /// Where its server listens, if it has one.
+    /// Returns the port of the kubelet's server, if it has one.
     pub fn port(&self) -> Option<u16> {
         self.port
     }
 
-    /// A connection to the kubelet's own API in this process, for logs, exec and the like: HTTP/1.1 with upgrades, without
-    /// TLS, and trusted.
+    /// Opens an in-process connection to the kubelet API (logs, exec, attach, port-forward).
+    ///
+    /// The connection uses HTTP/1.1 with upgrades. It has no TLS and is always authorized.
     pub fn connect(&self) -> DuplexStream {
         let (near, far) = tokio::io::duplex(64 << 10);
-        let api = NodeApi::new(self.agent.clone(), self.pods.clone());
+        let api = KubeletServer::new(self.agent.clone(), self.pods.clone());
         let (cancel, env) = (self.stop.clone(), &self.agent.env);
         let work = async move {
             luthier_env::select! { () = api.serve(far, true) => {}, () = cancel.cancelled() => {} }
@@ -107,7 +137,7 @@ impl Kubelet {
         near
     }
 
-    /// Ends the agent. Containers go on.
+    /// Stops the agent. Containers keep running.
     pub async fn stop(mut self) -> Report {
         self.halt().await
     }
@@ -117,8 +147,10 @@ impl Kubelet {
         (&mut self.runner).await.unwrap_or_default()
     }
 
-    /// Ends the agent and then all containers, as when the machine is switched off: hooks and signals first, a kill after
-    /// `grace`. The API is not told: an agent that starts later runs the same pods again.
+    /// Stops the agent and then all containers, as in a node shutdown.
+    ///
+    /// Containers get their preStop hooks and stop signals, and are killed after `grace`. The API
+    /// is not updated, so an agent that starts later runs the same pods again.
     pub async fn drain(mut self, grace: Duration) -> Report {
         let report = self.halt().await;
         let agent = &self.agent;
@@ -128,7 +160,7 @@ impl Kubelet {
         let ends = views.iter().map(|view| {
             let uid = &view.pod_uid;
             let pod = here.iter().find(|p| p.metadata.uid.as_ref() == Some(uid));
-            end_pod(agent, pod.map(|p| &**p), uid, deadline)
+            stop_pod(agent, pod.map(|p| &**p), uid, deadline)
         });
         join_all(ends).await;
         report
@@ -141,47 +173,76 @@ impl Drop for Kubelet {
     }
 }
 
-async fn end_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Mono) {
-    // Each round ends at least one container; what the runtime refuses is left to the sandbox's end.
+async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Mono) {
+    // Each round stops at least one container. Any that the runtime fails to stop is killed with
+    // the sandbox.
     for _ in 0..100 {
         let Ok(view) = agent.runtime.view(uid).await else {
             break;
         };
-        let now = next_to_end(pod, &view);
+        let now = next_to_stop(pod, &view);
         if now.is_empty() {
             break;
         }
         let ids: Vec<_> = now.iter().map(|c| c.id.clone()).collect();
         let each = now
             .iter()
-            .map(|c| end_container(agent, pod, c, true, deadline));
+            .map(|c| stop_container(agent, pod, c, true, deadline));
         join_all(each).await;
-        let over = |v: &PodView| {
+        let all_exited = |v: &PodStatus| {
             let gone = |id| v.by_id(id).is_none_or(|c| c.state.exit().is_some());
             ids.iter().all(gone).then_some(())
         };
         let limit = (deadline - agent.env.now()) + Duration::from_secs(5);
         let _ = agent
             .env
-            .timeout(limit, agent.runtime.until(uid, over))
+            .timeout(limit, agent.runtime.until(uid, all_exited))
             .await;
     }
     if let Ok(view) = agent.runtime.view(uid).await {
         for ready in view.sandboxes.iter().filter(|s| s.ready) {
             if let Err(e) = network::detach(agent, ready).await {
-                tracing::warn!(sandbox = %ready.id, "not detached: {e}");
+                tracing::warn!(sandbox = %ready.id, "cannot detach the sandbox: {e}");
             }
             if let Err(e) = agent.runtime.stop_sandbox(&ready.id).await {
-                tracing::warn!(sandbox = %ready.id, "not stopped: {e}");
+                tracing::warn!(sandbox = %ready.id, "cannot stop the sandbox: {e}");
             }
         }
     }
     if let Err(e) = volumes::unmount(agent, uid).await {
-        tracing::warn!(pod = uid, "volumes not unmounted: {e}");
+        tracing::warn!(pod = uid, "cannot unmount the volumes: {e}");
     }
 }
 
-/// What a [`Kubelet`] is made of.
+/// A builder for a [`Kubelet`], returned by [`Kubelet::builder`].
+///
+/// # Examples
+/// ```
+/// # use k8s_openapi::api::core::v1::Node;
+/// # use luthier_apiserver::{ApiServer, Identity};
+/// # use luthier_env::Env;
+/// # use luthier_kubelet::{Kubelet, Machine};
+/// # use luthier_runtime::Simulated;
+/// # use luthier_store::MemoryStore;
+/// # use std::sync::Arc;
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let env = Env::simulated(1);
+/// # let store = Arc::new(MemoryStore::new(&env));
+/// # let api = ApiServer::builder(env.clone(), store).build().await.unwrap();
+/// # let client = api.client(Identity::new("system:node:n1").group("system:nodes"));
+/// # let runtime = Arc::new(Simulated::new(env.clone()));
+/// let _kubelet = Kubelet::builder(env.clone(), client, runtime)
+///     .node_name("n1")
+///     .machine(Machine::simulated(8000, 32 << 30, 110))
+///     .start()
+///     .await?;
+///
+/// let node = kube::Api::<Node>::all(api.client(Identity::admin())).get("n1").await?;
+/// assert_eq!(node.status.unwrap().capacity.unwrap()["cpu"].0, "8");
+/// # Ok(())
+/// # }
+/// ```
 #[must_use]
 pub struct Builder {
     env: Env,
@@ -222,44 +283,48 @@ struct Server {
 }
 
 impl Builder {
-    /// The node's name. Default `localhost`.
+    /// Sets the node's name. The default is `localhost`.
     pub fn node_name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
     }
 
-    /// Where volumes, logs and the agent's identity lie. Without it nothing is written to disk: pods have no volumes and no
-    /// logs, which suits simulations.
+    /// Sets the directory for volumes, logs and the agent's identity.
+    ///
+    /// Without it nothing is written to disk, and pods have no volumes or logs, which suits
+    /// simulations.
     pub fn root_dir(mut self, root: impl Into<PathBuf>) -> Self {
         self.root = Some(root.into());
         self
     }
 
-    /// The node's addresses, main one first. Default 127.0.0.1. Pods on the node's network have them too.
+    /// Sets the node's addresses, primary first. The default is 127.0.0.1. Pods on the host network
+    /// share them.
     pub fn addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
     }
 
-    /// Labels of the node, beside those for its name, system and architecture.
+    /// Adds labels to the Node, besides those for its hostname, operating system and architecture.
     pub fn labels(mut self, labels: impl IntoIterator<Item = (String, String)>) -> Self {
         self.labels.extend(labels);
         self
     }
 
-    /// Taints that a new node gets.
+    /// Adds taints that are set when the agent creates the Node.
     pub fn taints(mut self, taints: impl IntoIterator<Item = Taint>) -> Self {
         self.taints.extend(taints);
         self
     }
 
-    /// What the node has to give. Default: this machine; in a simulation 4 processors, 16 GiB and 110 pods.
+    /// Sets the node's capacity and system information. The default is that of this machine, or in
+    /// a simulation 4 CPUs, 16 GiB and 110 pods.
     pub fn machine(mut self, machine: Machine) -> Self {
         self.machine = Some(machine);
         self
     }
 
-    /// Sets the most pods that the node admits, in place of the [machine's](Self::machine).
+    /// Sets the maximum number of pods, overriding that of the [machine](Self::machine).
     pub fn max_pods(mut self, count: u32) -> Self {
         self.max_pods = Some(count);
         self
@@ -272,14 +337,18 @@ impl Builder {
         self
     }
 
-    /// What tells this agent from another that wants the same name. Default: a number kept in the root folder.
+    /// Sets the identity that distinguishes this agent from another with the same node name.
+    ///
+    /// The default is a UUID stored in the root directory, or the node's name if there is none.
     pub fn identity(mut self, identity: impl Into<String>) -> Self {
         self.identity = Some(identity.into());
         self
     }
 
-    /// Watches shared with others in this process, who see all pods, nodes and services; a thousand
-    /// nodes cost one watch then. Without them the agent watches only what a node may see.
+    /// Uses informers that are shared within this process and watch all Pods, Nodes and Services.
+    ///
+    /// Any number of nodes then needs only one watch per resource. By default the agent watches
+    /// only what a node is authorized to read.
     pub fn informers(mut self, informers: Informers) -> Self {
         self.informers = Some(informers);
         self
@@ -292,13 +361,13 @@ impl Builder {
         self
     }
 
-    /// Whether events are written. Default true.
+    /// Sets whether events are recorded. The default is true.
     pub fn events(mut self, events: bool) -> Self {
         self.events = events;
         self
     }
 
-    /// Where pods look up names, and the domain that services have, such as `cluster.local`.
+    /// Sets the cluster's DNS servers and the cluster domain, such as `cluster.local`.
     pub fn cluster_dns(
         mut self,
         servers: impl IntoIterator<Item = IpAddr>,
@@ -322,16 +391,23 @@ impl Builder {
         self
     }
 
-    /// Where pods find the API if they cannot reach its service's address, as on a node without a service dataplane.
+    /// Sets the API server address that pods get in `KUBERNETES_SERVICE_HOST` and
+    /// `KUBERNETES_SERVICE_PORT`.
+    ///
+    /// Use it if pods cannot reach the `kubernetes` Service, as on a node without a service
+    /// dataplane.
     pub fn api_address(mut self, address: SocketAddr) -> Self {
         self.api_address = Some(address);
         self
     }
 
-    /// Serves logs, exec and the like to clients whose certificate names [`API_SERVER`]; the port is published in the
-    /// node's status. `tls` must ask for client certificates, as that of `luthier_pki::server_config` does.
+    /// Serves the kubelet API (logs, exec, attach, port-forward) to clients whose certificate names
+    /// [`API_SERVER_USER`].
+    ///
+    /// The port is published in the Node's status. `tls` must request client certificates, as the
+    /// result of `luthier_pki::server_config` does.
     pub fn serve(mut self, listener: TcpListener, tls: Arc<ServerConfig>) -> Self {
-        let clients = vec![API_SERVER.to_owned()];
+        let clients = vec![API_SERVER_USER.to_owned()];
         self.server = Some(Server {
             listener,
             tls,
@@ -340,7 +416,8 @@ impl Builder {
         self
     }
 
-    /// Answers these users in place of [`API_SERVER`].
+    /// Authorizes these users in place of [`API_SERVER_USER`]. Call it after
+    /// [`serve`](Self::serve).
     pub fn serve_only(mut self, users: impl IntoIterator<Item = String>) -> Self {
         if let Some(server) = &mut self.server {
             server.clients = users.into_iter().collect();
@@ -348,31 +425,34 @@ impl Builder {
         self
     }
 
-    /// Registers the node and starts. Waits as long as the API does not answer, and meanwhile
-    /// restarts the containers of pods that an earlier agent left running. The future may be dropped.
+    /// Registers the Node and starts the agent.
+    ///
+    /// Retries for as long as the API server is unreachable, and meanwhile restarts the containers
+    /// of pods that an earlier agent left running. The future is safe to drop.
     ///
     /// # Errors
-    /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`], [`ErrorKind::Server`],
-    /// [`ErrorKind::InvalidConfig`].
+    /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`],
+    /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
     pub async fn start(self) -> Result<Kubelet> {
         let identity = match (self.identity, &self.root) {
             (Some(identity), _) => identity,
-            (None, Some(root)) => kept_identity(&self.env, root).map_err(|e| {
-                Error::new(ErrorKind::Disk, "use", root.display().to_string()).because(e)
+            (None, Some(root)) => load_or_create_identity(&self.env, root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
             })?,
             (None, None) => self.name.clone(),
         };
         let port = match &self.server {
             Some(server) => {
                 let address = server.listener.local_addr();
-                let wrong = |e| Error::new(ErrorKind::Server, "listen for", &self.name).because(e);
-                Some(address.map_err(wrong)?.port())
+                let listen_error =
+                    |e| Error::new(ErrorKind::Server, "listen for", &self.name).with_source(e);
+                Some(address.map_err(listen_error)?.port())
             }
             None => None,
         };
         let mut machine = self
             .machine
-            .unwrap_or_else(|| Machine::here(self.root.as_deref().unwrap_or(Path::new("/"))));
+            .unwrap_or_else(|| Machine::detect(self.root.as_deref().unwrap_or(Path::new("/"))));
         machine.pods = self.max_pods.unwrap_or(machine.pods);
         let sysctls = AllowList::new(&machine.info.kernel_version, &self.unsafe_sysctls);
         let policy = Policy {
@@ -386,7 +466,7 @@ impl Builder {
                     "allow the unsafe sysctls of",
                     &self.name,
                 )
-                .because(std::io::Error::other(why))
+                .with_source(std::io::Error::other(why))
             })?,
             selinux: self.selinux,
         };
@@ -418,13 +498,13 @@ impl Builder {
             root: self.root,
             allocatable: machine.allocatable(),
             policy,
-            ledger: Arc::default(),
+            tracker: Arc::default(),
             nodes,
             last_node: Arc::default(),
             dns: self.dns,
             api_address: self.api_address,
         });
-        let keeper = NodeKeeper {
+        let node_manager = NodeManager {
             agent: agent.clone(),
             machine,
             labels: self.labels,
@@ -433,8 +513,8 @@ impl Builder {
             port,
         };
         let connect = async {
-            let registered = keeper.register().await?;
-            agent.services.ready().await; // containers are told of services when they start
+            let registered = node_manager.register().await?;
+            agent.services.ready().await; // needed for Service variables
             Ok(registered)
         };
         let (node, status) = luthier_env::select! {
@@ -446,8 +526,8 @@ impl Builder {
         let options = Options::default()
             .with_workers(16)
             .with_limit(Duration::from_secs(10));
-        runner.add(Pods::new(agent.clone(), pods.clone()), options);
-        runner.service("node", |_, cancel| keeper.keep(node, status, cancel));
+        runner.add(PodWorkers::new(agent.clone(), pods.clone()), options);
+        runner.service("node", |_, cancel| node_manager.run(node, status, cancel));
         let of_network = agent.clone();
         runner.service("pod network", |_, cancel| {
             network::maintain(of_network, cancel)
@@ -458,7 +538,7 @@ impl Builder {
             clients,
         }) = self.server
         {
-            let api = NodeApi::new(agent.clone(), pods.clone());
+            let api = KubeletServer::new(agent.clone(), pods.clone());
             runner.service("kubelet server", |_, cancel| {
                 api.listen(listener, tls, clients, cancel)
             });
@@ -468,8 +548,8 @@ impl Builder {
             runner.service("logs", |env, cancel| async move {
                 let rounds = async {
                     loop {
-                        env.sleep(ROTATE).await;
-                        logs::keep_small(&agent, logs::LIMIT).await;
+                        env.sleep(LOG_ROTATION_PERIOD).await;
+                        logs::rotate_logs(&agent, logs::MAX_FILE_BYTES).await;
                     }
                 };
                 luthier_env::select! { () = rounds => {}, () = cancel.cancelled() => {} }
@@ -495,8 +575,8 @@ impl Builder {
     }
 }
 
-/// The agent's identity, made at its first start.
-fn kept_identity(env: &Env, root: &Path) -> std::io::Result<String> {
+/// Loads the agent's identity, or generates and stores it on the first start.
+fn load_or_create_identity(env: &Env, root: &Path) -> std::io::Result<String> {
     fs::create_dir_all(root)?;
     let file = root.join("agent-id");
     if let Ok(text) = fs::read_to_string(&file)

@@ -1,92 +1,106 @@
-//! Starting one container: its image, its configuration, its program, its postStart hook.
+//! Starts one container: pulls its image, builds its configuration, starts it and runs its
+//! postStart hook.
 
 use crate::{
-    actions::{Failure, Start, Waiting},
+    actions::{ContainerToStart, StartFailure, StatusReason},
     admission::fields,
     agent::Agent,
     checkpoint::{self, Item},
-    ending::{end_container, grace},
     environment::{Budget, ConfigError, References, environment},
     hooks, hosts, images,
-    members::{BACK_OFF, Member, Role},
-    qos, sandbox, security, volumes,
+    pod_containers::{BACK_OFF_ANNOTATION, ContainerRole, PodContainer},
+    qos, sandbox, security,
+    termination::{grace, stop_container},
+    volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_runtime::{
-    ContainerConfig, ContainerId, ErrorKind, Image, PodView, SandboxNetwork, SandboxView,
+    ContainerConfig, ContainerId, ErrorKind, Image, PodStatus, SandboxNetwork, SandboxStatus,
 };
 use serde_json::json;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-/// Everything that containers of one pod have in common when they start.
+/// The sandbox and references that all containers of a pod are started with.
 #[derive(Debug)]
-pub(crate) struct Ground<'a> {
+pub(crate) struct SandboxContext<'a> {
     pub(crate) agent: &'a Agent,
     pub(crate) pod: &'a Pod,
-    pub(crate) sandbox: &'a SandboxView,
+    pub(crate) sandbox: &'a SandboxStatus,
     pub(crate) refs: &'a References,
     /// Whether `refs` lacks the API's objects, so that containers take their saved environment.
     pub(crate) from_checkpoint: bool,
 }
 
 /// Returns whether a container of this name was created in the pod's live sandbox.
-pub(crate) fn has_run(view: &PodView, name: &str) -> bool {
+pub(crate) fn has_run(view: &PodStatus, name: &str) -> bool {
     let live = view.sandbox().filter(|s| s.ready);
     live.zip(view.container(name))
         .is_some_and(|(sandbox, c)| c.sandbox == sandbox.id)
 }
 
-impl Ground<'_> {
-    /// Starts a container and runs its postStart hook. Returns whether both succeeded; if not, the
-    /// runtime's view shows the container's end.
+impl SandboxContext<'_> {
+    /// Starts a container and runs its postStart hook. Returns whether both succeeded. If not, the
+    /// runtime status shows the container's exit.
     ///
     /// # Errors
-    /// What the container's status is to say, and when to try again.
+    /// The waiting reason and back-off of the container.
     pub(crate) async fn start(
         &self,
-        member: &Member<'_>,
-        start: &Start,
-        before: Option<&Failure>,
-    ) -> Result<bool, Failure> {
+        pod_container: &PodContainer<'_>,
+        start: &ContainerToStart,
+        before: Option<&StartFailure>,
+    ) -> Result<bool, StartFailure> {
         let Self { agent, pod, .. } = *self;
         let fails = |reason: &str, message: String| {
-            agent.say_of(pod, member, true, "Failed", format!("Error: {message}"));
-            images::failure(agent, before, Waiting::new(reason, message), None)
+            agent.record_container_event(
+                pod,
+                pod_container,
+                true,
+                "Failed",
+                format!("Error: {message}"),
+            );
+            images::failure(agent, before, StatusReason::new(reason, message), None)
         };
-        fields::check_container(agent, pod, member)
+        fields::check_container(agent, pod, pod_container)
             .map_err(|e| fails("CreateContainerConfigError", e.message))?;
-        let image = images::ensure(agent, pod, member, before).await?;
-        let config = self.config(member, start, image.as_ref()).await;
+        let image = images::ensure(agent, pod, pod_container, before).await?;
+        let config = self.config(pod_container, start, image.as_ref()).await;
         let config = config.map_err(|e| fails("CreateContainerConfigError", e.0))?;
-        let made = agent.runtime.create(&self.sandbox.id, &config).await;
-        let id = made.map_err(|e| match &e.kind {
+        let created = agent.runtime.create(&self.sandbox.id, &config).await;
+        let id = created.map_err(|e| match &e.kind {
             ErrorKind::InvalidConfig(why) | ErrorKind::Unsupported(why) => {
                 fails("CreateContainerConfigError", why.clone())
             }
             ErrorKind::Image(..) => fails("ErrImagePull", e.kind.to_string()),
             _ => fails("CreateContainerError", e.to_string()),
         })?;
-        agent.say_of(pod, member, false, "Created", "Container created");
+        agent.record_container_event(pod, pod_container, false, "Created", "Container created");
         if let Err(e) = agent.runtime.start(&id).await {
             if matches!(e.kind, ErrorKind::CannotRun(_)) {
-                // The view shows it as ended: from there on it is a container that failed.
-                agent.say_of(pod, member, true, "Failed", format!("Error: {e}"));
+                // The runtime reports it as exited, so it is handled like any failed container.
+                agent.record_container_event(
+                    pod,
+                    pod_container,
+                    true,
+                    "Failed",
+                    format!("Error: {e}"),
+                );
                 return Ok(false);
             }
             return Err(fails("RunContainerError", e.to_string()));
         }
-        agent.say_of(pod, member, false, "Started", "Container started");
-        if let Some(hook) = hooks::post_start(member) {
-            // As long as it takes: it ends with the container.
+        agent.record_container_event(pod, pod_container, false, "Started", "Container started");
+        if let Some(hook) = hooks::post_start(pod_container) {
+            // Effectively no timeout: the hook ends when the container does.
             let limit = Duration::from_secs(24 * 3600);
-            if let Err(why) = hooks::run(agent, pod, member, &id, hook, limit).await {
+            if let Err(why) = hooks::run(agent, pod, pod_container, &id, hook, limit).await {
                 let note = format!("PostStartHook failed: {why}");
-                agent.say_of(pod, member, true, "FailedPostStartHook", note);
+                agent.record_container_event(pod, pod_container, true, "FailedPostStartHook", note);
                 let view = agent.runtime.view(self.uid()).await;
                 let view = view.map_err(|e| fails("PostStartHookError", e.to_string()))?;
                 let deadline = agent.env.now() + grace(pod);
                 if let Some(container) = view.by_id(&id)
-                    && !end_container(agent, Some(pod), container, true, deadline).await
+                    && !stop_container(agent, Some(pod), container, true, deadline).await
                 {
                     return Err(fails("PostStartHookError", why));
                 }
@@ -100,15 +114,18 @@ impl Ground<'_> {
         self.pod.metadata.uid.as_deref().unwrap_or_default()
     }
 
-    async fn environment(&self, member: &Member<'_>) -> Result<Vec<(String, String)>, ConfigError> {
-        let item = Item::Environment(member.name());
+    async fn environment(
+        &self,
+        pod_container: &PodContainer<'_>,
+    ) -> Result<Vec<(String, String)>, ConfigError> {
+        let item = Item::Environment(pod_container.name());
         if self.from_checkpoint {
             let saved = checkpoint::load(self.agent, self.uid(), item).await;
-            let why = "the API does not answer, and the container has no saved environment";
+            let why = "the API server is unreachable, and the container has no saved environment";
             return saved.ok_or_else(|| ConfigError(why.to_owned()));
         }
-        let env = environment(self.pod, &member.container, self.refs)?;
-        if member.role != Role::Ephemeral {
+        let env = environment(self.pod, &pod_container.container, self.refs)?;
+        if pod_container.role != ContainerRole::Ephemeral {
             checkpoint::save(self.agent, self.pod, item, || json!(env)).await;
         }
         Ok(env)
@@ -116,26 +133,27 @@ impl Ground<'_> {
 
     async fn config(
         &self,
-        member: &Member<'_>,
-        start: &Start,
+        pod_container: &PodContainer<'_>,
+        start: &ContainerToStart,
         image: Option<&Image>,
     ) -> Result<ContainerConfig, ConfigError> {
         let Self {
             agent, pod, refs, ..
         } = *self;
-        let c = &member.container;
-        let mut env = self.environment(member).await?;
-        if sandbox::is_host_program(member) && self.sandbox.network != SandboxNetwork::Host {
+        let c = &pod_container.container;
+        let mut env = self.environment(pod_container).await?;
+        if sandbox::is_host_program(pod_container) && self.sandbox.network != SandboxNetwork::Host {
             let why = "a host: program runs on the node's network, so it cannot join a pod that \
                 has a network of its own; use an image";
             return Err(ConfigError(why.to_owned()));
         }
-        let pid_target = self.pid_target(member).await?;
+        let pid_target = self.pid_target(pod_container).await?;
         let hosts = agent.runtime.capabilities().own_root && agent.root.is_some();
         let hosts = hosts.then(|| hosts::file(pod, &agent.dns.domain, &refs.pod_ips));
         let unreadable = |e| ConfigError(format!("cannot read the node's /etc/hosts: {e}"));
         let hosts = hosts.transpose().map_err(unreadable)?;
-        let mounts = volumes::place(agent, pod, member, start.attempt, &env, hosts).await?;
+        let mounts =
+            volumes::prepare_mounts(agent, pod, pod_container, start.attempt, &env, hosts).await?;
         if let Some(at) = agent.api_address {
             for (name, value) in [
                 ("HOST", at.ip().to_string()),
@@ -159,44 +177,51 @@ impl Ground<'_> {
             .and_then(crate::quantity::whole);
         let mut annotations = BTreeMap::new();
         if !start.back_off.is_zero() {
-            annotations.insert(BACK_OFF.to_owned(), start.back_off.as_secs().to_string());
+            annotations.insert(
+                BACK_OFF_ANNOTATION.to_owned(),
+                start.back_off.as_secs().to_string(),
+            );
         }
-        let log = PathBuf::from(member.name()).join(format!("{}.log", start.attempt));
+        let log = PathBuf::from(pod_container.name()).join(format!("{}.log", start.attempt));
         let on = |value: Option<bool>| value == Some(true);
-        let config = ContainerConfig::new(member.name(), c.image.clone().unwrap_or_default())
-            .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
-            .with_attempt(start.attempt)
-            .with_command(words(&c.command)?)
-            .with_args(words(&c.args)?)
-            .with_working_dir(c.working_dir.clone().unwrap_or_default())
-            .with_mounts(mounts)
-            .with_stdin(on(c.stdin))
-            .with_stdin_once(on(c.stdin_once))
-            .with_tty(on(c.tty))
-            .with_pid_target(pid_target)
-            .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
-            .with_log_path(if agent.root.is_some() {
-                log
-            } else {
-                PathBuf::new()
-            })
-            .with_stop_signal(stop_signal(member))
-            .with_annotations(annotations)
-            .with_env(env);
+        let config =
+            ContainerConfig::new(pod_container.name(), c.image.clone().unwrap_or_default())
+                .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
+                .with_attempt(start.attempt)
+                .with_command(words(&c.command)?)
+                .with_args(words(&c.args)?)
+                .with_working_dir(c.working_dir.clone().unwrap_or_default())
+                .with_mounts(mounts)
+                .with_stdin(on(c.stdin))
+                .with_stdin_once(on(c.stdin_once))
+                .with_tty(on(c.tty))
+                .with_pid_target(pid_target)
+                .with_resources(qos::resources(pod, c, memory.unwrap_or(0).max(0) as u64))
+                .with_log_path(if agent.root.is_some() {
+                    log
+                } else {
+                    PathBuf::new()
+                })
+                .with_stop_signal(stop_signal(pod_container))
+                .with_annotations(annotations)
+                .with_env(env);
         security::apply(config, agent, pod, c, image)
     }
 
-    /// Returns the container whose processes an ephemeral container is to see.
-    async fn pid_target(&self, member: &Member<'_>) -> Result<Option<ContainerId>, ConfigError> {
+    /// Returns the container whose PID namespace an ephemeral container joins.
+    async fn pid_target(
+        &self,
+        pod_container: &PodContainer<'_>,
+    ) -> Result<Option<ContainerId>, ConfigError> {
         let Some(spec) = &self.pod.spec else {
             return Ok(None);
         };
         let mut ephemeral = spec.ephemeral_containers.iter().flatten();
-        let own = ephemeral.find(|c| c.name == member.name());
+        let own = ephemeral.find(|c| c.name == pod_container.name());
         let target = own.and_then(|c| c.target_container_name.as_deref());
         let sees_all = spec.host_pid == Some(true)
             || spec.share_process_namespace == Some(true)
-            || sandbox::is_host_program(member);
+            || sandbox::is_host_program(pod_container);
         let Some(target) = target.filter(|name| !name.is_empty() && !sees_all) else {
             return Ok(None);
         };
@@ -210,10 +235,13 @@ impl Ground<'_> {
     }
 }
 
-fn stop_signal(member: &Member<'_>) -> String {
-    let of_lifecycle = member.container.lifecycle.as_ref();
+fn stop_signal(pod_container: &PodContainer<'_>) -> String {
+    let of_lifecycle = pod_container.container.lifecycle.as_ref();
     let signal = of_lifecycle.and_then(|l| l.stop_signal.clone());
-    // An init container that is a sidecar may have one too.
-    let takes = matches!(member.role, Role::Main | Role::Sidecar | Role::Init);
-    signal.filter(|_| takes).unwrap_or_default()
+    // Sidecars and init containers can have a stop signal too.
+    let is_supported = matches!(
+        pod_container.role,
+        ContainerRole::Main | ContainerRole::Sidecar | ContainerRole::Init
+    );
+    signal.filter(|_| is_supported).unwrap_or_default()
 }

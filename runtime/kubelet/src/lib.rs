@@ -1,8 +1,10 @@
-//! The node agent: pods in, containers out, over any [`ContainerRuntime`](luthier_runtime::ContainerRuntime).
+//! The node agent (kubelet), which runs pods on any
+//! [`ContainerRuntime`](luthier_runtime::ContainerRuntime).
 //!
-//! A [`Kubelet`] registers a node, runs the pods that are bound to it, and tells the API how they are: images, volumes,
-//! environment, init containers and sidecars, probes and hooks, restarts with back-off, graceful ends; and it serves their
-//! logs, exec, attach and port-forward. It behaves as Kubernetes 1.36 does, whatever runs the containers.
+//! A [`Kubelet`] registers a Node, runs the pods that are bound to it and reports their status. It
+//! handles images, volumes, environment variables, init containers and sidecars, probes, lifecycle
+//! hooks, restart back-off and graceful termination, and it serves logs, exec, attach and
+//! port-forward. It behaves like the kubelet of Kubernetes 1.36 with every runtime.
 //!
 //! ```
 //! use luthier_env::Env;
@@ -10,46 +12,53 @@
 //! use luthier_runtime::ContainerRuntime;
 //! use std::{path::Path, sync::Arc, time::Duration};
 //!
-//! async fn node(env: Env, client: kube::Client, runtime: Arc<dyn ContainerRuntime>, root: &Path) -> Result<()> {
+//! async fn run_node(
+//!     env: Env,
+//!     client: kube::Client,
+//!     runtime: Arc<dyn ContainerRuntime>,
+//!     root: &Path,
+//! ) -> Result<()> {
 //!     let kubelet = Kubelet::builder(env, client, runtime)
 //!         .node_name("worker-1")
 //!         .root_dir(root)
 //!         .start()
 //!         .await?;
-//!     // ... until the machine is switched off:
+//!     // ... until the node shuts down:
 //!     kubelet.drain(Duration::from_secs(30)).await;
 //!     Ok(())
 //! }
 //! ```
 //!
-//! What it decides are functions from data to data, which can be used alone: [`compute_pod_actions`] says what to do for a
-//! pod, [`pod_status`] how it is, [`environment`] what its containers are told.
+//! Its decisions are pure functions that can be used on their own: [`compute_pod_actions`] returns
+//! the containers to start and stop, [`pod_status`] computes a pod's status, and [`environment`]
+//! resolves a container's environment variables.
 //!
-//! # What is on disk, below the root folder
-//! | path | what |
+//! # Layout of the root directory
+//! | path | content |
 //! |---|---|
-//! | `pods/<uid>/volumes/<name>` | volumes; without root, programs of the host find them below `$CONTAINER_SANDBOX_MOUNT_POINT` |
+//! | `pods/<uid>/volumes/<name>` | volumes; without root, `host:` programs find them below `$CONTAINER_SANDBOX_MOUNT_POINT` |
 //! | `pods/<uid>/parts/<container>/<index>` | bind mounts of subPaths |
 //! | `pods/<uid>/userns` | the pod's range of 65,536 host IDs, with `hostUsers: false` |
 //! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
 //! | `logs/<namespace>_<name>_<uid>/<container>/<attempt>.log` | logs, five files of 10 MiB each |
-//! | `agent-id` | what tells this agent from another that wants its node's name |
+//! | `agent-id` | the identity that distinguishes this agent from another with the same node name |
 //!
 //! As root, Secrets, projected and downward API volumes and `emptyDir`s with `medium: Memory` are
-//! tmpfs mounts that outlive the agent. Call [`unmount_volumes`] before deleting the root folder.
+//! tmpfs mounts that outlive the agent. Call [`unmount_volumes`] before deleting the root
+//! directory.
 //!
 //! # Admission
-//! A new pod is held against a table of all pod fields, the runtime's capabilities, the allowed
-//! [sysctls](Builder::allowed_unsafe_sysctls), the Node's labels and taints, and the capacity that
-//! other pods leave. A refused pod fails with Kubernetes' reason and a message that names the
-//! field. `docs/pod-fields.md` has the table, and the rules of resize and storage limits.
+//! A new pod is checked against a table of all pod fields, the runtime's capabilities, the allowed
+//! [sysctls](Builder::allowed_unsafe_sysctls), the Node's labels and taints, and the remaining
+//! capacity. A rejected pod fails with Kubernetes' reason and a message that names the field.
+//! `docs/pod-fields.md` has the table, and the rules for resize and storage limits.
 //!
 //! # Health
 //! The checks `registration`, `heartbeat` and `node-status` of the agent's
 //! [`Env`](luthier_env::Env) decide its server's `/readyz` and `/healthz`. `pod-setup`,
-//! `container-start`, `pod-status`, `pod-teardown`, `volume-refresh` and `volume-watch` are advisory,
-//! since one pod can fail them. Each logs its cause at `warn`.
+//! `container-start`, `pod-status`, `pod-teardown`, `volume-refresh` and `volume-watch` are
+//! advisory, since one pod can fail them. Each logs its cause at `warn`.
 //!
 //! # Network
 //! With a runtime that leaves the network to the agent, each pod is attached through the
@@ -58,13 +67,14 @@
 //! Probes and HTTP hooks connect from inside the pod.
 //!
 //! # Guarantees
-//! - An agent that was killed at any moment goes on from what the runtime has: nothing is started twice, restart counts and
-//!   back-offs go on, and ready pods stay ready.
+//! - An agent that was killed at any point resumes from the runtime's state: nothing is started
+//!   twice, restart counts and back-offs continue, and ready pods stay ready.
 //! - A container is neither probed nor reported as running before its postStart hook has succeeded.
-//! - A pod leaves the API only once all its containers have ended.
-//! - A slow pod holds up no other. An idle node writes its lease every 10 s and its status every 5 min, and nothing else.
-//! - No kill of the agent leaks or changes a pod's address. The plugin's `gc` runs at start and
-//!   every minute, never beside an `attach`, and an attachment that fails `check` is made again.
+//! - The agent deletes a pod from the API only after all its containers have exited.
+//! - A slow pod blocks no other. An idle node writes only its Lease, every 10 s, and its status,
+//!   every 5 min.
+//! - Killing the agent never leaks or changes a pod's address. The plugin's `gc` runs at start and
+//!   every minute, never concurrently with `attach`. A pod that fails `check` is attached again.
 //! - Volumes whose files come from the API are read-only in containers, and follow a change as soon
 //!   as a watch reports it.
 //! - A container restarts without the API, also under an agent that is still waiting to register.
@@ -76,24 +86,24 @@
 //! - A Node that is deleted while its agent runs is registered again.
 //!
 //! # Bounds
-//! | what | bound | beyond it |
+//! | quantity | bound | when exceeded |
 //! |---|---|---|
 //! | a request to the API | 10 s; a watch of a mounted object 300 s | it fails and is retried |
 //! | the age of a pod's disk usage | 10 s | |
 //! | a container's expanded variables; its expanded arguments | 6 MiB each | `CreateContainerConfigError` |
 //! | the files that a pod's volumes take from the API | 128 MiB, at 4 KiB a file or more | the volume is not mounted |
-//! | termination messages | 4 KiB each, 12 KiB a pod | the end is kept |
+//! | termination messages | 4 KiB each, 12 KiB a pod | the tail is kept |
 //! | a call to the network plugin | 60 s | it fails and is retried |
 //! | the age of the plugin's status | 1 s | |
 //! | watches | one for each mounted ConfigMap and Secret | |
 //! | the age of mounted files when a watch fails | 60 s | |
-//! | a pod's `resolv.conf` | 3 servers, 32 search domains in 2,048 bytes | cut, with an event |
+//! | a pod's `resolv.conf` | 3 servers, 32 search domains in 2,048 bytes | truncated, with an event |
 //! | pods with a user namespace | 12,288 | the sandbox is not created |
 //! | an HTTP probe or hook | 10 requests; 64 KiB of headers and 10 KiB of body each | more redirects fail it; more bytes are not read |
 //! | directory depth for `fsGroup` | 256 | the volume is not mounted |
 //!
-//! # Not here yet
-//! Eviction under pressure, preemption, image collection, static pods, resize of pod-level
+//! # Not implemented
+//! Node-pressure eviction, preemption, image garbage collection, static pods, resize of pod-level
 //! resources, devices, CSI and image volumes.
 
 mod actions;
@@ -101,8 +111,8 @@ mod admission;
 mod agent;
 mod check;
 mod checkpoint;
+mod compat;
 mod dns;
-mod ending;
 mod environment;
 mod error;
 mod fetch;
@@ -115,11 +125,10 @@ mod launch;
 mod locks;
 mod logs;
 mod machine;
-mod members;
-mod message;
 mod network;
 mod node;
 mod offline;
+mod pod_containers;
 mod pods;
 mod probe;
 mod qos;
@@ -128,22 +137,29 @@ mod sandbox;
 mod security;
 mod server;
 mod status;
+mod termination;
+mod termination_message;
 mod tree;
 mod volumes;
 mod watches;
 
 #[cfg(test)]
-mod fixture;
+mod test_fixtures;
 #[cfg(test)]
-mod world;
+mod test_node;
 
 pub use actions::{
-    Actions, Failure, Memory, Probed, Start, Stop, Waiting, Why, compute_pod_actions,
+    ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
+    StatusReason, StopReason, compute_pod_actions,
 };
+#[allow(deprecated)]
+pub use compat::*;
 pub use environment::{ConfigError, References, environment};
 pub use error::{Error, ErrorKind, Result};
-pub use kubelet::{API_SERVER, Builder, Kubelet};
+pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
 pub use machine::Machine;
-pub use members::{BACK_OFF, Member, Role, member, members};
-pub use status::{Surroundings, pod_status, with_transitions};
+pub use pod_containers::{
+    BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
+};
+pub use status::{StatusContext, pod_status, set_transition_times};
 pub use volumes::unmount_volumes;

@@ -1,33 +1,34 @@
-//! Containers' logs: lines of `<RFC 3339 time> <stdout|stderr> <P|F> <text>`, in `<container>/<attempt>.log`.
+//! Container logs in the CRI format: lines of `<RFC 3339 time> <stdout|stderr> <P|F> <text>`, in
+//! `<container>/<attempt>.log`.
 //!
-//! A file of 10 MiB is put aside as `<attempt>.log.<number>`, and the runtime begins another; five are kept in all.
-//! Readers go through them in order and follow into the next one.
+//! At 10 MiB a file is rotated to `<attempt>.log.<number>`, and the runtime opens a new one. Five
+//! files are kept in total. Readers read them in order and follow rotations.
 
 mod read;
 mod rotate;
 
 pub(crate) use read::{LogOptions, read};
-pub(crate) use rotate::{LIMIT, keep_small};
+pub(crate) use rotate::{MAX_FILE_BYTES, rotate_logs};
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// The files of one container, oldest first, the one that is written to last.
-fn files(folder: &Path, attempt: u32) -> Vec<PathBuf> {
+/// Returns the log files of one container attempt, oldest first. The current file is last.
+fn files(directory: &Path, attempt: u32) -> Vec<PathBuf> {
     let current = format!("{attempt}.log");
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut aside: Vec<(u64, PathBuf)> = entries
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut rotated: Vec<(u64, PathBuf)> = entries
         .filter_map(|e| {
             let name = e.file_name().into_string().ok()?;
             let number = name.strip_prefix(&current)?.strip_prefix('.')?;
             Some((number.parse().ok()?, e.path()))
         })
         .collect();
-    aside.sort();
-    let mut all: Vec<_> = aside.into_iter().map(|(_, path)| path).collect();
-    let current = folder.join(current);
+    rotated.sort();
+    let mut all: Vec<_> = rotated.into_iter().map(|(_, path)| path).collect();
+    let current = directory.join(current);
     if current.exists() {
         all.push(current);
     }
@@ -35,17 +36,17 @@ fn files(folder: &Path, attempt: u32) -> Vec<PathBuf> {
 }
 
 /// Returns the size of one container's logs in bytes.
-pub(crate) fn size(folder: &Path, attempt: u32) -> u64 {
-    let sizes = files(folder, attempt).into_iter().map(fs::metadata);
+pub(crate) fn size(directory: &Path, attempt: u32) -> u64 {
+    let sizes = files(directory, attempt).into_iter().map(fs::metadata);
     sizes.flatten().map(|file| file.len()).sum()
 }
 
 /// Removes the logs of one container.
-pub(crate) fn remove(folder: &Path, attempt: u32) {
-    for file in files(folder, attempt) {
+pub(crate) fn remove(directory: &Path, attempt: u32) {
+    for file in files(directory, attempt) {
         match fs::remove_file(&file) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(file = %file.display(), "not removed: {e}");
+                tracing::warn!(file = %file.display(), "cannot remove the log file: {e}");
             }
             _ => {}
         }

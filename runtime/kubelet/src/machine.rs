@@ -1,38 +1,51 @@
-use crate::quantity::Amounts;
+//! The machine's capacity, system information and resource pressure.
+
+use crate::quantity::ResourceList;
 use k8s_openapi::{api::core::v1::NodeSystemInfo, apimachinery::pkg::api::resource::Quantity};
 use nix::sys::{statvfs::statvfs, utsname::uname};
 use std::{fs, path::Path};
 
-/// The machine as its node shows it.
+/// The capacity and system information that a Node reports.
+///
+/// # Examples
+/// ```
+/// use luthier_kubelet::Machine;
+///
+/// let mut machine = Machine::simulated(2500, 4 << 30, 110);
+/// machine.info.architecture = "arm64".into();
+/// assert_eq!((machine.cpu, machine.pods), (2500, 110));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Machine {
-    /// Thousandths of a processor.
+    /// The CPU capacity in millicores.
     pub cpu: u64,
-    /// Bytes.
+    /// The memory capacity in bytes.
     pub memory: u64,
-    /// Bytes of the disk on which pods' volumes and logs lie.
+    /// The size in bytes of the file system that holds the pods' volumes and logs.
     pub storage: u64,
-    /// The most pods it runs.
+    /// The maximum number of pods.
     pub pods: u32,
-    /// Other resources, such as those of devices.
-    pub extended: Amounts,
-    /// Kernel, system, ids. The kubelet adds its own version and the runtime's.
+    /// Extended resources, such as devices.
+    pub extended: ResourceList,
+    /// The kernel version, operating system and machine IDs. The kubelet adds its own version and
+    /// the runtime's.
     pub info: NodeSystemInfo,
 }
 
-/// What is kept from pods, in bytes: with less than this free, the kernel starts killing.
-const RESERVED_MEMORY: u64 = 100 << 20;
+/// The memory that is not allocatable to pods. With less than this available, the node reports
+/// `MemoryPressure`, since OOM kills are imminent.
+const RESERVED_MEMORY_BYTES: u64 = 100 << 20;
 
 impl Machine {
-    /// One that exists only in a simulation: thousandths of a processor, bytes of memory, pods.
+    /// Creates a simulated machine with `cpu` millicores, `memory` bytes and room for `pods` pods.
     pub fn simulated(cpu: u64, memory: u64, pods: u32) -> Self {
         Self {
             cpu,
             memory,
             storage: 100 << 30,
             pods,
-            extended: Amounts::new(),
+            extended: ResourceList::new(),
             info: NodeSystemInfo {
                 architecture: "amd64".to_owned(),
                 operating_system: "linux".to_owned(),
@@ -43,8 +56,9 @@ impl Machine {
         }
     }
 
-    /// This machine, with the disk that `root` is on. What cannot be found out is left empty.
-    pub fn here(root: &Path) -> Self {
+    /// Detects this machine, with the file system that holds `root`. Values that cannot be read are
+    /// left empty.
+    pub fn detect(root: &Path) -> Self {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let trimmed = |path: &str| text(path).trim().to_owned();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -58,10 +72,10 @@ impl Machine {
             .map(|name| name.trim_matches('"').to_owned());
         Self {
             cpu: cpus as u64 * 1000,
-            memory: kilobytes(&text("/proc/meminfo"), "MemTotal:"),
+            memory: meminfo_bytes(&text("/proc/meminfo"), "MemTotal:"),
             storage: disk,
             pods: 110,
-            extended: Amounts::new(),
+            extended: ResourceList::new(),
             info: NodeSystemInfo {
                 architecture: match std::env::consts::ARCH {
                     "x86_64" => "amd64",
@@ -80,8 +94,8 @@ impl Machine {
         }
     }
 
-    /// All that it has, by resource name.
-    pub(crate) fn capacity(&self) -> Amounts {
+    /// Returns the capacity, by resource name.
+    pub(crate) fn capacity(&self) -> ResourceList {
         let cpu = match self.cpu {
             whole if whole % 1000 == 0 => (whole / 1000).to_string(),
             milli => format!("{milli}m"),
@@ -98,9 +112,9 @@ impl Machine {
         all
     }
 
-    /// What of it pods may use.
-    pub(crate) fn allocatable(&self) -> Amounts {
-        let memory = self.memory.saturating_sub(RESERVED_MEMORY);
+    /// Returns the part of the capacity that pods can use.
+    pub(crate) fn allocatable(&self) -> ResourceList {
+        let memory = self.memory.saturating_sub(RESERVED_MEMORY_BYTES);
         Self {
             memory,
             ..self.clone()
@@ -109,7 +123,7 @@ impl Machine {
     }
 }
 
-/// What a machine is short of.
+/// The node's pressure conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pressure {
     pub(crate) memory: bool,
@@ -118,8 +132,9 @@ pub(crate) struct Pressure {
 }
 
 impl Pressure {
-    /// Less than 100 MiB of memory, less than a twentieth and 1 GiB of the disk, or less than a twentieth of process ids is free.
-    pub(crate) fn here(root: &Path) -> Self {
+    /// Detects pressure: less than 100 MiB of memory, less than both 5 % and 1 GiB of the disk, or
+    /// less than 5 % of the PIDs are free.
+    pub(crate) fn detect(root: &Path) -> Self {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let number = |text: &str| text.trim().parse::<u64>().ok();
         let disk = statvfs(root).is_ok_and(|s| {
@@ -127,23 +142,23 @@ impl Pressure {
             free < 1 << 30 && s.blocks_available() < s.blocks() / 20
         });
         let memory = text("/proc/meminfo");
-        let most = number(&text("/proc/sys/kernel/pid_max"));
+        let pid_max = number(&text("/proc/sys/kernel/pid_max"));
         let load = text("/proc/loadavg");
         let tasks = load.split_whitespace().nth(3);
         let tasks = tasks.and_then(|t| number(t.split_once('/')?.1));
         Self {
             memory: memory.contains("MemAvailable:")
-                && kilobytes(&memory, "MemAvailable:") < RESERVED_MEMORY,
+                && meminfo_bytes(&memory, "MemAvailable:") < RESERVED_MEMORY_BYTES,
             disk,
             pids: tasks
-                .zip(most)
-                .is_some_and(|(now, most)| now > most - most / 20),
+                .zip(pid_max)
+                .is_some_and(|(now, pid_max)| now > pid_max - pid_max / 20),
         }
     }
 }
 
-/// A value of `/proc/meminfo` in bytes.
-fn kilobytes(text: &str, name: &str) -> u64 {
+/// Returns a value of `/proc/meminfo` in bytes.
+fn meminfo_bytes(text: &str, name: &str) -> u64 {
     text.lines()
         .find_map(|l| {
             l.strip_prefix(name)?
@@ -161,15 +176,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_something_to_offer() {
-        let m = Machine::here(Path::new("/"));
+    fn detected_machine_has_nonzero_capacity() {
+        let m = Machine::detect(Path::new("/"));
         assert!(m.cpu >= 1000 && m.memory > 0 && m.storage > 0);
         assert!(!m.info.kernel_version.is_empty());
         assert_eq!(m.capacity()["pods"].0, "110");
     }
 
     #[test]
-    fn amounts_are_written_as_quantities() {
+    fn capacity_is_formatted_as_quantities() {
         let m = Machine::simulated(2500, 1 << 30, 10);
         assert_eq!(m.capacity()["cpu"].0, "2500m");
         assert_eq!(m.capacity()["memory"].0, "1048576Ki");

@@ -1,4 +1,5 @@
-//! The pod network: attaches sandboxes through the [`NetworkPlugin`] and collects leftovers.
+//! The pod network: attaches sandboxes through the [`NetworkPlugin`] and garbage-collects stale
+//! attachments.
 //!
 //! Attachments are kept in memory only. `attach` is idempotent, so a restarted agent calls it again
 //! for each ready sandbox and gets the same addresses. `gc` frees what belongs to no ready sandbox.
@@ -10,15 +11,16 @@ use crate::{
     agent::Agent,
     environment::namespace,
     locks::{KeyedLocks, lock},
-    members::{Role, members},
+    pod_containers::{ContainerRole, pod_containers},
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Cancel, Env};
 use luthier_net::{
-    AttachKey, AttachRequest, Attachment, ErrorKind, HostPort, NetworkPlugin, Place, Protocol,
+    AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, HostPort, NetworkPlugin,
+    Protocol,
 };
-use luthier_runtime::{SandboxId, SandboxNetwork, SandboxView};
+use luthier_runtime::{SandboxId, SandboxNetwork, SandboxStatus};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -36,7 +38,7 @@ const INTERFACE_NAME: &str = "eth0";
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two rounds of `gc` and `check`.
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
-/// The bounds of the delay before `gc` is tried again.
+/// The bounds of the delay before `gc` is retried.
 const MIN_GC_RETRY: Duration = Duration::from_millis(100);
 const MAX_GC_RETRY: Duration = Duration::from_secs(10);
 /// The bounds of the time between two calls of `status`.
@@ -77,7 +79,7 @@ impl PodNetwork {
         }
     }
 
-    /// Returns why pods cannot be attached now.
+    /// Returns an error if pods cannot be attached now.
     pub(crate) async fn status(&self, env: &Env) -> Result<(), String> {
         call(env, "status", self.plugin()?.status()).await
     }
@@ -111,7 +113,7 @@ impl PodNetwork {
         })
     }
 
-    /// Returns whether the plugin may still have something of the sandbox.
+    /// Returns whether the plugin may still hold resources for the sandbox.
     pub(crate) fn needs_detach(&self, sandbox: &SandboxId) -> bool {
         lock(&self.entries).contains_key(sandbox)
     }
@@ -123,11 +125,11 @@ impl PodNetwork {
 }
 
 /// Returns the addresses of a sandbox, or `None` if it has to be attached first.
-pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxView) -> Option<Vec<IpAddr>> {
+pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxStatus) -> Option<Vec<IpAddr>> {
     if let SandboxNetwork::Done(addresses) = &sandbox.network {
         return Some(addresses.clone());
     }
-    if place(sandbox).is_none() {
+    if target(sandbox).is_none() {
         return Some(agent.addresses.clone());
     }
     let entries = lock(&agent.network.entries);
@@ -139,16 +141,16 @@ pub(crate) fn addresses(agent: &Agent, sandbox: &SandboxView) -> Option<Vec<IpAd
 pub(crate) async fn attach(
     agent: &Agent,
     pod: &Pod,
-    sandbox: &SandboxView,
+    sandbox: &SandboxStatus,
 ) -> Result<Vec<IpAddr>, String> {
     let known = addresses(agent, sandbox);
-    let Some(place) = place(sandbox).filter(|_| known.is_none()) else {
+    let Some(target) = target(sandbox).filter(|_| known.is_none()) else {
         return Ok(known.unwrap_or_default());
     };
     let network = &agent.network;
     let plugin = network.plugin()?;
     let pod_uid = pod.metadata.uid.clone().unwrap_or_default();
-    let request = AttachRequest::new(key(&sandbox.id), place)
+    let request = AttachRequest::new(key(&sandbox.id), target)
         .with_label("namespace", namespace(pod))
         .with_label("pod", pod.metadata.name.clone().unwrap_or_default())
         .with_label("uid", &pod_uid);
@@ -173,9 +175,9 @@ pub(crate) async fn attach(
 }
 
 /// Removes a sandbox's interface and frees its addresses, if the plugin made them. Idempotent.
-pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxView) -> Result<(), String> {
+pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxStatus) -> Result<(), String> {
     let network = &agent.network;
-    let (Some(place), Some(plugin)) = (place(sandbox), &network.plugin) else {
+    let (Some(target), Some(plugin)) = (target(sandbox), &network.plugin) else {
         return Ok(());
     };
     let _sandbox = network.sandbox_locks.acquire(&sandbox.id.0).await;
@@ -184,7 +186,7 @@ pub(crate) async fn detach(agent: &Agent, sandbox: &SandboxView) -> Result<(), S
         .get(&sandbox.id)
         .and_then(|entry| entry.attachment.clone());
     let key = key(&sandbox.id);
-    let detach = plugin.detach(&key, Some(&place), attachment.as_ref());
+    let detach = plugin.detach(&key, Some(&target), attachment.as_ref());
     call(&agent.env, "detach", detach).await?;
     lock(&network.entries).remove(&sandbox.id);
     Ok(())
@@ -209,8 +211,8 @@ pub(crate) async fn maintain(agent: Arc<Agent>, cancel: Cancel) {
     }
 }
 
-/// Polls often at first, because a plugin that waits for the node's podCIDR is ready within
-/// milliseconds. A change to ready is seen after a tenth of the time that it took.
+/// Polls the plugin's status, frequently at first, because a plugin that waits for the node's
+/// podCIDR is ready within milliseconds. The interval is a tenth of the time spent not ready.
 async fn poll_status(agent: &Agent) {
     let Agent { env, network, .. } = agent;
     let (mut last, mut last_ready) = (None, env.now());
@@ -308,10 +310,10 @@ async fn call<T>(
     }
 }
 
-fn place(sandbox: &SandboxView) -> Option<Place> {
+fn target(sandbox: &SandboxStatus) -> Option<AttachTarget> {
     match &sandbox.network {
-        SandboxNetwork::AttachTo(path) => Some(Place::Netns(path.clone())),
-        SandboxNetwork::Simulated(name) => Some(Place::Simulated(name.clone())),
+        SandboxNetwork::AttachTo(path) => Some(AttachTarget::Netns(path.clone())),
+        SandboxNetwork::Simulated(name) => Some(AttachTarget::Simulated(name.clone())),
         _ => None,
     }
 }
@@ -325,10 +327,10 @@ fn ips(attachment: &Attachment) -> Vec<IpAddr> {
 }
 
 pub(crate) fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
-    let members = members(pod);
-    let ports = members
+    let pod_containers = pod_containers(pod);
+    let ports = pod_containers
         .iter()
-        .filter(|m| matches!(m.role, Role::Main | Role::Sidecar))
+        .filter(|m| matches!(m.role, ContainerRole::Main | ContainerRole::Sidecar))
         .flat_map(|m| m.container.ports.iter().flatten());
     ports
         .filter_map(|p| {

@@ -1,4 +1,4 @@
-//! The node's own object: its registration, status and lease.
+//! The Node object: registration, status updates and the Lease heartbeat.
 
 use crate::{
     agent::Agent,
@@ -29,48 +29,49 @@ use luthier_runtime::Feature;
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Where nodes' leases live.
-const LEASES: &str = "kube-node-lease";
-/// For how many seconds a lease holds unless the cluster makes it shorter. It is renewed four times as often.
-const HOLDS: i32 = 40;
-/// A new lease is renewed after these times, to learn soon whether it was made shorter.
-const FIRST: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
-/// A status that does not change is written again after this time.
-const REPORT: Duration = Duration::from_secs(300);
-/// The most images that a status names.
-const IMAGES: usize = 50;
-/// Who has claimed the node's name.
-const AGENT: &str = "luthier/agent";
-/// The Kubernetes that this agent behaves like.
-const VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO_PKG_VERSION"));
+/// The namespace of node Leases.
+const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// The default and maximum Lease duration. The cluster may shorten it. The Lease is renewed four
+/// times per duration.
+const LEASE_DURATION_SECONDS: i32 = 40;
+/// The first renewal intervals. They are short, so that a shortened duration is detected early.
+const INITIAL_RENEW_PERIODS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+/// The interval at which an unchanged status is written again.
+const STATUS_REPORT_PERIOD: Duration = Duration::from_secs(300);
+/// The maximum number of images listed in the status.
+const MAX_STATUS_IMAGES: usize = 50;
+/// The annotation that holds the identity of the agent that owns the Node.
+const AGENT_ANNOTATION: &str = "luthier/agent";
+/// The reported kubelet version: the Kubernetes release that this agent behaves like.
+const KUBELET_VERSION: &str = concat!("v1.36.0+luthier.", env!("CARGO_PKG_VERSION"));
 
-/// Keeps the node's object true.
+/// The component that registers the Node and keeps its status and Lease current.
 #[derive(Debug)]
-pub(crate) struct NodeKeeper {
+pub(crate) struct NodeManager {
     pub(crate) agent: Arc<Agent>,
     pub(crate) machine: Machine,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) taints: Vec<Taint>,
-    /// Tells this agent from another one that wants the same name.
+    /// The identity that distinguishes this agent from another with the same node name.
     pub(crate) identity: String,
-    /// Where the API server reaches this agent.
+    /// The port of the kubelet's server.
     pub(crate) port: Option<u16>,
 }
 
-impl NodeKeeper {
-    /// Claims the name and writes the first status, which it returns with the node. Waits as long
-    /// as the API does not answer.
+impl NodeManager {
+    /// Claims the node name and writes the first status. Returns the Node and that status. Retries
+    /// for as long as the API server is unreachable.
     ///
     /// # Errors
-    /// [`ErrorKind::NameTaken`], or a refusal that will not change.
+    /// [`ErrorKind::NameTaken`], or a permanent rejection by the API server.
     pub(crate) async fn register(&self) -> Result<(Node, NodeStatus), Error> {
         let mut wait = Duration::from_millis(50);
         let check = self.check("registration", Impact::Unready);
         loop {
             match self.claim().await {
                 Ok(claimed) => return Ok(claimed),
-                Err(Refusal::Final(e)) => return Err(e),
-                Err(Refusal::ForNow(e)) => {
+                Err(RegisterError::Permanent(e)) => return Err(e),
+                Err(RegisterError::Transient(e)) => {
                     check.failed(e);
                     self.agent.env.sleep(wait).await;
                     wait = (wait * 2).min(Duration::from_secs(5));
@@ -83,21 +84,21 @@ impl NodeKeeper {
         self.agent.env.check(name, &*self.agent.name, impact)
     }
 
-    async fn claim(&self) -> Result<(Node, NodeStatus), Refusal> {
+    async fn claim(&self) -> Result<(Node, NodeStatus), RegisterError> {
         let api = Api::<Node>::all(self.agent.client.clone());
         let name = &self.agent.name;
         let fails = |e: kube::Error| {
-            let told = Error::new(ErrorKind::Refused, "register", name).because(e);
-            match told.api_status() {
-                Some(400 | 401 | 403 | 422) => Refusal::Final(told),
-                _ => Refusal::ForNow(told),
+            let error = Error::new(ErrorKind::Refused, "register", name).with_source(e);
+            match error.api_status() {
+                Some(400 | 401 | 403 | 422) => RegisterError::Permanent(error),
+                _ => RegisterError::Transient(error),
             }
         };
         let agent = &self.agent;
         let mut node = match agent.call(api.get_opt(name)).await.map_err(fails)? {
             Some(node) => node,
             None => match agent
-                .call(api.create(&PostParams::default(), &self.fresh()))
+                .call(api.create(&PostParams::default(), &self.initial_node()))
                 .await
             {
                 Ok(node) => node,
@@ -108,20 +109,21 @@ impl NodeKeeper {
             },
         };
         let annotations = node.metadata.annotations.as_ref();
-        let holder = annotations.and_then(|a| a.get(AGENT));
+        let holder = annotations.and_then(|a| a.get(AGENT_ANNOTATION));
         if holder.is_some_and(|h| *h != self.identity) {
             let e = Error::new(ErrorKind::NameTaken, "register", name);
-            return Err(Refusal::Final(e));
+            return Err(RegisterError::Permanent(e));
         }
         let labels = self.all_labels();
-        let has_all = |there: Option<&BTreeMap<String, String>>| {
-            let there = there.cloned().unwrap_or_default();
-            labels.iter().all(|(k, v)| there.get(k) == Some(v))
+        let has_all = |existing: Option<&BTreeMap<String, String>>| {
+            let existing = existing.cloned().unwrap_or_default();
+            labels.iter().all(|(k, v)| existing.get(k) == Some(v))
         };
         if holder.is_none() || !has_all(node.metadata.labels.as_ref()) {
+            // The resourceVersion makes one of two concurrent claims fail.
             let claim = json!({"metadata": {
-                "resourceVersion": node.metadata.resource_version, // so that of two claims one fails
-                "annotations": {AGENT: self.identity}, "labels": labels
+                "resourceVersion": node.metadata.resource_version,
+                "annotations": {AGENT_ANNOTATION: self.identity}, "labels": labels
             }});
             let (params, claim) = (PatchParams::default(), Patch::Merge(claim));
             node = agent
@@ -137,12 +139,12 @@ impl NodeKeeper {
         Ok((node, status))
     }
 
-    fn fresh(&self) -> Node {
+    fn initial_node(&self) -> Node {
         Node {
             metadata: ObjectMeta {
                 name: Some(self.agent.name.clone()),
                 labels: Some(self.all_labels()),
-                annotations: Some([(AGENT.to_owned(), self.identity.clone())].into()),
+                annotations: Some([(AGENT_ANNOTATION.to_owned(), self.identity.clone())].into()),
                 ..ObjectMeta::default()
             },
             spec: Some(NodeSpec {
@@ -166,9 +168,9 @@ impl NodeKeeper {
         labels
     }
 
-    /// Renews the lease, every 10 s unless the cluster wants to hear of its nodes more often, and writes the status when it changes, at the
-    /// latest after 5 minutes. A Node that was deleted is registered again.
-    pub(crate) async fn keep(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
+    /// Renews the Lease every 10 s, or more often if the cluster shortened its duration. Writes the
+    /// status when it changes, and at least every 5 minutes. Registers a deleted Node again.
+    pub(crate) async fn run(self, node: Node, mut written: NodeStatus, cancel: Cancel) {
         let mut at = self.agent.env.now();
         let heartbeat = self.check("heartbeat", Impact::Unhealthy);
         let reported = self.check("node-status", Impact::Unhealthy);
@@ -180,11 +182,11 @@ impl NodeKeeper {
             ..OwnerReference::default()
         };
         let rounds = async {
-            let mut first = FIRST.into_iter();
+            let mut first = INITIAL_RENEW_PERIODS.into_iter();
             loop {
                 let begun = self.agent.env.now();
-                let holds = self.renew(&owner, &heartbeat).await;
-                let next = begun + first.next().unwrap_or(holds / 4);
+                let duration = self.renew(&owner, &heartbeat).await;
+                let next = begun + first.next().unwrap_or(duration / 4);
                 loop {
                     match self.report(&mut written, &mut at, &mut owner).await {
                         Ok(()) => reported.passed(),
@@ -209,7 +211,8 @@ impl NodeKeeper {
         let agent = &self.agent;
         let now = agent.env.now();
         let status = self.status().await;
-        // A node that was silent is doubted, and believed again only when it speaks
+        // After missed heartbeats the node controller sets Ready to Unknown. Only a status write
+        // resets it, so read the Node to detect that.
         let api = Api::<Node>::all(agent.client.clone());
         let node = match agent
             .call(api.get_with(&agent.name, &GetParams::any()))
@@ -222,8 +225,9 @@ impl NodeKeeper {
                     "the Node was deleted: registering it again"
                 );
                 let claimed = self.claim().await;
-                let (node, status) =
-                    claimed.map_err(|(Refusal::Final(e) | Refusal::ForNow(e))| e.to_string())?;
+                let (node, status) = claimed.map_err(
+                    |(RegisterError::Permanent(e) | RegisterError::Transient(e))| e.to_string(),
+                )?;
                 (*written, *at) = (status, now);
                 owner.uid = node.metadata.uid.unwrap_or_default();
                 return Ok(());
@@ -232,23 +236,28 @@ impl NodeKeeper {
         };
         owner.uid = node.metadata.uid.clone().unwrap_or_default();
         *lock(&agent.last_node) = node.clone();
-        let there = &node.status;
-        let doubted = |s: &NodeStatus| {
+        let existing = &node.status;
+        let is_unknown = |s: &NodeStatus| {
             let mut all = s.conditions.iter().flatten();
             all.any(|c| c.type_ == "Ready" && c.status == "Unknown")
         };
-        if status == *written && now - *at < REPORT && !there.as_ref().is_some_and(doubted) {
+        if status == *written
+            && now - *at < STATUS_REPORT_PERIOD
+            && !existing.as_ref().is_some_and(is_unknown)
+        {
             return Ok(());
         }
-        let done = self.write(&status, there.as_ref().or(Some(written))).await;
+        let done = self
+            .write(&status, existing.as_ref().or(Some(written)))
+            .await;
         done.map_err(|e| error_chain(&e))?;
         (*written, *at) = (status, now);
         Ok(())
     }
 
-    /// Returns how long the lease holds.
+    /// Renews or creates the Lease, and returns its duration.
     async fn renew(&self, owner: &OwnerReference, check: &Check) -> Duration {
-        let api = Api::<Lease>::namespaced(self.agent.client.clone(), LEASES);
+        let api = Api::<Lease>::namespaced(self.agent.client.clone(), LEASE_NAMESPACE);
         let name = &self.agent.name;
         let now = MicroTime(luthier_kube::time(self.agent.env.wall()).0);
         let renewed = json!({"spec": {"renewTime": now, "holderIdentity": name}});
@@ -258,13 +267,13 @@ impl NodeKeeper {
                 let lease = Lease {
                     metadata: ObjectMeta {
                         name: Some(name.clone()),
-                        namespace: Some(LEASES.to_owned()),
+                        namespace: Some(LEASE_NAMESPACE.to_owned()),
                         owner_references: Some(vec![owner.clone()]),
                         ..ObjectMeta::default()
                     },
                     spec: Some(LeaseSpec {
                         holder_identity: Some(name.clone()),
-                        lease_duration_seconds: Some(HOLDS),
+                        lease_duration_seconds: Some(LEASE_DURATION_SECONDS),
                         renew_time: Some(now),
                         ..LeaseSpec::default()
                     }),
@@ -279,11 +288,15 @@ impl NodeKeeper {
             Ok(_) => check.passed(),
             Err(e) => check.failed(error_chain(e)),
         }
-        let holds = done.ok().and_then(|l| l.spec?.lease_duration_seconds);
-        Duration::from_secs(holds.unwrap_or(HOLDS).clamp(1, HOLDS) as u64)
+        let duration = done.ok().and_then(|l| l.spec?.lease_duration_seconds);
+        Duration::from_secs(
+            duration
+                .unwrap_or(LEASE_DURATION_SECONDS)
+                .clamp(1, LEASE_DURATION_SECONDS) as u64,
+        )
     }
 
-    /// Everything but the times of its conditions, so that two can be compared.
+    /// Returns the status without condition timestamps, so that two statuses can be compared.
     async fn status(&self) -> NodeStatus {
         let agent = &self.agent;
         let runtime = agent.runtime.status().await;
@@ -291,20 +304,20 @@ impl NodeKeeper {
             Ok(s) => (s.version.clone(), s.limitations.join("; ")),
             Err(_) => Default::default(),
         };
-        let mut trouble = match runtime {
+        let mut errors = match runtime {
             Ok(s) if s.ready => Vec::new(),
             Ok(s) => vec![format!("container runtime is not ready: {}", s.message)],
             Err(e) => vec![format!("container runtime is down: {e}")],
         };
-        if crate::sandbox::agent_connects(agent)
+        if crate::sandbox::agent_manages_network(agent)
             && let Err(e) = agent.network.status(&agent.env).await
         {
-            trouble.push(format!("container runtime network not ready: {e}"));
+            errors.push(format!("container runtime network not ready: {e}"));
         }
         let mut info = self.machine.info.clone();
         let runtime = &agent.runtime.capabilities().name;
         info.container_runtime_version = format!("{runtime}://{version}");
-        info.kubelet_version = VERSION.to_owned();
+        info.kubelet_version = KUBELET_VERSION.to_owned();
         let mut addresses: Vec<_> = agent
             .addresses
             .iter()
@@ -326,7 +339,7 @@ impl NodeKeeper {
             addresses: Some(addresses),
             allocatable: Some(self.machine.allocatable()),
             capacity: Some(self.machine.capacity()),
-            conditions: Some(self.conditions(&trouble, limits).await),
+            conditions: Some(self.conditions(&errors, limits).await),
             daemon_endpoints: self.port.map(|port| NodeDaemonEndpoints {
                 kubelet_endpoint: Some(DaemonEndpoint {
                     port: i32::from(port),
@@ -339,11 +352,11 @@ impl NodeKeeper {
         }
     }
 
-    async fn conditions(&self, trouble: &[String], limits: String) -> Vec<NodeCondition> {
+    async fn conditions(&self, errors: &[String], limits: String) -> Vec<NodeCondition> {
         let pressure = match self.agent.root.clone() {
             Some(root) => {
-                let look = self.agent.env.blocking(move || Pressure::here(&root));
-                look.await.unwrap_or_default()
+                let detect = self.agent.env.blocking(move || Pressure::detect(&root));
+                detect.await.unwrap_or_default()
             }
             None => Pressure::default(),
         };
@@ -354,31 +367,37 @@ impl NodeKeeper {
             message: Some(message.to_owned()),
             ..NodeCondition::default()
         };
-        let short = |type_: &str, is: bool, few: &str, enough: &str, what: &str| match is {
-            true => condition(
-                type_,
-                true,
-                few,
-                &format!("kubelet has {what} left to give"),
-            ),
-            false => condition(type_, false, enough, &format!("kubelet has enough {what}")),
-        };
+        let pressure_condition =
+            |type_: &str, is: bool, pressure_reason: &str, ok_reason: &str, what: &str| match is {
+                true => condition(
+                    type_,
+                    true,
+                    pressure_reason,
+                    &format!("kubelet has insufficient {what} available"),
+                ),
+                false => condition(
+                    type_,
+                    false,
+                    ok_reason,
+                    &format!("kubelet has enough {what}"),
+                ),
+            };
         let mut all = vec![
-            short(
+            pressure_condition(
                 "MemoryPressure",
                 pressure.memory,
                 "KubeletHasInsufficientMemory",
                 "KubeletHasSufficientMemory",
                 "memory",
             ),
-            short(
+            pressure_condition(
                 "DiskPressure",
                 pressure.disk,
                 "KubeletHasDiskPressure",
                 "KubeletHasNoDiskPressure",
                 "disk space",
             ),
-            short(
+            pressure_condition(
                 "PIDPressure",
                 pressure.pids,
                 "KubeletHasInsufficientPID",
@@ -389,23 +408,23 @@ impl NodeKeeper {
         if !limits.is_empty() {
             all.push(condition("RuntimeLimited", true, "MachineRefuses", &limits));
         }
-        all.push(match trouble {
+        all.push(match errors {
             [] => condition(
                 "Ready",
                 true,
                 "KubeletReady",
                 "kubelet is posting ready status",
             ),
-            trouble => condition("Ready", false, "KubeletNotReady", &trouble.join(", ")),
+            errors => condition("Ready", false, "KubeletNotReady", &errors.join(", ")),
         });
         all
     }
 
-    /// The largest ones, which matter most when a place for a pod is chosen.
+    /// Returns the largest images, which matter most to the scheduler's image locality score.
     async fn images(&self) -> Option<Vec<ContainerImage>> {
         let mut images = self.agent.runtime.images()?.list().await.ok()?;
         images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
-        images.truncate(IMAGES);
+        images.truncate(MAX_STATUS_IMAGES);
         let images = images.into_iter().map(|i| ContainerImage {
             names: Some([i.digests, i.tags].concat()),
             size_bytes: Some(i.size as i64),
@@ -431,9 +450,10 @@ impl NodeKeeper {
                 c["lastTransitionTime"] = json!(now);
             }
         }
-        // Merged by type, two addresses of one type would become one. A list that is not there takes no such word.
-        let there = before.is_some_and(|b| b.addresses.is_some());
-        if let Some(addresses) = new["addresses"].as_array_mut().filter(|_| there) {
+        // Addresses merge by type, which would collapse two of the same type, so replace the list.
+        // The `$patch` directive is only valid if the list already exists.
+        let existing = before.is_some_and(|b| b.addresses.is_some());
+        if let Some(addresses) = new["addresses"].as_array_mut().filter(|_| existing) {
             addresses.insert(0, json!({"$patch": "replace"}));
         }
         let api = Api::<Node>::all(self.agent.client.clone());
@@ -446,9 +466,10 @@ impl NodeKeeper {
     }
 }
 
-enum Refusal {
-    Final(Error),
-    ForNow(Error),
+/// A failed registration attempt.
+enum RegisterError {
+    Permanent(Error),
+    Transient(Error),
 }
 
 fn address(type_: &str, address: String) -> NodeAddress {

@@ -1,70 +1,70 @@
-//! The loop that keeps this node's pods as the API wants them, keyed by pod UID.
+//! The pod workers: the control loop that syncs this node's pods, keyed by pod UID.
 //!
-//! Each look at a pod reads what the runtime has, decides ([`compute_pod_actions`](crate::compute_pod_actions)), and starts
-//! what takes time as a child of the key; the child's end brings the next look. So a slow pod holds up no other, and an
-//! agent that was restarted simply goes on from what it sees.
+//! Each sync reads the runtime status, calls [`compute_pod_actions`](crate::compute_pod_actions),
+//! and starts slow operations as child tasks of the key. The end of a child task triggers the next
+//! sync. So a slow pod blocks no other, and a restarted agent resumes from the observed state.
 //!
-//! | child | what it does |
+//! | child task | purpose |
 //! |---|---|
-//! | `work` | sandbox, network, volumes, containers: one at a time for each pod |
-//! | `stop <id>` | preStop hook and stop signal of one container |
-//! | `sandbox` | takes network, mounts and sandbox away once nothing runs |
-//! | `probe <question> <id>` | asks until the probe's word changes |
-//! | `status`, `delete` | writes to the API, waits until the cache has it |
+//! | `work` | sets up sandbox, network, volumes and containers; one at a time for each pod |
+//! | `stop <id>` | runs the preStop hook of one container and stops it |
+//! | `sandbox` | tears down network, mounts and sandbox once no container runs |
+//! | `probe <type> <id>` | runs a probe until its result changes |
+//! | `status`, `delete` | writes to the API and waits until the cache has the write |
 //! | `refresh` | keeps mounted files up to date while the pod runs |
 //! | `node` | reads the Node before a pod is rejected because of it |
 //! | `resize` | applies allocated resources to running containers |
 //! | `storage`, `reclaim` | measures disk usage until a limit is exceeded; frees it after the eviction |
-//! | `checkpoint` | removes the checkpoint of a pod that ends |
-//! | `remove` | forgets a pod that the API no longer has |
+//! | `checkpoint` | removes the checkpoint of a terminating pod |
+//! | `remove` | cleans up a pod that was removed from the API |
 
 mod admit;
 mod files;
-mod known;
-mod look;
+mod pod_sync;
 mod probing;
 mod report;
 mod resize;
 mod storage;
 mod work;
+mod worker_state;
 
 #[cfg(test)]
 mod tests;
 
 pub(crate) use files::node_references;
-pub(crate) use look::deadline;
+pub(crate) use pod_sync::deadline;
 
 use crate::agent::Agent;
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
-use known::{Known, lock};
-use look::Look;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, key_of};
 use luthier_runtime::{Error, Hint};
+use pod_sync::PodSync;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
 };
+use worker_state::{PodWorkerState, lock};
 
-/// See the [module](self).
+/// The control loop that syncs this node's pods. See the [module documentation](self).
 #[derive(Debug)]
-pub(crate) struct Pods {
+pub(crate) struct PodWorkers {
     agent: Arc<Agent>,
     pods: Objects<Pod>,
     entries: Arc<Mutex<BTreeMap<String, Entry>>>,
 }
 
-/// A pod that this node has, or had a moment ago.
+/// A pod that is on this node, or is being cleaned up.
 #[derive(Clone, Debug, Default)]
 struct Entry {
-    /// Where the API has it; `None` for one that only the runtime or the disk knows.
+    /// The pod's key in the API. `None` for an orphan that exists only in the runtime or on disk.
     key: Option<ObjectKey>,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<PodWorkerState>>,
 }
 
-impl Pods {
+impl PodWorkers {
     pub(crate) fn new(agent: Arc<Agent>, pods: Objects<Pod>) -> Self {
         Self {
             agent,
@@ -79,7 +79,7 @@ fn uid_of(pod: &Pod) -> String {
 }
 
 #[async_trait]
-impl ControlLoop for Pods {
+impl ControlLoop for PodWorkers {
     type Key = String;
     type Error = Error;
 
@@ -88,11 +88,11 @@ impl ControlLoop for Pods {
     }
 
     fn sources(&self, s: &mut Sources<String>) {
-        let (entries, ledger) = (self.entries.clone(), self.agent.ledger.clone());
+        let (entries, tracker) = (self.entries.clone(), self.agent.tracker.clone());
         let here = self.pods.subscribe_index("node", &self.agent.name);
         s.deltas(here, move |pod: &Pod| {
             let uid = uid_of(pod);
-            lock(&ledger).observe(pod);
+            lock(&tracker).observe(pod);
             lock(&entries).entry(uid.clone()).or_default().key = Some(key_of(pod));
             vec![uid]
         });
@@ -105,7 +105,7 @@ impl ControlLoop for Pods {
                     _ => match runtime.views().await {
                         Ok(all) => all.into_iter().map(|v| v.pod_uid).collect(),
                         Err(e) => {
-                            tracing::warn!("the runtime does not tell its pods: {e}");
+                            tracing::warn!("cannot list the runtime's pods: {e}");
                             Vec::new()
                         }
                     },
@@ -113,9 +113,10 @@ impl ControlLoop for Pods {
             }
         }));
         s.stream(self.agent.network.clone().broken_pods());
-        // Folders of pods that are gone, left by an agent that was killed while it removed them
-        let folders = self.agent.root.as_ref().map(|root| root.join("pods"));
-        let left = folders.and_then(|f| std::fs::read_dir(f).ok());
+        // Enqueue all pod directories, to clean up those left by an agent that was killed during
+        // removal.
+        let directories = self.agent.root.as_ref().map(|root| root.join("pods"));
+        let left = directories.and_then(|f| std::fs::read_dir(f).ok());
         let names = left.into_iter().flatten().flatten();
         let uids: Vec<_> = names
             .filter_map(|e| e.file_name().into_string().ok())
@@ -127,18 +128,18 @@ impl ControlLoop for Pods {
         let entry = lock(&self.entries).entry(uid.clone()).or_default().clone();
         let view = self.agent.runtime.view(uid).await?;
         let pod = entry.key.as_ref().and_then(|key| self.pods.get(key));
-        let look = Look {
+        let pod_sync = PodSync {
             agent: &self.agent,
             pods: &self.pods,
             cx,
             view,
-            known: entry.known,
+            state: entry.state,
         };
         match pod.filter(|p| p.metadata.uid.as_ref() == Some(uid)) {
-            Some(pod) => Ok(look.tend(pod).await),
+            Some(pod) => Ok(pod_sync.sync_pod(pod).await),
             None => {
-                lock(&self.agent.ledger).release(uid);
-                if look.forget() {
+                lock(&self.agent.tracker).release(uid);
+                if pod_sync.clean_up() {
                     lock(&self.entries).remove(uid);
                 }
                 Ok(Next::Done)

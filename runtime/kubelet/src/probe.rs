@@ -1,28 +1,29 @@
-//! Probes: what each is for, when it runs, and when its word changes.
+//! Startup, liveness and readiness probes: scheduling, thresholds and execution (Kubernetes:
+//! pkg/kubelet/prober).
 
 use crate::{
-    actions::Probed,
+    actions::ProbeResults,
     agent::Agent,
-    check::{self, Refused, refused},
-    members::Member,
+    check::{self, CheckError, check_error},
+    pod_containers::PodContainer,
 };
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use luthier_env::Mono;
 use luthier_runtime::{ContainerId, ErrorKind};
 use std::{fmt, time::Duration};
 
-/// The three questions.
+/// The type of a probe.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Question {
-    /// Has it started? The others wait for it.
+pub(crate) enum ProbeType {
+    /// The other probes wait until it succeeds.
     Startup,
-    /// Is it alive? If not, it is replaced.
+    /// A failure kills the container.
     Liveness,
-    /// Can it serve? If not, services leave it out.
+    /// A failure removes the pod from the endpoints of Services.
     Readiness,
 }
 
-impl Question {
+impl ProbeType {
     pub(crate) const ALL: [Self; 3] = [Self::Startup, Self::Liveness, Self::Readiness];
 
     pub(crate) fn of(self, c: &Container) -> Option<&Probe> {
@@ -33,68 +34,75 @@ impl Question {
         }
     }
 
-    pub(crate) fn answer(self, probed: &mut Probed) -> &mut Option<bool> {
+    pub(crate) fn result_mut(self, results: &mut ProbeResults) -> &mut Option<bool> {
         match self {
-            Self::Startup => &mut probed.startup,
-            Self::Liveness => &mut probed.liveness,
-            Self::Readiness => &mut probed.readiness,
+            Self::Startup => &mut results.startup,
+            Self::Liveness => &mut results.liveness,
+            Self::Readiness => &mut results.readiness,
         }
     }
 
-    /// Whether it is to be asked now. A failed startup or liveness probe rests: the container is about to be replaced.
-    pub(crate) fn is_asked(self, c: &Container, mut probed: Probed, ending: bool) -> bool {
-        let started = c.startup_probe.is_none() || probed.startup == Some(true);
-        let answer = *self.answer(&mut probed);
+    /// Returns whether the probe should be running. A failed startup or liveness probe stops,
+    /// because its container is about to be killed.
+    pub(crate) fn should_run(
+        self,
+        c: &Container,
+        mut results: ProbeResults,
+        terminating: bool,
+    ) -> bool {
+        let started = c.startup_probe.is_none() || results.startup == Some(true);
+        let result = *self.result_mut(&mut results);
         self.of(c).is_some()
             && match self {
-                Self::Startup => answer.is_none() && !ending,
-                Self::Liveness => started && answer != Some(false) && !ending,
+                Self::Startup => result.is_none() && !terminating,
+                Self::Liveness => started && result != Some(false) && !terminating,
                 Self::Readiness => started,
             }
     }
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for ProbeType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self:?}")
     }
 }
 
-/// Where a probe of one container stands.
+/// The schedule and recent results of one probe of one container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Asking {
-    /// When it is asked next.
+pub(crate) struct ProbeWorker {
+    /// The time of the next run.
     pub(crate) next: Mono,
-    /// The last answer, and how often it came in a row.
-    run: (bool, u32),
+    /// The last result, and the number of consecutive runs that returned it.
+    streak: (bool, u32),
 }
 
-impl Asking {
-    /// The first question comes after the initial delay, counted from the container's start.
+impl ProbeWorker {
+    /// Schedules the first run after the initial delay, counted from the container's start.
     pub(crate) fn new(probe: &Probe, started: Mono) -> Self {
         Self {
             next: started + seconds(probe.initial_delay_seconds, 0),
-            run: (false, 0),
+            streak: (false, 0),
         }
     }
 
-    /// Takes an answer in; `Some` when the probe's word becomes this, after enough equal answers.
-    pub(crate) fn answered(&mut self, probe: &Probe, ok: bool, now: Mono) -> Option<bool> {
+    /// Records a result and schedules the next run. Returns the result once it has reached the
+    /// success or failure threshold.
+    pub(crate) fn record_result(&mut self, probe: &Probe, ok: bool, now: Mono) -> Option<bool> {
         self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
-        self.run = match self.run {
+        self.streak = match self.streak {
             (same, n) if same == ok => (ok, n.saturating_add(1)),
             _ => (ok, 1),
         };
-        let enough = if ok {
+        let threshold = if ok {
             probe.success_threshold.unwrap_or(1)
         } else {
             probe.failure_threshold.unwrap_or(3)
         };
-        (self.run.1 >= enough.max(1) as u32).then_some(ok)
+        (self.streak.1 >= threshold.max(1) as u32).then_some(ok)
     }
 
-    /// Nothing was learned: ask again after the period.
-    pub(crate) fn unanswered(&mut self, probe: &Probe, now: Mono) {
+    /// Schedules the next run after one that had no result.
+    pub(crate) fn skip(&mut self, probe: &Probe, now: Mono) {
         self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
     }
 }
@@ -103,52 +111,54 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(value.map_or(default, |v| v.max(0) as u64))
 }
 
-/// Asks once. `None` when the question could not be put, which says nothing about the container.
-pub(crate) async fn ask(
+/// Runs a probe once. Returns `None` if it could not be run, which counts as neither success nor
+/// failure.
+pub(crate) async fn run_once(
     agent: &Agent,
     pod: &Pod,
-    member: &Member<'_>,
+    pod_container: &PodContainer<'_>,
     id: &ContainerId,
     probe: &Probe,
-) -> Option<Result<(), Refused>> {
-    let limit = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
+) -> Option<Result<(), CheckError>> {
+    let timeout = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
     if let Some(exec) = &probe.exec {
         let command = exec.command.clone().unwrap_or_default();
-        return match agent.runtime.exec_sync(id, &command, limit).await {
+        return match agent.runtime.exec_sync(id, &command, timeout).await {
             Ok(out) if out.code == 0 => Some(Ok(())),
             Ok(out) => {
-                let said = [out.stdout, out.stderr].concat();
-                let said = String::from_utf8_lossy(&said[..said.len().min(1024)]).into_owned();
-                Some(Err(refused(said)))
+                let output = [out.stdout, out.stderr].concat();
+                let output =
+                    String::from_utf8_lossy(&output[..output.len().min(1024)]).into_owned();
+                Some(Err(check_error(output)))
             }
-            Err(e) if e.kind == ErrorKind::Timeout => {
-                Some(Err(refused(format!("command timed out after {limit:?}"))))
-            }
-            Err(e) if matches!(e.kind, ErrorKind::CannotRun(_)) => Some(Err(refused(e))),
+            Err(e) if e.kind == ErrorKind::Timeout => Some(Err(check_error(format!(
+                "command timed out after {timeout:?}"
+            )))),
+            Err(e) if matches!(e.kind, ErrorKind::CannotRun(_)) => Some(Err(check_error(e))),
             Err(_) => None,
         };
     }
-    let c = &member.container;
+    let c = &pod_container.container;
     let origin = check::Origin::of(agent, pod).await.ok()?;
     if let Some(get) = &probe.http_get {
-        let status = check::http(&origin, c, get, check::Purpose::Probe, limit).await;
+        let status = check::http(&origin, c, get, check::Purpose::Probe, timeout).await;
         return Some(status.and_then(|status| match status {
             200..300 => Ok(()),
             300..400 => {
                 let note = format!("Probe terminated redirects with statuscode: {status}");
-                agent.say_of(pod, member, true, "ProbeWarning", note);
+                agent.record_container_event(pod, pod_container, true, "ProbeWarning", note);
                 Ok(())
             }
-            _ => Err(refused(format!(
+            _ => Err(check_error(format!(
                 "HTTP probe failed with statuscode: {status}"
             ))),
         }));
     }
     if let Some(at) = &probe.tcp_socket {
-        return Some(check::tcp(&origin, c, at, limit).await);
+        return Some(check::tcp(&origin, c, at, timeout).await);
     }
     if let Some(at) = &probe.grpc {
-        return Some(check::grpc(&origin, at, limit).await);
+        return Some(check::grpc(&origin, at, timeout).await);
     }
     None
 }
@@ -163,48 +173,48 @@ mod tests {
     }
 
     #[test]
-    fn a_word_changes_after_enough_equal_answers() {
+    fn probe_result_changes_only_at_its_threshold() {
         let probe: Probe = from_value(json!({
             "initialDelaySeconds": 5, "periodSeconds": 2, "failureThreshold": 3, "successThreshold": 2
         }))
         .unwrap();
-        let mut asking = Asking::new(&probe, at(10));
-        assert_eq!(asking.next, at(15));
-        let answers = "-++--+---+-++";
-        let words: String = answers
+        let mut worker = ProbeWorker::new(&probe, at(10));
+        assert_eq!(worker.next, at(15));
+        let runs = "-++--+---+-++";
+        let reported: String = runs
             .chars()
-            .map(|c| match asking.answered(&probe, c == '+', at(20)) {
+            .map(|c| match worker.record_result(&probe, c == '+', at(20)) {
                 Some(true) => '+',
                 Some(false) => '-',
                 None => '.',
             })
             .collect();
-        assert_eq!(words, "..+.....-...+");
-        assert_eq!(asking.next, at(22));
+        assert_eq!(reported, "..+.....-...+");
+        assert_eq!(worker.next, at(22));
     }
 
     #[test]
-    fn who_is_asked_depends_on_the_others() {
+    fn active_probes_depend_on_earlier_results_and_termination() {
         let c: Container = from_value(json!({
             "name": "c", "startupProbe": {}, "livenessProbe": {}, "readinessProbe": {}
         }))
         .unwrap();
-        let asked = |startup, liveness, readiness, ending| {
-            let probed = Probed {
+        let running = |startup, liveness, readiness, terminating| {
+            let results = ProbeResults {
                 startup,
                 liveness,
                 readiness,
             };
-            let all = Question::ALL.into_iter();
-            all.filter(|q| q.is_asked(&c, probed, ending))
+            let all = ProbeType::ALL.into_iter();
+            all.filter(|q| q.should_run(&c, results, terminating))
                 .map(|q| q.to_string().remove(0))
                 .collect::<String>()
         };
         let (yes, no) = (Some(true), Some(false));
-        assert_eq!(asked(None, None, None, false), "S");
-        assert_eq!(asked(no, None, None, false), "");
-        assert_eq!(asked(yes, None, None, false), "LR");
-        assert_eq!(asked(yes, no, yes, false), "R");
-        assert_eq!(asked(yes, yes, yes, true), "R");
+        assert_eq!(running(None, None, None, false), "S");
+        assert_eq!(running(no, None, None, false), "");
+        assert_eq!(running(yes, None, None, false), "LR");
+        assert_eq!(running(yes, no, yes, false), "R");
+        assert_eq!(running(yes, yes, yes, true), "R");
     }
 }

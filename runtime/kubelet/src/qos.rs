@@ -1,9 +1,9 @@
-//! Quality of service, and what follows from it for the kernel.
+//! QoS classes, and the cgroup settings and OOM scores of pods and containers.
 
 use crate::{
     admission::capacity,
-    members::{Role, members},
-    quantity::{Amounts, milli, positive, whole},
+    pod_containers::{ContainerRole, pod_containers},
+    quantity::{ResourceList, milli, positive, whole},
 };
 use k8s_openapi::{
     api::core::v1::{Container, Pod, ResourceRequirements},
@@ -11,20 +11,21 @@ use k8s_openapi::{
 };
 use luthier_runtime::Resources;
 
-const NAMES: [&str; 2] = ["cpu", "memory"];
+const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// `Guaranteed` if every container has limits for processor and memory and asks for just these, `BestEffort` if none
-/// asks for anything, else `Burstable`. Pod-level resources take the place of the containers'.
+/// Returns `Guaranteed` if every container has CPU and memory limits equal to its requests,
+/// `BestEffort` if none has requests or limits, and otherwise `Burstable`. Pod-level resources take
+/// precedence over the containers'.
 pub(crate) fn qos_class(pod: &Pod) -> &'static str {
-    let members = members(pod);
-    let asks = |r: &Option<&ResourceRequirements>| {
-        NAMES.iter().any(|n| {
+    let pod_containers = pod_containers(pod);
+    let has_resources = |r: &Option<&ResourceRequirements>| {
+        QOS_RESOURCES.iter().any(|n| {
             positive(r.and_then(|r| r.requests.as_ref()), n)
                 || positive(r.and_then(|r| r.limits.as_ref()), n)
         })
     };
-    let bound = |r: &Option<&ResourceRequirements>| {
-        NAMES.iter().all(|n| {
+    let is_guaranteed = |r: &Option<&ResourceRequirements>| {
+        QOS_RESOURCES.iter().all(|n| {
             let limit = r.and_then(|r| r.limits.as_ref()?.get(*n));
             let request = r.and_then(|r| r.requests.as_ref()?.get(*n));
             limit.and_then(milli).is_some_and(|limit| {
@@ -33,21 +34,23 @@ pub(crate) fn qos_class(pod: &Pod) -> &'static str {
         })
     };
     let of_pod = pod.spec.as_ref().and_then(|s| s.resources.as_ref());
-    let containers = members.iter().filter(|m| m.role != Role::Ephemeral);
-    let counted: Vec<_> = match asks(&of_pod) {
+    let containers = pod_containers
+        .iter()
+        .filter(|m| m.role != ContainerRole::Ephemeral);
+    let counted: Vec<_> = match has_resources(&of_pod) {
         true => vec![of_pod],
         false => containers.map(|m| m.container.resources.as_ref()).collect(),
     };
-    if !counted.iter().any(asks) {
+    if !counted.iter().any(has_resources) {
         "BestEffort"
-    } else if counted.iter().all(bound) {
+    } else if counted.iter().all(is_guaranteed) {
         "Guaranteed"
     } else {
         "Burstable"
     }
 }
 
-/// What the kernel is told about a container. `capacity` is the machine's memory in bytes.
+/// Returns a container's cgroup settings and OOM score. `capacity` is the node's memory in bytes.
 pub(crate) fn resources(pod: &Pod, c: &Container, capacity: u64) -> Resources {
     let r = c.resources.as_ref();
     let limit = |name: &str| r.and_then(|r| r.limits.as_ref()?.get(name));
@@ -83,7 +86,7 @@ pub(crate) fn pod_resources(pod: &Pod) -> Resources {
 }
 
 /// Returns `spec.resources.limits`.
-pub(crate) fn pod_limits(pod: &Pod) -> Option<&Amounts> {
+pub(crate) fn pod_limits(pod: &Pod) -> Option<&ResourceList> {
     pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()
 }
 
@@ -91,7 +94,7 @@ fn cpu_shares(millicores: i128) -> u64 {
     (millicores * 1024 / 1000).clamp(2, 262_144) as u64
 }
 
-/// In microseconds of a period of 100,000, within the kernel's range.
+/// Returns the CFS quota in microseconds per period of 100 ms, clamped to the kernel's range.
 fn cpu_quota(millicores: i64) -> Option<i64> {
     (millicores > 0).then(|| millicores.saturating_mul(100).clamp(1000, (1 << 44) - 1))
 }
@@ -100,11 +103,11 @@ fn memory_limit(bytes: i64) -> Option<u64> {
     (bytes > 0).then_some(bytes.unsigned_abs())
 }
 
-/// Who dies first when the machine runs out of memory (-1000 never, 1000 first).
+/// Returns the `oom_score_adj`, from -1000 (never killed) to 1000 (killed first).
 fn oom_score(pod: &Pod, request: u64, capacity: u64) -> i32 {
     let priority = pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0);
     if priority >= 2_000_000_000 {
-        return -997; // critical for the system
+        return -997; // a system-critical pod
     }
     match qos_class(pod) {
         "Guaranteed" => -997,
@@ -127,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_follow_from_requests_and_limits() {
+    fn qos_class_follows_from_requests_and_limits() {
         for (resources, class) in [
             (json!({}), "BestEffort"),
             (json!({"requests": {"cpu": "0"}}), "BestEffort"),
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_gets_its_own_units() {
+    fn resources_are_converted_to_cgroup_units() {
         let pod =
             pod(json!({"limits": {"cpu": "250m", "memory": "64Mi"}, "requests": {"cpu": "100m"}}));
         let c = &pod.spec.as_ref().unwrap().containers[0];

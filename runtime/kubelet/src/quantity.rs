@@ -1,31 +1,31 @@
-//! Kubernetes' quantities (`500m`, `1.5Gi`) as whole numbers of a unit.
+//! Conversions of Kubernetes quantities (`500m`, `1.5Gi`) to integers.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use luthier_kube::Amount;
 use std::collections::BTreeMap;
 
-/// What a container asks for, or may use at most, by resource name.
-pub(crate) type Amounts = BTreeMap<String, Quantity>;
+/// Quantities by resource name, as in `requests` and `limits`.
+pub(crate) type ResourceList = BTreeMap<String, Quantity>;
 
-/// Thousandths of `q`, rounded up, as the scheduler and the kubelet count processors; `None` if it cannot be read.
+/// Returns `q` in thousandths, rounded up, or `None` if it is invalid. CPU is counted this way.
 pub(crate) fn milli(q: &Quantity) -> Option<i64> {
     Amount::of(q).map(Amount::to_milli)
 }
 
-/// `q` rounded up to a whole number: bytes, pods.
+/// Returns `q` rounded up to an integer, such as bytes or pods.
 pub(crate) fn whole(q: &Quantity) -> Option<i64> {
     Amount::of(q).map(Amount::to_whole)
 }
 
-/// How many times `divisor` goes into `q`, rounded up; a missing or zero divisor is 1.
+/// Returns `q / divisor`, rounded up. A missing or zero divisor counts as 1.
 pub(crate) fn divided(q: &Quantity, divisor: Option<&Quantity>) -> Option<i64> {
     let q = Amount::of(q)?;
     let by = divisor.and_then(Amount::of);
     by.and_then(|by| q.in_units_of(by)).or(Some(q.to_whole()))
 }
 
-/// Whether the amount is there and more than nothing.
-pub(crate) fn positive(amounts: Option<&Amounts>, name: &str) -> bool {
+/// Returns whether the named quantity is present and greater than zero.
+pub(crate) fn positive(amounts: Option<&ResourceList>, name: &str) -> bool {
     let amount = amounts.and_then(|a| a.get(name)).and_then(Amount::of);
     amount.is_some_and(|a| a > Amount::default())
 }

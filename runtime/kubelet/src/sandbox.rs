@@ -1,4 +1,4 @@
-//! The configuration of a pod's sandbox, and the pods that this node cannot give one.
+//! The configuration of a pod's sandbox, and the checks for sandboxes that this node cannot create.
 
 use crate::{
     admission::sysctls::dotted,
@@ -6,14 +6,14 @@ use crate::{
     dns,
     environment::namespace,
     hosts, id_ranges,
-    members::{Member, Role, members},
+    pod_containers::{ContainerRole, PodContainer, pod_containers},
     qos::{self, qos_class},
 };
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use luthier_runtime::{NetworkOwner, SandboxConfig};
 use std::collections::BTreeMap;
 
-/// The prefix of the image names that mean a program of the host.
+/// The prefix of image names that refer to a program on the host.
 const HOST_PROGRAM_PREFIX: &str = "host:";
 /// The kernel's limit.
 const MAX_HOSTNAME_BYTES: usize = 64;
@@ -28,17 +28,17 @@ pub(crate) fn has_own_network(agent: &Agent, pod: &Pod) -> bool {
     has_pod_networks(agent) && !uses_host_network(pod) && !runs_host_programs(pod)
 }
 
-pub(crate) fn is_host_program(member: &Member<'_>) -> bool {
-    let image = member.container.image.as_deref();
+pub(crate) fn is_host_program(pod_container: &PodContainer<'_>) -> bool {
+    let image = pod_container.container.image.as_deref();
     image.is_some_and(|image| image.starts_with(HOST_PROGRAM_PREFIX))
 }
 
 /// Returns whether the runtime leaves the pods' network to the agent.
-pub(crate) fn agent_connects(agent: &Agent) -> bool {
+pub(crate) fn agent_manages_network(agent: &Agent) -> bool {
     agent.runtime.capabilities().network == NetworkOwner::Agent
 }
 
-/// Returns why this node cannot make the sandbox that the pod asks for. Retrying does not help.
+/// Returns the reason if this node cannot create the pod's sandbox. Retrying does not help.
 pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
     if is(pod, |s| s.host_users, false) && runs_host_programs(pod) {
         return Some("hostUsers: false cannot be applied to a host: program".to_owned());
@@ -49,7 +49,7 @@ pub(crate) fn refusal(agent: &Agent, pod: &Pod) -> Option<String> {
     })
 }
 
-/// Returns what the runtime is asked for. Allocates the pod's ID range if it needs one.
+/// Returns the sandbox configuration for the runtime. Allocates the pod's ID range if it needs one.
 ///
 /// # Errors
 /// The node's `resolv.conf` cannot be read, or no ID range can be allocated.
@@ -68,14 +68,14 @@ pub(crate) async fn config(
         true => Some(id_ranges::allocate(agent, &uid).await?),
         false => None,
     };
-    let privileged = members(pod).iter().any(|m| {
+    let privileged = pod_containers(pod).iter().any(|m| {
         let security = m.container.security_context.as_ref();
         security.and_then(|s| s.privileged) == Some(true)
     });
     let host_network =
         uses_host_network(pod) || (has_pod_networks(agent) && runs_host_programs(pod));
-    let share_pids =
-        is(pod, |s| s.share_process_namespace, true) && !members(pod).iter().all(is_host_program);
+    let share_pids = is(pod, |s| s.share_process_namespace, true)
+        && !pod_containers(pod).iter().all(is_host_program);
     Ok(SandboxConfig::new(uid, attempt)
         .with_namespace(namespace(pod))
         .with_name(meta.name.clone().unwrap_or_default())
@@ -87,7 +87,7 @@ pub(crate) async fn config(
         .with_share_pids(share_pids)
         .with_user_namespace(user_namespace)
         .with_privileged(privileged)
-        .with_log_directory(agent.logs_of(pod).unwrap_or_default())
+        .with_log_directory(agent.pod_log_dir(pod).unwrap_or_default())
         .with_cgroup_parent(group)
         .with_resources(qos::pod_resources(pod))
         .with_sysctls(sysctls(pod))
@@ -102,13 +102,14 @@ fn has_pod_networks(agent: &Agent) -> bool {
     agent.runtime.capabilities().network != NetworkOwner::Host
 }
 
-/// Ephemeral containers do not count: they must not move a pod to the host's network.
+/// Returns whether the pod has a `host:` program. Ephemeral containers do not count: they must not
+/// move a pod to the host's network.
 fn runs_host_programs(pod: &Pod) -> bool {
-    let counts = |m: &Member<'_>| m.role != Role::Ephemeral && is_host_program(m);
-    members(pod).iter().any(counts)
+    let counts = |m: &PodContainer<'_>| m.role != ContainerRole::Ephemeral && is_host_program(m);
+    pod_containers(pod).iter().any(counts)
 }
 
-/// Empty for the node's own name.
+/// Returns the pod's hostname, which is empty if the pod uses the node's.
 fn hostname(agent: &Agent, pod: &Pod) -> String {
     match uses_host_network(pod) {
         true => String::new(),

@@ -1,4 +1,4 @@
-//! A container's security settings: its own, else its pod's.
+//! A container's security settings, from its own `securityContext` or else its pod's.
 
 use crate::{agent::Agent, environment::ConfigError};
 use k8s_openapi::api::core::v1::{
@@ -113,7 +113,7 @@ fn seccomp(root: Option<&Path>, profile: Option<&SeccompProfile>) -> Result<Secc
         .map_err(|e| ConfigError(format!("seccompProfile.localhostProfile: {e}")))
 }
 
-/// Who it runs as: what the container says, else the pod, else the image.
+/// Returns the user and groups to run as: the container's, else the pod's, else the image's.
 fn user(
     of_pod: Option<&PodSecurityContext>,
     own: Option<&SecurityContext>,
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_must_not_be_root_needs_a_number() {
+    fn run_as_non_root_requires_a_nonzero_numeric_user() {
         let run = |of_pod: Value, own: Value, image: &str| {
             let image = Image::new("x").with_user(image);
             let (of_pod, own) = (from_value(of_pod).unwrap(), from_value(own).unwrap());

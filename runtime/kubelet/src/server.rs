@@ -1,13 +1,14 @@
-//! What the API server asks a node for: logs, exec, attach, port-forward, pods, figures.
+//! The kubelet API: logs, exec, attach, port-forward, the pod list, stats and metrics.
 //!
-//! Paths and parameters are those of Kubernetes' kubelet, so that any API server can ask. Over the network only a client
-//! whose certificate names the API server is answered; in process a [`connect`](crate::Kubelet::connect)ion needs none.
+//! Paths and parameters are those of Kubernetes' kubelet, so any API server can call it. Over the
+//! network only a client whose certificate names the API server is authorized. An in-process
+//! connection from [`Kubelet::connect`](crate::Kubelet::connect) needs no certificate.
 
 mod exec;
-mod forward;
 mod logs;
-mod mux;
+mod port_forward;
 mod query;
+mod spdy;
 mod stats;
 mod websocket;
 
@@ -34,46 +35,47 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// A body that may go on for ever.
+/// A response body, which may be an endless stream.
 type Body = UnsyncBoxBody<Bytes, io::Error>;
-type Answer = Result<Response<Body>, Refusal>;
+type HandlerResult = Result<Response<Body>, HttpError>;
 
-/// Why a request is not answered: plain text, as the API server passes it on.
+/// An error response: a status code and plain text, which the API server passes on to its client.
 #[derive(Debug)]
-struct Refusal(StatusCode, String);
+struct HttpError(StatusCode, String);
 
-fn refuse(code: StatusCode, why: impl Into<String>) -> Refusal {
-    Refusal(code, why.into())
+fn http_error(code: StatusCode, why: impl Into<String>) -> HttpError {
+    HttpError(code, why.into())
 }
 
-fn bad(why: impl Into<String>) -> Refusal {
-    refuse(StatusCode::BAD_REQUEST, why)
+fn bad_request(why: impl Into<String>) -> HttpError {
+    http_error(StatusCode::BAD_REQUEST, why)
 }
 
 fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
     let body = Full::new(text.into()).map_err(|never| match never {});
-    let mut answer = Response::new(Body::new(body));
+    let mut response = Response::new(Body::new(body));
     let value = header::HeaderValue::from_static(content_type);
-    answer.headers_mut().insert(header::CONTENT_TYPE, value);
-    answer
+    response.headers_mut().insert(header::CONTENT_TYPE, value);
+    response
 }
 
-/// The kubelet's own API. Clones share everything.
+/// The server of the kubelet API. Clones share their state.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeApi {
+pub(crate) struct KubeletServer {
     agent: Arc<Agent>,
     pods: Objects<Pod>,
 }
 
-/// Handshakes that take longer are given up, so that idle sockets cannot pile up.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+/// The timeout of a TLS handshake, so that idle sockets cannot accumulate.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl NodeApi {
+impl KubeletServer {
     pub(crate) fn new(agent: Arc<Agent>, pods: Objects<Pod>) -> Self {
         Self { agent, pods }
     }
 
-    /// Answers clients whose certificate names one of `clients` until cancelled.
+    /// Accepts connections until cancelled. A client is authorized if its certificate names one of
+    /// `clients`.
     pub(crate) async fn listen(
         self,
         listener: TcpListener,
@@ -82,7 +84,7 @@ impl NodeApi {
         cancel: Cancel,
     ) {
         let mut tls = (*tls).clone();
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()]; // connections are upgraded
+        tls.alpn_protocols = vec![b"http/1.1".to_vec()]; // upgrades need HTTP/1.1
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         let clients = Arc::new(clients);
         let env = self.agent.env.clone();
@@ -98,15 +100,17 @@ impl NodeApi {
             let (api, acceptor, clients) = (self.clone(), acceptor.clone(), clients.clone());
             let (inner, cancel) = (env.clone(), cancel.clone());
             let work = async move {
-                let shaken = inner.timeout(HANDSHAKE, acceptor.accept(stream)).await;
-                let Ok(Ok(stream)) = shaken else {
-                    return tracing::debug!(%from, "no TLS connection");
+                let handshake = inner
+                    .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
+                    .await;
+                let Ok(Ok(stream)) = handshake else {
+                    return tracing::debug!(%from, "the TLS handshake failed or timed out");
                 };
                 let certificate = stream.get_ref().1.peer_certificates();
                 let subject = certificate.and_then(|c| Subject::of(c.first()?).ok());
-                let known = subject.is_some_and(|s| clients.contains(&s.user));
+                let authorized = subject.is_some_and(|s| clients.contains(&s.user));
                 luthier_env::select! {
-                    () = api.serve(stream, known) => {},
+                    () = api.serve(stream, authorized) => {},
                     () = cancel.cancelled() => {},
                 }
             };
@@ -114,48 +118,48 @@ impl NodeApi {
         }
     }
 
-    /// Answers what comes over one connection.
+    /// Serves the requests of one connection.
     pub(crate) async fn serve(
         self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        known: bool,
+        authorized: bool,
     ) {
-        let answer = service_fn(move |request| {
+        let service = service_fn(move |request| {
             let api = self.clone();
-            async move { Ok::<_, Infallible>(api.answer(request, known).await) }
+            async move { Ok::<_, Infallible>(api.handle(request, authorized).await) }
         });
         let connection = http1::Builder::new()
-            .serve_connection(TokioIo::new(stream), answer)
+            .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
         if let Err(e) = connection.await {
             tracing::debug!("connection to the kubelet ended: {e}");
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>, known: bool) -> Response<Body> {
+    async fn handle(&self, request: Request<Incoming>, authorized: bool) -> Response<Body> {
         let (uri, health) = (request.uri(), self.agent.env.health());
-        let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), known);
-        let answer = if let Some((code, text)) = checked {
+        let checked = health.respond(uri.path(), uri.query().unwrap_or_default(), authorized);
+        let response = if let Some((code, text)) = checked {
             match code {
                 200 => Ok(full("text/plain", text)),
-                _ => Err(refuse(StatusCode::INTERNAL_SERVER_ERROR, text)),
+                _ => Err(http_error(StatusCode::INTERNAL_SERVER_ERROR, text)),
             }
-        } else if !known {
-            Err(refuse(StatusCode::UNAUTHORIZED, "Unauthorized"))
+        } else if !authorized {
+            Err(http_error(StatusCode::UNAUTHORIZED, "Unauthorized"))
         } else {
             self.route(request).await
         };
-        answer.unwrap_or_else(|Refusal(code, why)| {
-            let mut answer = full("text/plain", why);
-            *answer.status_mut() = code;
-            answer
+        response.unwrap_or_else(|HttpError(code, why)| {
+            let mut response = full("text/plain", why);
+            *response.status_mut() = code;
+            response
         })
     }
 
-    async fn route(&self, request: Request<Incoming>) -> Answer {
+    async fn route(&self, request: Request<Incoming>) -> HandlerResult {
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-        let query = Query::read(request.uri().query().unwrap_or_default());
+        let query = Query::parse(request.uri().query().unwrap_or_default());
         let reads = request.method() == Method::GET;
         match *parts.as_slice() {
             ["metrics"] if reads => Ok(full("text/plain", self.agent.env.health().to_string())),
@@ -163,7 +167,7 @@ impl NodeApi {
             ["stats", "summary"] if reads => stats::summary(&self.agent).await,
             ["containerLogs", ns, pod, container] if reads => {
                 let pod = self.pod(ns, pod, None)?;
-                logs::answer(self, &pod, container, &query).await
+                logs::handle(self, &pod, container, &query).await
             }
             ["exec", ns, pod, container] => {
                 let pod = self.pod(ns, pod, None)?;
@@ -183,13 +187,13 @@ impl NodeApi {
             }
             ["portForward", ns, pod] => {
                 let pod = self.pod(ns, pod, None)?;
-                forward::answer(self, &pod, &query, request).await
+                port_forward::handle(self, &pod, &query, request).await
             }
             ["portForward", ns, pod, uid] => {
                 let pod = self.pod(ns, pod, Some(uid))?;
-                forward::answer(self, &pod, &query, request).await
+                port_forward::handle(self, &pod, &query, request).await
             }
-            _ => Err(refuse(StatusCode::NOT_FOUND, "404 page not found")),
+            _ => Err(http_error(StatusCode::NOT_FOUND, "404 page not found")),
         }
     }
 
@@ -200,8 +204,8 @@ impl NodeApi {
         full("application/json", list.to_string())
     }
 
-    /// A pod of this node.
-    fn pod(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Arc<Pod>, Refusal> {
+    /// Returns a pod that is bound to this node, or a 404 error.
+    fn pod(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Arc<Pod>, HttpError> {
         let pod = self.pods.get(&ObjectKey::new(namespace, name));
         let here = |p: &Arc<Pod>| {
             let node = p.spec.as_ref().and_then(|s| s.node_name.as_deref());
@@ -211,7 +215,7 @@ impl NodeApi {
         pod.filter(here).ok_or_else(|| {
             let why =
                 format!("pod {name:?} does not exist in namespace {namespace:?} on this node");
-            refuse(StatusCode::NOT_FOUND, why)
+            http_error(StatusCode::NOT_FOUND, why)
         })
     }
 }

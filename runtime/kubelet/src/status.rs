@@ -1,16 +1,16 @@
-//! A pod's status, as Kubernetes computes it from what its containers do.
+//! Computes a pod's API status from its runtime status, as Kubernetes does.
 
 mod conditions;
 mod containers;
 mod patch;
 mod phase;
 
-pub use conditions::with_transitions;
+pub use conditions::set_transition_times;
 pub(crate) use patch::{has_status, status_patch};
 
 use crate::{
-    actions::{Actions, Memory, Waiting},
-    members::{Role, members},
+    actions::{PodActions, PodSyncState, StatusReason},
+    pod_containers::{ContainerRole, pod_containers},
     qos::qos_class,
 };
 use k8s_openapi::{
@@ -19,54 +19,74 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use luthier_env::Wall;
-use luthier_runtime::{PodView, SandboxNetwork};
+use luthier_runtime::{PodStatus as RuntimePodStatus, SandboxNetwork};
 use std::net::IpAddr;
 
 /// The conditions of a resize, which are removed once it is over.
 pub(crate) const RESIZE_PENDING: &str = "PodResizePending";
 pub(crate) const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// What a status tells beside the pod and its containers.
+/// The inputs to [`pod_status`] besides the pod and its containers.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
-    /// How ids of the runtime begin, such as `process`.
+pub struct StatusContext {
+    /// The runtime's name, such as `process`, which prefixes container IDs.
     pub runtime: String,
-    /// The node's addresses, main one first.
+    /// The node's addresses, primary first.
     pub host_ips: Vec<IpAddr>,
-    /// The pod's own addresses; those of the host for a pod on its network.
+    /// The pod's addresses. A pod on the host network has the node's.
     pub pod_ips: Vec<IpAddr>,
-    /// Why the agent itself ended the pod, if it did: its phase is `Failed` then.
-    pub verdict: Option<Waiting>,
-    /// All is over: what did not run will not, and the phase is a terminal one.
+    /// The reason for which the kubelet failed the pod, if it did. The phase is then `Failed`.
+    #[doc(alias = "failure_reason")]
+    pub verdict: Option<StatusReason>,
+    /// Whether the pod has terminated: no container will start, and the phase is terminal.
+    #[doc(alias = "terminated")]
     pub ended: bool,
 }
 
-/// Computes the status. Conditions that others own are left out: they stay in the API as they are.
+/// Computes a pod's API status.
+///
+/// Conditions that other components own are omitted, so that a patch leaves them unchanged.
+///
+/// # Examples
+/// ```
+/// use luthier_env::Wall;
+/// use luthier_kubelet::{PodSyncState, StatusContext, compute_pod_actions, pod_status};
+///
+/// let pod = serde_json::json!({"spec": {"containers": [{"name": "web", "image": "nginx"}]}});
+/// let pod = serde_json::from_value(pod)?;
+/// let (view, state) = (luthier_runtime::PodStatus::new("uid"), PodSyncState::default());
+/// let actions = compute_pod_actions(&pod, &view, &state, Wall(0));
+/// let status = pod_status(&pod, &view, &state, &actions, &StatusContext::default(), Wall(0));
+/// assert_eq!(status.phase.as_deref(), Some("Pending"));
+/// # Ok::<(), serde_json::Error>(())
+/// ```
 pub fn pod_status(
     pod: &Pod,
-    view: &PodView,
-    memory: &Memory,
-    actions: &Actions,
-    around: &Surroundings,
+    view: &RuntimePodStatus,
+    sync_state: &PodSyncState,
+    actions: &PodActions,
+    context: &StatusContext,
     now: Wall,
 ) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    let describe = containers::Describe {
+    let builder = containers::StatusBuilder {
         pod,
         view,
-        memory,
+        sync_state,
         actions,
-        around,
+        context,
     };
-    let of = |roles: &[Role]| -> Option<Vec<_>> {
-        let all = members(pod).into_iter().filter(|m| roles.contains(&m.role));
-        let all: Vec<_> = all.map(|m| describe.container(&m)).collect();
+    let of = |roles: &[ContainerRole]| -> Option<Vec<_>> {
+        let all = pod_containers(pod)
+            .into_iter()
+            .filter(|m| roles.contains(&m.role));
+        let all: Vec<_> = all.map(|m| builder.container(&m)).collect();
         (!all.is_empty()).then_some(all)
     };
     let mut status = PodStatus {
-        container_statuses: of(&[Role::Main]),
-        init_container_statuses: of(&[Role::Init, Role::Sidecar]),
-        ephemeral_container_statuses: of(&[Role::Ephemeral]),
+        container_statuses: of(&[ContainerRole::Main]),
+        init_container_statuses: of(&[ContainerRole::Init, ContainerRole::Sidecar]),
+        ephemeral_container_statuses: of(&[ContainerRole::Ephemeral]),
         observed_generation: pod.metadata.generation,
         qos_class: Some(
             old.qos_class
@@ -74,32 +94,32 @@ pub fn pod_status(
                 .unwrap_or_else(|| qos_class(pod).into()),
         ),
         start_time: old.start_time.clone().or_else(|| Some(time(now))),
-        host_ip: around.host_ips.first().map(ToString::to_string),
-        host_ips: some(one_per_family(&around.host_ips).map(|ip| HostIP { ip })),
-        pod_ip: around.pod_ips.first().map(ToString::to_string),
-        pod_ips: some(one_per_family(&around.pod_ips).map(|ip| PodIP { ip })),
+        host_ip: context.host_ips.first().map(ToString::to_string),
+        host_ips: some(one_per_family(&context.host_ips).map(|ip| HostIP { ip })),
+        pod_ip: context.pod_ips.first().map(ToString::to_string),
+        pod_ips: some(one_per_family(&context.pod_ips).map(|ip| PodIP { ip })),
         resources: pod.spec.as_ref().and_then(|s| s.resources.clone()),
         ..PodStatus::default()
     };
-    let phase = phase::phase(pod, &status, actions, around);
+    let phase = phase::phase(pod, &status, actions, context);
     let keeps = old.phase.as_deref() == Some(phase);
     status.phase = Some(phase.into());
-    (status.reason, status.message) = match &around.verdict {
+    (status.reason, status.message) = match &context.verdict {
         Some(v) => (Some(v.reason.clone()), Some(v.message.clone())),
         None if keeps => (old.reason, old.message),
         None => (None, None),
     };
     let sandbox = view.sandbox().is_some_and(|s| {
-        s.ready && (s.network == SandboxNetwork::Host || !around.pod_ips.is_empty())
+        s.ready && (s.network == SandboxNetwork::Host || !context.pod_ips.is_empty())
     });
     status.conditions = Some(conditions::conditions(pod, &status, sandbox));
     status
 }
 
-/// Returns the status of a pod that ended before anything of it was reported or started.
-pub(crate) fn unstarted_status(pod: &Pod, verdict: Option<Waiting>, now: Wall) -> PodStatus {
+/// Returns the status of a pod that terminated before any container was started or reported.
+pub(crate) fn unstarted_status(pod: &Pod, verdict: Option<StatusReason>, now: Wall) -> PodStatus {
     let mut status = pod.status.clone().unwrap_or_default();
-    if let Some(Waiting { reason, message }) = verdict {
+    if let Some(StatusReason { reason, message }) = verdict {
         status.phase = Some("Failed".to_owned());
         (status.reason, status.message) = (Some(reason), Some(message));
         status.start_time.get_or_insert_with(|| time(now));
@@ -114,8 +134,8 @@ pub(crate) fn with_recursive_read_only(
     status: &mut PodStatus,
     is_possible: impl Fn(&str) -> bool,
 ) {
-    for member in members(pod) {
-        let c = &member.container;
+    for pod_container in pod_containers(pod) {
+        let c = &pod_container.container;
         for (index, mount) in c.volume_mounts.iter().flatten().enumerate() {
             if mount.recursive_read_only.as_deref() != Some("IfPossible")
                 || !is_possible(c.image.as_deref().unwrap_or_default())
@@ -139,7 +159,7 @@ pub(crate) fn with_recursive_read_only(
     }
 }
 
-/// The API accepts one address of each family.
+/// Returns the first address of each IP family, since the API accepts only one of each.
 fn one_per_family(all: &[IpAddr]) -> impl Iterator<Item = String> {
     let first = all.first();
     let other = all
@@ -153,11 +173,11 @@ fn some<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
     (!all.is_empty()).then_some(all)
 }
 
-/// Wall time as objects have it: whole seconds.
+/// Converts a wall-clock time to an API timestamp, which has whole seconds.
 pub(crate) fn time(at: Wall) -> Time {
     let seconds = i64::try_from(at.0 / 1_000_000_000).unwrap_or(i64::MAX);
     Time(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX))
 }
 
 #[cfg(test)]
-mod table;
+mod tests;

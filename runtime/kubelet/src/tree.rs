@@ -144,7 +144,7 @@ fn walk(
             return Ok(());
         };
         let Some(fd) = &level.fd else {
-            // The way back to it was lost, because a directory below it was moved.
+            // It cannot be reopened, because a directory below it was moved.
             levels.pop();
             continue;
         };
@@ -177,7 +177,7 @@ fn open_subdirectory(dir: &OwnedFd, name: &CStr) -> nix::Result<Option<OwnedFd>>
         .flags(DIRECTORY)
         .resolve(ResolveFlag::RESOLVE_NO_XDEV);
     let opened = match openat2(dir, name, how) {
-        // Before Linux 5.6, only another device gives a mount away.
+        // Before Linux 5.6, a mount can only be detected by its different device.
         Err(Errno::ENOSYS) => openat(dir, name, DIRECTORY, Mode::empty()).and_then(|child| {
             let is_same_device = identity(&child)?.0 == identity(dir)?.0;
             is_same_device.then_some(child).ok_or(Errno::EXDEV)

@@ -1,16 +1,17 @@
 //! A pod's volumes on the node: `<root>/pods/<uid>/volumes/<name>`.
 //!
-//! | kind | what is there |
+//! | volume type | content |
 //! |---|---|
-//! | emptyDir | a directory that goes with the pod; a tmpfs with `medium: Memory` |
-//! | hostPath; a claim or ephemeral volume bound to a hostPath or local volume | a link to that place |
-//! | configMap | files that follow the API, all at once ([`atomic`]) |
+//! | emptyDir | a directory that is removed with the pod; a tmpfs with `medium: Memory` |
+//! | hostPath; a claim or ephemeral volume bound to a hostPath or local volume | a symlink to that path |
+//! | configMap | files from the API, updated atomically ([`atomic`]) |
 //! | secret, downwardAPI, projected | the same on a tmpfs |
 //!
-//! An agent that may not mount keeps everything on disk. Containers see the volumes at their mount
-//! paths; without root, a program of the host finds them below `$CONTAINER_SANDBOX_MOUNT_POINT`.
+//! An agent without the right to mount keeps everything on disk. Containers see the volumes at
+//! their mount paths. Without root, a `host:` program finds them below
+//! `$CONTAINER_SANDBOX_MOUNT_POINT`.
 //!
-//! Whatever changes a pod's directory holds that pod's lock, so nothing is mounted after teardown.
+//! Every change to a pod's directory holds that pod's lock, so nothing is mounted after teardown.
 
 mod atomic;
 mod host_path;
@@ -24,14 +25,14 @@ mod unmount;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mounts::{place, termination_file};
+pub(crate) use mounts::{prepare_mounts, termination_file};
 pub use unmount::unmount_volumes;
 
 use crate::{
     agent::Agent,
     environment::References,
     fetch::{Fetched, claim_name, is_projected, volumes},
-    members::{Role, members},
+    pod_containers::{ContainerRole, pod_containers},
     quantity::whole,
     tree,
 };
@@ -45,7 +46,7 @@ use std::{
 };
 use tmpfs::Tmpfs;
 
-/// Sets up the volumes of a pod, or brings them up to date: `all`, or those with files from the API.
+/// Sets up or updates a pod's volumes: `all` of them, or only those with files from the API.
 /// Idempotent. A volume that cannot be updated keeps its files, and the cause is returned.
 ///
 /// # Errors
@@ -58,7 +59,7 @@ pub(crate) async fn prepare(
     all: bool,
 ) -> Result<Option<String>, String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let Some(folder) = agent.pod_folder(uid) else {
+    let Some(directory) = agent.pod_dir(uid) else {
         return Ok(None);
     };
     let mut bytes = 0;
@@ -72,7 +73,7 @@ pub(crate) async fn prepare(
         })
         .collect();
     let setup = Setup {
-        base: folder.join("volumes"),
+        base: directory.join("volumes"),
         fs_group: fs_group(pod),
         may_mount: may_mount(agent),
     };
@@ -85,7 +86,7 @@ pub(crate) async fn prepare(
     let stale = warnings.iter().find(|(reason, _)| *reason == "FailedMount");
     let stale = stale.map(|(_, note)| note.clone());
     for (reason, note) in warnings {
-        agent.say(pod, true, reason, note);
+        agent.record_event(pod, true, reason, note);
     }
     match errors.is_empty() {
         true => Ok(stale),
@@ -93,7 +94,8 @@ pub(crate) async fn prepare(
     }
 }
 
-/// Simulated containers use no files, so their nodes leave no mounts behind.
+/// Returns whether the agent mounts volumes. Simulated containers use no files, so their nodes
+/// leave no mounts behind.
 pub(crate) fn may_mount(agent: &Agent) -> bool {
     geteuid().is_root() && agent.runtime.capabilities().name != "simulated"
 }
@@ -114,21 +116,21 @@ pub(crate) fn private_directory(at: &Path, in_memory: bool) -> io::Result<()> {
 /// Unmounts a pod's memory volumes and subPaths. Its files on disk stay.
 ///
 /// # Errors
-/// What is still mounted.
+/// A mount could not be removed.
 pub(crate) async fn unmount(agent: &Agent, uid: &str) -> Result<(), String> {
     in_pod_directory(agent, uid, unmount::below).await
 }
 
-/// Removes what a pod had on the node, but never what links lead to, and the logs at `logs`.
+/// Removes the pod's directory and the logs at `logs`. Symlink targets are never removed.
 ///
 /// # Errors
-/// What is still mounted. Nothing was deleted then.
+/// A mount could not be removed. Nothing is deleted in that case.
 pub(crate) async fn remove(agent: &Agent, uid: &str, logs: Option<PathBuf>) -> Result<(), String> {
-    let work = move |folder: &Path| {
-        unmount::below(folder)?;
-        for folder in [folder].into_iter().chain(logs.as_deref()) {
-            if let Err(e) = tree::remove(folder) {
-                tracing::warn!(folder = %folder.display(), "not removed: {e}");
+    let work = move |directory: &Path| {
+        unmount::below(directory)?;
+        for directory in [directory].into_iter().chain(logs.as_deref()) {
+            if let Err(e) = tree::remove(directory) {
+                tracing::warn!(directory = %directory.display(), "cannot remove the directory: {e}");
             }
         }
         Ok(())
@@ -142,18 +144,18 @@ pub(crate) async fn in_pod_directory(
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
-    let Some(folder) = agent.pod_folder(uid) else {
+    let Some(directory) = agent.pod_dir(uid) else {
         return Ok(());
     };
     let guard = agent.pod_directory_locks.acquire(uid).await;
     let work = move || {
         let _guard = guard;
-        work(&folder).map_err(|e| e.to_string())
+        work(&directory).map_err(|e| e.to_string())
     };
     agent.env.blocking(work).await.map_err(|e| e.to_string())?
 }
 
-/// What is to be at a volume's place.
+/// The desired content of a volume's path.
 enum Plan {
     Directory,
     Memory {
@@ -222,7 +224,7 @@ fn plan(
     }
 }
 
-/// Returns the least of the volume's `sizeLimit`, the pod's memory limit and the node's memory.
+/// Returns the smallest of the volume's `sizeLimit`, the pod's memory limit and the node's memory.
 fn memory_size(pod: &Pod, volume: &EmptyDirVolumeSource, refs: &References) -> Option<u64> {
     let limits = [
         volume.size_limit.as_ref().and_then(whole),
@@ -233,18 +235,26 @@ fn memory_size(pod: &Pod, volume: &EmptyDirVolumeSource, refs: &References) -> O
     limits.min().map(i64::unsigned_abs)
 }
 
-/// Returns the most that the pod's containers can use at a time, if each has a limit.
+/// Returns the peak memory limit of the pod's containers, if each has a limit.
 fn pod_memory_limit(pod: &Pod) -> Option<i64> {
     let of_pod = pod.spec.as_ref()?.resources.as_ref();
     if let Some(limit) = of_pod.and_then(|r| r.limits.as_ref()?.get("memory")) {
         return whole(limit);
     }
     let (mut running, mut peak) = (0i64, 0);
-    for member in members(pod).iter().filter(|m| m.role != Role::Ephemeral) {
-        let limits = member.container.resources.as_ref()?.limits.as_ref()?;
+    for pod_container in pod_containers(pod)
+        .iter()
+        .filter(|m| m.role != ContainerRole::Ephemeral)
+    {
+        let limits = pod_container
+            .container
+            .resources
+            .as_ref()?
+            .limits
+            .as_ref()?;
         let total = running.saturating_add(whole(limits.get("memory")?)?);
         peak = peak.max(total);
-        if member.role != Role::Init {
+        if pod_container.role != ContainerRole::Init {
             running = total;
         }
     }
@@ -268,7 +278,7 @@ struct Setup {
 
 #[derive(Default)]
 struct Report {
-    /// Reasons and notes of events.
+    /// The reasons and messages of Warning events.
     warnings: Vec<(&'static str, String)>,
     errors: Vec<String>,
 }
@@ -295,7 +305,8 @@ impl Setup {
         report
     }
 
-    /// Returns what a new volume lacks because the agent has no right to provide it.
+    /// Sets up one volume. Returns a warning if a new volume is limited by the agent's missing
+    /// privileges.
     fn one(&self, at: &Path, plan: Plan) -> io::Result<Option<&'static str>> {
         fs::create_dir_all(&self.base)?;
         let group = self.fs_group.map(|group| group.id);
@@ -339,14 +350,15 @@ impl Setup {
         let new = at.with_extension("new");
         fs::create_dir_all(&new)?;
         let group = self.fs_group.map(|group| group.id);
-        // Only root may give files away. Without it, containers run as the agent's user anyway.
+        // Only root can change the owner. Without root, containers run as the agent's user anyway.
         let has_group = group.is_some() && chown(&new, None, group).is_ok();
         let mode = if has_group { 0o2777 } else { 0o777 };
         fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
         fs::rename(new, at).map(|()| true)
     }
 
-    /// The link comes last, so `fsGroup` is applied once for each pod, and completely.
+    /// Links the volume to its host path. The link is created last, so `fsGroup` is applied once
+    /// for each pod, and completely.
     fn link(
         &self,
         at: &Path,

@@ -2,7 +2,7 @@
 //!
 //! A node may only watch these by name, so there is one watch for each object, shared by its pods.
 //! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
-//! periodically, so a missed event costs time and nothing else.
+//! periodically, so a missed event only delays an update.
 
 use crate::{agent::Agent, locks::lock};
 use futures::StreamExt;
@@ -110,7 +110,7 @@ async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mut
         {
             Ok(Ok(())) => check.passed(),
             Ok(Err(cause)) => check.failed(cause),
-            Err(_) => check.failed("the connection is silent"),
+            Err(_) => check.failed("the watch timed out"),
         }
         if env.now() - begun > MAX_RETRY {
             delay = MIN_RETRY;

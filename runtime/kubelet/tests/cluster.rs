@@ -1,4 +1,4 @@
-//! Simulated nodes of a real API server, in virtual time.
+//! Tests of simulated nodes against a real API server, in virtual time.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -22,7 +22,7 @@ use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::Env;
 use luthier_kube::{Informers, Objects};
 use luthier_kubelet::{ErrorKind, Kubelet};
-use luthier_net::{AttachKey, AttachRequest, Attachment, NetworkPlugin, Place};
+use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, NetworkPlugin};
 use luthier_runtime::{ContainerRuntime, NetworkOwner, Program, Simulated};
 use luthier_store::MemoryStore;
 use serde_json::{Value, json};
@@ -104,7 +104,7 @@ fn is_ready(pod: &Pod) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_registers_runs_its_pods_and_lets_them_go() {
+async fn node_registers_runs_a_pod_and_completes_its_deletion() {
     let c = Cluster::new().await;
     let kubelet = c.node("n1").start().await.unwrap();
     c.run("a", "n1").await;
@@ -145,17 +145,17 @@ async fn a_node_registers_runs_its_pods_and_lets_them_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_speaks_up_when_it_is_doubted_and_as_often_as_its_lease_says() {
+async fn node_resets_unknown_ready_condition_and_follows_a_shortened_lease() {
     let c = Cluster::new().await;
     let _kubelet = c.node("n1").start().await.unwrap();
     c.after(20).await;
     let nodes = Api::<Node>::all(c.admin.clone());
     let leases = Api::<Lease>::namespaced(c.admin.clone(), "kube-node-lease");
     let merge = |patch| Patch::Strategic(patch);
-    let doubt = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+    let unknown = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
     let params = PatchParams::default();
     nodes
-        .patch_status("n1", &params, &merge(doubt))
+        .patch_status("n1", &params, &merge(unknown))
         .await
         .unwrap();
     let shorter = json!({"spec": {"leaseDurationSeconds": 4}});
@@ -171,7 +171,7 @@ async fn a_node_speaks_up_when_it_is_doubted_and_as_often_as_its_lease_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_belongs_to_one_agent() {
+async fn second_agent_with_the_same_node_name_is_rejected() {
     let c = Cluster::new().await;
     let first = c.node("n1").identity("one").start().await.unwrap();
     let second = c.node("n1").identity("two").start().await;
@@ -187,7 +187,7 @@ async fn a_name_belongs_to_one_agent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_that_was_switched_off_runs_its_pods_again() {
+async fn drained_node_runs_its_pods_again_after_restart() {
     let c = Cluster::new().await;
     let kubelet = c.node("n1").start().await.unwrap();
     c.run("a", "n1").await;
@@ -223,12 +223,12 @@ async fn many_nodes_share_one_watch() {
     assert_eq!(seen.list().iter().filter(|p| is_ready(p)).count(), pods);
 }
 
-/// A plugin that has nothing but a status.
+/// A network plugin that only reports a status, which the test controls.
 #[derive(Debug, Default)]
-struct Switch(AtomicBool);
+struct StatusOnlyPlugin(AtomicBool);
 
 #[async_trait::async_trait]
-impl NetworkPlugin for Switch {
+impl NetworkPlugin for StatusOnlyPlugin {
     fn capabilities(&self) -> luthier_net::Capabilities {
         luthier_net::Capabilities::default()
     }
@@ -252,7 +252,7 @@ impl NetworkPlugin for Switch {
     async fn detach(
         &self,
         _: &AttachKey,
-        _: Option<&Place>,
+        _: Option<&AttachTarget>,
         _: Option<&Attachment>,
     ) -> luthier_net::Result<()> {
         Ok(())
@@ -266,7 +266,7 @@ impl NetworkPlugin for Switch {
 #[tokio::test(start_paused = true)]
 async fn ready_condition_follows_the_network_plugin_promptly() {
     let c = Cluster::new().await;
-    let plugin = Arc::new(Switch::default());
+    let plugin = Arc::new(StatusOnlyPlugin::default());
     let runtime = Simulated::new(c.env.clone()).with_network(NetworkOwner::Agent);
     let kubelet = c.node_with("n1", runtime).network(plugin.clone());
     let _kubelet = kubelet.start().await.unwrap();
@@ -447,7 +447,7 @@ async fn volume_kinds_handlers_and_taints_that_the_node_lacks_or_has_fail_a_pod(
 }
 
 #[tokio::test(start_paused = true)]
-async fn resize_conditions_come_and_go_in_the_api() {
+async fn resize_conditions_are_added_and_removed_in_the_api() {
     let c = Cluster::new().await;
     let _kubelet = c.node("n1").start().await.unwrap();
     let requests = |cpus: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpus}}});
@@ -604,7 +604,7 @@ async fn container_restarts_with_its_environment_while_the_api_is_silent_across_
     c.after(2).await;
     first.stop().await;
 
-    // The API goes away after the agent's restart.
+    // The API becomes unreachable after the agent's restart.
     let second = start(&env).await.unwrap();
     c.after(2).await;
     silent.store(true, SeqCst);
@@ -614,7 +614,7 @@ async fn container_restarts_with_its_environment_while_the_api_is_silent_across_
     assert!(cause.contains("no response from the API"), "{cause}");
     second.stop().await;
 
-    // The agent restarts while the API is away, and takes over once it is back.
+    // The agent restarts while the API is unreachable, and registers once it is back.
     let (third, ()) = futures::join!(start(&env), async {
         crash().await;
         silent.store(false, SeqCst);

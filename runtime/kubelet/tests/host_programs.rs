@@ -1,6 +1,6 @@
-//! Programs of the host as containers, on a real node: files, logs, streams, and an agent that is restarted.
+//! Tests of `host:` programs on a real node: volumes, logs, streams and agent restarts.
 //!
-//! This program is its own shim, so it has a `main`.
+//! This test binary is also the runtime's shim, so it has its own `main`.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -12,7 +12,7 @@ use kube::{
 };
 use luthier_apiserver::{ApiServer, Identity, nodes::TlsDialer};
 use luthier_env::Env;
-use luthier_kubelet::{API_SERVER, Kubelet};
+use luthier_kubelet::{API_SERVER_USER, Kubelet};
 use luthier_pki::{Authority, ServerIdentity, Template, client_config, server_config};
 use luthier_runtime::{ContainerRuntime, ProcessOptions, ProcessRuntime};
 use luthier_store::MemoryStore;
@@ -42,10 +42,12 @@ fn main() {
             Box::pin(exec(n))
         }),
         ("ports are forwarded", |n| Box::pin(forward(n))),
-        ("nobody but the API server is answered", |n| {
-            Box::pin(strangers(n))
+        ("only the API server is authorized", |n| {
+            Box::pin(authorization(n))
         }),
-        ("a new agent adopts what runs", |n| Box::pin(adopt(n))),
+        ("a restarted agent adopts running containers", |n| {
+            Box::pin(adopt(n))
+        }),
     ];
     let args: Vec<String> = std::env::args().skip(1).collect();
     // nextest lists the tests first, then the ignored ones, and runs each by its name.
@@ -69,7 +71,7 @@ fn main() {
             let dir = tempfile::tempdir().unwrap();
             let run = async { test(Node::start(dir.path()).await).await.end().await };
             let done = AssertUnwindSafe(run).catch_unwind().await;
-            // whatever happened, nothing stays behind
+            // Clean up even if the test panicked.
             ProcessRuntime::purge(&Env::real(), &options(dir.path()))
                 .await
                 .unwrap();
@@ -90,15 +92,15 @@ struct Node {
     dir: PathBuf,
 }
 
-/// Nothing here takes long, but the machine may be busy.
-const LIMIT: Duration = Duration::from_secs(120);
+/// The timeout of every wait. It is generous because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Node {
     async fn start(dir: &Path) -> Self {
         let env = Env::real();
         let store = Arc::new(MemoryStore::new(&env));
         let authority = Authority::create(&env, "test").unwrap();
-        let client = client_tls(&env, &authority, API_SERVER);
+        let client = client_tls(&env, &authority, API_SERVER_USER);
         let api = ApiServer::builder(env.clone(), store)
             .with_dialer(TlsDialer::new(client))
             .build()
@@ -128,7 +130,7 @@ impl Node {
         node
     }
 
-    /// Starts an agent, after ending the one before.
+    /// Starts an agent, after stopping the previous one.
     async fn agent(&mut self) {
         if let Some(old) = self.kubelet.take() {
             old.stop().await;
@@ -174,24 +176,24 @@ impl Node {
             .unwrap();
     }
 
-    /// Waits until the pod is as it should be.
-    async fn until(&self, name: &str, right: impl Fn(&Pod) -> bool) -> Pod {
-        let look = async {
+    /// Waits until the pod satisfies `predicate`.
+    async fn until(&self, name: &str, predicate: impl Fn(&Pod) -> bool) -> Pod {
+        let poll = async {
             loop {
                 match self.pods().get_opt(name).await.unwrap() {
-                    Some(pod) if right(&pod) => return pod,
+                    Some(pod) if predicate(&pod) => return pod,
                     _ => self.env.sleep(Duration::from_millis(20)).await,
                 }
             }
         };
-        match self.env.timeout(LIMIT, look).await {
+        match self.env.timeout(TIMEOUT, poll).await {
             Ok(pod) => pod,
             Err(_) => panic!("{name} stays {:?}", self.pods().get_opt(name).await),
         }
     }
 
     async fn until_in_log(&self, name: &str, text: &str) {
-        let look = async {
+        let poll = async {
             loop {
                 let log = self.pods().logs(name, &LogParams::default()).await;
                 if log.is_ok_and(|l| l.contains(text)) {
@@ -200,11 +202,11 @@ impl Node {
                 self.env.sleep(Duration::from_millis(50)).await;
             }
         };
-        self.env.timeout(LIMIT, look).await.unwrap();
+        self.env.timeout(TIMEOUT, poll).await.unwrap();
     }
 }
 
-/// What a client called `user` needs to speak to the kubelet.
+/// Returns the TLS configuration with which `user` connects to the kubelet.
 fn client_tls(env: &Env, authority: &Authority, user: &str) -> rustls::ClientConfig {
     let own = authority.issue(env, &Template::client(user)).unwrap();
     client_config(env, authority.certificate_pem(), Some(&own)).unwrap()
@@ -321,7 +323,7 @@ async fn forward(node: Node) -> Node {
         stream.read_exact(&mut text).await.unwrap();
         stream.write_all(&text).await.unwrap();
     };
-    let ask = async {
+    let request = async {
         let mut forwarder = node.pods().portforward("a", &[port]).await.unwrap();
         let mut stream = forwarder.take_stream(port).unwrap();
         stream.write_all(b"ping").await.unwrap();
@@ -329,25 +331,28 @@ async fn forward(node: Node) -> Node {
         stream.read_exact(&mut text).await.unwrap();
         text
     };
-    let (text, ()) = futures::join!(ask, echo);
+    let (text, ()) = futures::join!(request, echo);
     assert_eq!(&text, b"ping");
     node
 }
 
-async fn strangers(node: Node) -> Node {
+async fn authorization(node: Node) -> Node {
     let port = node.kubelet.as_ref().unwrap().port().unwrap();
-    for (user, code) in [(API_SERVER, "200 OK"), ("admin", "401 Unauthorized")] {
+    for (user, code) in [(API_SERVER_USER, "200 OK"), ("admin", "401 Unauthorized")] {
         let tls = client_tls(&node.env, &node.authority, user);
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let name = "127.0.0.1".try_into().unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
         let mut stream = connector.connect(name, stream).await.unwrap();
-        let ask = b"GET /pods HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n";
-        stream.write_all(ask).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{answer}");
+        let request = b"GET /pods HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n";
+        stream.write_all(request).await.unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        let response = String::from_utf8(response).unwrap();
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {code}")),
+            "{response}"
+        );
     }
     node
 }
@@ -366,8 +371,12 @@ async fn adopt(mut node: Node) -> Node {
     );
     let conditions = |p: &Pod| p.status.as_ref().and_then(|s| s.conditions.clone());
     let after = node.pods().get("a").await.unwrap();
-    assert_eq!(conditions(&after), conditions(&before), "nothing flips");
-    // what is deleted while nobody looks goes when somebody does
+    assert_eq!(
+        conditions(&after),
+        conditions(&before),
+        "the restart changed the conditions"
+    );
+    // The new agent can terminate the pod that it adopted.
     node.pods()
         .delete("a", &DeleteParams::default())
         .await
@@ -377,6 +386,6 @@ async fn adopt(mut node: Node) -> Node {
             node.env.sleep(Duration::from_millis(20)).await;
         }
     };
-    node.env.timeout(LIMIT, gone).await.unwrap();
+    node.env.timeout(TIMEOUT, gone).await.unwrap();
     node
 }

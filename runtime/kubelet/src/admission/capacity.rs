@@ -1,4 +1,4 @@
-//! The resources and host ports of a node's pods.
+//! Accounting of the resources and host ports of a node's pods.
 //!
 //! A pod is rejected only because of pods that are known to stay. If it lacks room because of pods
 //! that are terminating, were not yet inspected after a restart, or are older and still undecided,
@@ -6,9 +6,9 @@
 
 use super::Rejection;
 use crate::{
-    members::{Role, members},
     network::host_ports,
-    quantity::Amounts,
+    pod_containers::{ContainerRole, pod_containers},
+    quantity::ResourceList,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
 use luthier_env::Mono;
@@ -16,17 +16,17 @@ use luthier_kube::{Amount, ObjectKey, controller_of, key_of, version_of};
 use luthier_net::HostPort;
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The pods of one controller that fail without delay.
-const PROMPT_REJECTIONS: u32 = 10;
+/// The number of one controller's pods that are rejected without delay.
+const MAX_UNDELAYED_REJECTIONS: u32 = 10;
 const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
 
 /// Amounts by resource name: millicores for `cpu`, else whole units.
 pub(crate) type Units = BTreeMap<String, i128>;
 
-/// The pods that hold or want a share of the node.
+/// The resources and host ports of the node's admitted and pending pods.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
-    /// By pod UID.
+pub(crate) struct ResourceTracker {
+    /// The entries, by pod UID.
     entries: BTreeMap<String, Entry>,
     /// The sum of all entries. A node that has room for it needs no scan.
     total: Units,
@@ -41,17 +41,20 @@ struct Entry {
     order: (i64, u64),
     requests: Units,
     ports: Vec<HostPort>,
-    standing: Standing,
+    state: AdmissionState,
 }
 
+/// The admission state of a tracked pod.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum AdmissionState {
     Undecided,
-    /// Admitted, but it may be about to free its share.
-    Leaving,
-    Staying,
+    /// Admitted, but possibly about to free its resources.
+    Terminating,
+    Active,
 }
 
+/// The result of a capacity check. `Later` means that the pod fits once other pods have freed their
+/// resources.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fit {
     Yes,
@@ -59,8 +62,8 @@ pub(crate) enum Fit {
     No(Rejection),
 }
 
-impl Ledger {
-    /// Enters a pod that is new to the ledger and not terminal.
+impl ResourceTracker {
+    /// Adds a pod, unless it is already tracked or terminal.
     pub(crate) fn observe(&mut self, pod: &Pod) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         if self.entries.contains_key(uid) || is_terminal(pod) {
@@ -72,18 +75,18 @@ impl Ledger {
             order: (created.map_or(0, |t| t.0.as_second()), version_of(pod)),
             requests: requests(pod),
             ports: host_ports(pod).into_iter().collect(),
-            standing: match was_admitted(pod) {
-                true => Standing::Leaving,
-                false => Standing::Undecided,
+            state: match was_admitted(pod) {
+                true => AdmissionState::Terminating,
+                false => AdmissionState::Undecided,
             },
         };
         add(&mut self.total, &entry.requests, 1);
         self.entries.insert(uid.to_owned(), entry);
     }
 
-    pub(crate) fn set_standing(&mut self, uid: &str, standing: Standing) {
+    pub(crate) fn set_state(&mut self, uid: &str, state: AdmissionState) {
         if let Some(entry) = self.entries.get_mut(uid) {
-            entry.standing = standing;
+            entry.state = state;
         }
     }
 
@@ -101,8 +104,8 @@ impl Ledger {
         }
     }
 
-    /// Decides whether the pod has room, and books it if so. `current` returns the API's version
-    /// of another pod, which may be ahead of that pod's reconcile.
+    /// Checks whether the pod fits, and reserves its resources if so. `current` returns the API's
+    /// version of another pod, which may be newer than that pod's last sync.
     pub(crate) fn admit(
         &mut self,
         pod: &Pod,
@@ -122,7 +125,7 @@ impl Ledger {
             let mut port_frees_later = false;
             for (other_uid, other) in &self.entries {
                 let is_younger = (other.order, other_uid.as_str()) > (own.order, uid);
-                if other_uid == uid || (other.standing == Standing::Undecided && is_younger) {
+                if other_uid == uid || (other.state == AdmissionState::Undecided && is_younger) {
                     continue;
                 }
                 let is_live =
@@ -130,7 +133,7 @@ impl Ledger {
                 let Some(live) = current(&other.key).filter(|p| is_live(p)) else {
                     continue;
                 };
-                let stays = other.standing == Standing::Staying
+                let stays = other.state == AdmissionState::Active
                     && live.metadata.deletion_timestamp.is_none();
                 let taken = |port: &&HostPort| other.ports.iter().any(|o| conflict(port, o));
                 match own.ports.iter().find(taken) {
@@ -147,11 +150,11 @@ impl Ledger {
                 return Fit::Later;
             }
         }
-        self.set_standing(uid, Standing::Staying);
+        self.set_state(uid, AdmissionState::Active);
         Fit::Yes
     }
 
-    /// Books new requests for an admitted pod.
+    /// Reserves new requests for an admitted pod.
     ///
     /// # Errors
     /// The reason and message of the condition `PodResizePending`.
@@ -169,7 +172,7 @@ impl Ledger {
             return Err(Rejection::new("Infeasible", short.message));
         }
         for (other_uid, other) in &self.entries {
-            if other_uid != uid && other.standing != Standing::Undecided {
+            if other_uid != uid && other.state != AdmissionState::Undecided {
                 add(&mut used, &other.requests, 1);
             }
         }
@@ -190,7 +193,7 @@ impl Ledger {
             .retain(|_, (_, last)| now - *last < 2 * MAX_REJECTION_DELAY);
         let (count, last) = self.rejections.entry(owner.uid.clone()).or_insert((0, now));
         (*count, *last) = (count.saturating_add(1), now);
-        match count.checked_sub(PROMPT_REJECTIONS + 1) {
+        match count.checked_sub(MAX_UNDELAYED_REJECTIONS + 1) {
             None => Duration::ZERO,
             Some(doublings) => Duration::from_secs(1 << doublings.min(9)).min(MAX_REJECTION_DELAY),
         }
@@ -208,7 +211,7 @@ pub(crate) fn is_terminal(pod: &Pod) -> bool {
 }
 
 /// Returns the machine's resources, and the extended ones that were added to its Node.
-pub(crate) fn allocatable(machine: &Amounts, node: &Node) -> Units {
+pub(crate) fn allocatable(machine: &ResourceList, node: &Node) -> Units {
     let of_node = node.status.iter().flat_map(|s| {
         let all = s.allocatable.iter().chain(&s.capacity);
         all.flatten().filter(|(name, _)| is_extended(name))
@@ -218,7 +221,7 @@ pub(crate) fn allocatable(machine: &Amounts, node: &Node) -> Units {
         .collect()
 }
 
-/// Returns the most that the pod requests at any time, with its overhead.
+/// Returns the pod's peak requests, including its overhead.
 pub(crate) fn requests(pod: &Pod) -> Units {
     let mut all = peak(pod, |r| r.requests.as_ref());
     let spec = pod.spec.as_ref();
@@ -238,19 +241,19 @@ pub(crate) fn requests(pod: &Pod) -> Units {
 /// Returns the largest sum of requests or limits over containers that run at the same time.
 pub(crate) fn peak(
     pod: &Pod,
-    which: fn(&ResourceRequirements) -> Option<&Amounts>,
+    which: fn(&ResourceRequirements) -> Option<&ResourceList>,
 ) -> BTreeMap<&str, Amount> {
     let (mut running, mut peak) = (BTreeMap::new(), BTreeMap::new());
-    for member in members(pod) {
+    for pod_container in pod_containers(pod) {
         // Ephemeral containers, the only owned ones, have no resources.
-        let Cow::Borrowed(container) = member.container else {
+        let Cow::Borrowed(container) = pod_container.container else {
             continue;
         };
         for (name, amount) in amounts(container.resources.as_ref().and_then(which)) {
             let beside: &mut Amount = running.entry(name).or_default();
             let most: &mut Amount = peak.entry(name).or_default();
             *most = (*most).max(*beside + amount);
-            if member.role != Role::Init {
+            if pod_container.role != ContainerRole::Init {
                 *beside = *beside + amount;
             }
         }
@@ -258,8 +261,8 @@ pub(crate) fn peak(
     peak
 }
 
-/// A quantity that is too large to be read counts as the largest.
-fn amounts(list: Option<&Amounts>) -> impl Iterator<Item = (&str, Amount)> {
+/// Parses a resource list. A quantity that is too large to parse counts as the maximum.
+fn amounts(list: Option<&ResourceList>) -> impl Iterator<Item = (&str, Amount)> {
     let all = list.into_iter().flatten();
     all.map(|(name, q)| (&**name, Amount::of(q).unwrap_or(Amount::whole(i64::MAX))))
 }
@@ -285,7 +288,8 @@ fn add(sum: &mut Units, units: &Units, factor: i128) {
     sum.retain(|_, units| *units != 0);
 }
 
-/// As in Kubernetes, an extended resource that the Node does not list is not the node's to count.
+/// Returns a rejection for the first resource that does not fit. As in Kubernetes, an extended
+/// resource that the Node does not list is not counted.
 fn shortage(requests: &Units, used: &Units, allocatable: &Units) -> Option<Rejection> {
     requests.iter().find_map(|(name, &requested)| {
         let capacity = allocatable.get(name).copied();

@@ -1,4 +1,4 @@
-//! Holds a pod against the table of fields and the runtime's capabilities.
+//! Checks a pod against the table of fields and the runtime's capabilities.
 
 use super::{
     Rejection, UNSUPPORTED,
@@ -7,7 +7,7 @@ use super::{
 use crate::{
     agent::Agent,
     fetch::{is_projected, volumes},
-    members::{Member, Role, members},
+    pod_containers::{ContainerRole, PodContainer, pod_containers},
     sandbox::is_host_program,
     security::{self, APP_ARMOR_ANNOTATION},
 };
@@ -32,12 +32,12 @@ pub(super) static ROWS: LazyLock<BTreeMap<&str, BTreeMap<&str, Vec<&Row>>>> = La
     all
 });
 
-/// The row of a field that a newer API has.
+/// The row for fields that the table lacks, such as those of a newer API version.
 const UNKNOWN: Row = Row(
     "",
     When::Set,
     Support::Refused,
-    "this node does not know the field",
+    "this node does not support the field",
 );
 
 /// Checks the pod and all but its ephemeral containers. Returns warnings about fields that have no
@@ -45,8 +45,11 @@ const UNKNOWN: Row = Row(
 pub(super) fn check_pod(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejection> {
     let found = findings(agent, pod);
     let mut warnings = Vec::new();
-    for member in members(pod).iter().filter(|m| m.role != Role::Ephemeral) {
-        warnings.extend(check(agent, pod, member, &found)?);
+    for pod_container in pod_containers(pod)
+        .iter()
+        .filter(|m| m.role != ContainerRole::Ephemeral)
+    {
+        warnings.extend(check(agent, pod, pod_container, &found)?);
     }
     warnings.sort();
     warnings.dedup();
@@ -58,16 +61,16 @@ pub(super) fn check_pod(agent: &Agent, pod: &Pod) -> Result<Vec<String>, Rejecti
 pub(crate) fn check_container(
     agent: &Agent,
     pod: &Pod,
-    member: &Member<'_>,
+    pod_container: &PodContainer<'_>,
 ) -> Result<(), Rejection> {
-    check(agent, pod, member, &findings(agent, pod)).map(drop)
+    check(agent, pod, pod_container, &findings(agent, pod)).map(drop)
 }
 
 /// A field that is set and is not simply implemented.
 struct Finding {
-    /// Such as `spec.containers[web].securityContext.privileged`.
+    /// The field path, such as `spec.containers[web].securityContext.privileged`.
     path: String,
-    /// `None` for a field of the pod.
+    /// The container's name, or `None` for a pod-level field.
     container: Option<String>,
     row: &'static Row,
 }
@@ -75,10 +78,10 @@ struct Finding {
 fn check(
     agent: &Agent,
     pod: &Pod,
-    member: &Member<'_>,
+    pod_container: &PodContainer<'_>,
     found: &[Finding],
 ) -> Result<Vec<String>, Rejection> {
-    let image = member.container.image.as_deref().unwrap_or_default();
+    let image = pod_container.container.image.as_deref().unwrap_or_default();
     let runtime = |path: &str, feature: Option<Feature>| {
         let checked = agent.runtime.capabilities().check(image, feature);
         checked.map_err(|kind| {
@@ -95,9 +98,13 @@ fn check(
             Rejection::new(reason, format!("{path}: {why}"))
         })
     };
-    runtime(&format!("container {}", member.name()), None)?;
+    runtime(&format!("container {}", pod_container.name()), None)?;
     let mut warnings = Vec::new();
-    let applies = |f: &&Finding| f.container.as_deref().is_none_or(|c| c == member.name());
+    let applies = |f: &&Finding| {
+        f.container
+            .as_deref()
+            .is_none_or(|c| c == pod_container.name())
+    };
     for Finding { path, row, .. } in found.iter().filter(applies) {
         let Row(_, _, support, note) = row;
         match *support {
@@ -106,7 +113,7 @@ fn check(
             Support::Needs(Feature::SeLinux) if !agent.policy.selinux => {
                 warnings.push(format!("{path}: the host has no SELinux"));
             }
-            Support::Needs(feature) if is_needed(feature, pod, member) => {
+            Support::Needs(feature) if is_needed(feature, pod, pod_container) => {
                 runtime(path, Some(feature))?;
             }
             _ => {}
@@ -116,16 +123,17 @@ fn check(
 }
 
 /// Returns false if the container overrides or does not use a field that asks for `feature`.
-fn is_needed(feature: Feature, pod: &Pod, member: &Member<'_>) -> bool {
-    let container = &member.container;
+fn is_needed(feature: Feature, pod: &Pod, pod_container: &PodContainer<'_>) -> bool {
+    let container = &pod_container.container;
     match feature {
         Feature::Seccomp => security::seccomp_profile(pod, container).is_some(),
         Feature::AppArmor => security::app_armor(pod, container) != AppArmor::Unconfined,
         Feature::SeLinux => security::se_linux(pod, container).is_some(),
-        // Programs of the host see each other's processes anyway.
+        // `host:` programs already share the host's PID namespace.
         Feature::SharedPids => {
-            !is_host_program(member)
-                || (member.role != Role::Ephemeral && !members(pod).iter().all(is_host_program))
+            !is_host_program(pod_container)
+                || (pod_container.role != ContainerRole::Ephemeral
+                    && !pod_containers(pod).iter().all(is_host_program))
         }
         Feature::ReadOnlyMounts => container.volume_mounts.iter().flatten().any(|mount| {
             volumes(pod).any(|v| {
@@ -159,6 +167,7 @@ fn findings(agent: &Agent, pod: &Pod) -> Vec<Finding> {
     walk.found
 }
 
+/// A traversal of a pod spec that collects its [`Finding`]s.
 struct Walk {
     /// False for an agent without a root directory, whose pods mount nothing.
     has_volumes: bool,

@@ -1,4 +1,4 @@
-//! Holds a pod against the labels and taints of its Node.
+//! Checks a pod against the labels and taints of its Node.
 
 use super::Rejection;
 use k8s_openapi::api::core::v1::{

@@ -22,7 +22,7 @@ const SAFE: &[(&str, (u32, u32))] = &[
 const NETWORK_PREFIX: &str = "net.";
 const IPC_PREFIXES: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
 
-/// Names in dotted form. One that ends in `*` is a prefix.
+/// The allowed sysctl names, in dotted form. A name that ends in `*` is a prefix.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowList(Vec<String>);
 

@@ -1,4 +1,4 @@
-//! Every field of a pod, and what this node does with it.
+//! The table of all pod fields and this node's support for each.
 //!
 //! Admission walks each pod along this table and refuses a field that has no row.
 //! `docs/pod-fields.md` is generated from it.

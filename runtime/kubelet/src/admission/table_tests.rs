@@ -1,4 +1,4 @@
-//! The table of pod fields, held against the API's schema and against its page in `docs/`.
+//! Tests that compare the table of pod fields with the API schema and with its page in `docs/`.
 
 use super::{
     fields::ROWS,

@@ -1,7 +1,7 @@
 //! Admission and resize on a simulated node with 4 processors, in virtual time.
 
 use super::{capacity, placement, sysctls::AllowList};
-use crate::{qos, world::World};
+use crate::{qos, test_node::TestNode};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_runtime::{ContainerRuntime, Feature, Program};
 use serde_json::{Value, from_value, json};
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 const RUNNING: &str = "Running ready c#0:runs";
 
-/// `host:` programs have no feature, and other images have all.
-fn world() -> World {
-    World::new(1, |runtime| {
+/// Starts a node on which `host:` programs have no runtime features, and other images have all.
+fn test_node() -> TestNode {
+    TestNode::new(1, |runtime| {
         let runtime = runtime.with_features("host:", [] as [Feature; 0]);
         runtime.with_programs(|c| match c.image.as_str() {
             "job" => Program::new().with_exit(Duration::from_secs(3), 0),
@@ -32,8 +32,8 @@ fn with_cpus(name: &str, image: &str, cpus: &str) -> Value {
     pod(name, image, json!({"restartPolicy": "Never"}), container)
 }
 
-fn status(w: &World, name: &str) -> Value {
-    json!(w.get(name).unwrap().status)
+fn status(node: &TestNode, name: &str) -> Value {
+    json!(node.get(name).unwrap().status)
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,10 +69,10 @@ async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
         (none(), json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]}), unsupported, "restartPolicyRules[0].action"),
     ];
     for (spec, container, reason, names) in cases {
-        let w = world();
-        w.add(pod("a", "host:/bin/sh", spec, container));
-        w.after(60.0).await;
-        let status = status(&w, "a");
+        let node = test_node();
+        node.add(pod("a", "host:/bin/sh", spec, container));
+        node.after(60.0).await;
+        let status = status(&node, "a");
         assert_eq!(
             [&status["phase"], &status["reason"]],
             ["Failed", reason],
@@ -82,32 +82,34 @@ async fn unsupported_or_unfitting_pod_fails_with_reason_field_and_event() {
             status["message"].as_str().unwrap().contains(names),
             "{status}"
         );
-        assert!(matches!(&w.events()[..], [one] if one.starts_with(reason) && one.contains(names)));
-        assert!(w.runtime.views().await.unwrap().is_empty());
-        assert_eq!(w.writes(), 1);
-        w.delete("a", 30);
-        w.after(1.0).await;
-        assert_eq!(w.told("a"), "gone");
+        assert!(
+            matches!(&node.events()[..], [one] if one.starts_with(reason) && one.contains(names))
+        );
+        assert!(node.runtime.views().await.unwrap().is_empty());
+        assert_eq!(node.writes(), 1);
+        node.delete("a", 30);
+        node.after(1.0).await;
+        assert_eq!(node.summary("a"), "gone");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn app_armor_annotation_is_held_against_the_runtime() {
-    let w = world();
+    let node = test_node();
     for (name, profile) in [("a", "localhost/x"), ("b", "unconfined")] {
         let mut pod = pod(name, "host:/bin/sh", json!({}), json!({}));
         let key = format!("{}c", crate::security::APP_ARMOR_ANNOTATION);
         pod["metadata"]["annotations"] = json!({key: profile});
-        w.add(pod);
+        node.add(pod);
     }
-    w.after(1.0).await;
-    assert_eq!(status(&w, "a")["reason"], "AppArmor");
-    assert_eq!(w.told("b"), RUNNING);
+    node.after(1.0).await;
+    assert_eq!(status(&node, "a")["reason"], "AppArmor");
+    assert_eq!(node.summary("b"), RUNNING);
 }
 
 #[tokio::test(start_paused = true)]
 async fn overridden_empty_or_ineffective_fields_do_not_refuse_a_pod() {
-    let w = world();
+    let node = test_node();
     let spec = json!({"shareProcessNamespace": true, "securityContext": {
         "seccompProfile": {"type": "RuntimeDefault"},
         "seLinuxOptions": {"level": "s0"},
@@ -116,121 +118,121 @@ async fn overridden_empty_or_ineffective_fields_do_not_refuse_a_pod() {
     let container = json!({"resources": {"requests": {"example.test/unlisted": "1"}}, "securityContext": {
         "seccompProfile": {"type": "Unconfined"}, "capabilities": {"add": []}, "privileged": false
     }});
-    w.add(pod("a", "host:/bin/sh", spec, container));
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), RUNNING);
+    node.add(pod("a", "host:/bin/sh", spec, container));
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), RUNNING);
     let warning = "FieldHasNoEffect: spec.securityContext.seLinuxOptions.level";
-    assert!(w.events()[0].starts_with(warning), "{:?}", w.events());
+    assert!(node.events()[0].starts_with(warning), "{:?}", node.events());
 }
 
 #[tokio::test(start_paused = true)]
 async fn later_containers_and_images_are_checked_without_failing_the_pod() {
-    let w = world();
+    let node = test_node();
     let read_only = json!({"securityContext": {"readOnlyRootFilesystem": true}});
-    w.add(pod("a", "web", json!({}), read_only.clone()));
-    w.after(1.0).await;
+    node.add(pod("a", "web", json!({}), read_only.clone()));
+    node.after(1.0).await;
     let debug = pod("", "host:/bin/sh", json!({}), read_only)["spec"]["containers"].take();
-    w.update("a", |spec| {
+    node.update("a", |spec| {
         spec["ephemeralContainers"] = debug;
         spec["ephemeralContainers"][0]["name"] = json!("debug");
     });
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), RUNNING);
-    let waiting = &status(&w, "a")["ephemeralContainerStatuses"][0]["state"]["waiting"];
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), RUNNING);
+    let waiting = &status(&node, "a")["ephemeralContainerStatuses"][0]["state"]["waiting"];
     assert!(
         waiting["message"]
             .as_str()
             .unwrap()
             .contains("readOnlyRootFilesystem")
     );
-    w.update("a", |spec| {
+    node.update("a", |spec| {
         spec["containers"][0]["image"] = json!("host:/bin/sh");
     });
-    w.after(2.0).await;
-    assert_eq!(w.told("a"), "Running c#0:CreateContainerConfigError");
+    node.after(2.0).await;
+    assert_eq!(node.summary("a"), "Running c#0:CreateContainerConfigError");
 }
 
 #[tokio::test(start_paused = true)]
 async fn pods_are_admitted_in_creation_order() {
-    let w = world();
+    let node = test_node();
     for (name, second) in [("a", 3), ("b", 1), ("c", 4), ("d", 2)] {
         let mut pod = with_cpus(name, "web", "2");
         pod["metadata"]["creationTimestamp"] = json!(format!("2026-01-01T00:00:0{second}Z"));
-        w.add(pod);
+        node.add(pod);
     }
-    w.after(2.0).await;
+    node.after(2.0).await;
     assert_eq!(
-        ["a", "b", "c", "d"].map(|name| w.told(name)),
+        ["a", "b", "c", "d"].map(|name| node.summary(name)),
         ["Failed", RUNNING, "Failed", RUNNING]
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn pod_beyond_the_count_or_with_a_host_port_in_use_fails() {
-    let w = world();
+    let node = test_node();
     let on = |name, ip: &str, protocol: &str| {
         let port = json!({"containerPort": 80, "hostPort": 80, "hostIP": ip, "protocol": protocol});
-        w.add(pod(name, "web", json!({}), json!({"ports": [port]})));
+        node.add(pod(name, "web", json!({}), json!({"ports": [port]})));
     };
     on("a", "192.0.2.1", "TCP");
     on("b", "192.0.2.2", "TCP");
     on("c", "192.0.2.1", "UDP");
     on("d", "0.0.0.0", "TCP");
     for i in 3..=1000 {
-        w.add(pod(&format!("p{i}"), "web", json!({}), json!({})));
+        node.add(pod(&format!("p{i}"), "web", json!({}), json!({})));
     }
-    w.after(10.0).await;
+    node.after(10.0).await;
     assert_eq!(
-        ["a", "b", "c", "p999"].map(|name| w.told(name)),
+        ["a", "b", "c", "p999"].map(|name| node.summary(name)),
         [RUNNING; 4]
     );
-    assert_eq!(status(&w, "d")["reason"], "NodePorts");
-    assert_eq!(status(&w, "p1000")["reason"], "OutOfpods");
+    assert_eq!(status(&node, "d")["reason"], "NodePorts");
+    assert_eq!(status(&node, "p1000")["reason"], "OutOfpods");
 }
 
 #[tokio::test(start_paused = true)]
 async fn finished_deleted_or_terminating_predecessor_causes_no_rejection() {
-    let mut w = world();
-    w.add(with_cpus("finishes", "job", "4"));
-    w.after(1.0).await;
-    w.agent.env.kill();
-    w.add(with_cpus("a", "stubborn", "4"));
-    // The job ends while no agent is there to report it.
-    w.after(5.0).await;
-    w.restart_agent();
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), RUNNING);
+    let mut node = test_node();
+    node.add(with_cpus("finishes", "job", "4"));
+    node.after(1.0).await;
+    node.agent.env.kill();
+    node.add(with_cpus("a", "stubborn", "4"));
+    // The job exits while no agent is running to report it.
+    node.after(5.0).await;
+    node.restart_agent();
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), RUNNING);
 
-    w.delete("a", 0);
-    w.add(with_cpus("b", "stubborn", "4"));
-    w.after(1.0).await;
-    assert_eq!(w.told("b"), RUNNING);
+    node.delete("a", 0);
+    node.add(with_cpus("b", "stubborn", "4"));
+    node.after(1.0).await;
+    assert_eq!(node.summary("b"), RUNNING);
 
-    w.delete("b", 10);
-    w.add(with_cpus("c", "web", "4"));
-    w.after(9.0).await;
-    assert_eq!(w.told("c"), "new");
-    w.after(3.0).await;
-    assert_eq!(w.told("c"), RUNNING);
+    node.delete("b", 10);
+    node.add(with_cpus("c", "web", "4"));
+    node.after(9.0).await;
+    assert_eq!(node.summary("c"), "new");
+    node.after(3.0).await;
+    assert_eq!(node.summary("c"), RUNNING);
 }
 
 #[tokio::test(start_paused = true)]
 async fn running_pod_that_would_now_be_refused_survives_a_restart() {
-    let mut w = world();
-    w.add(with_cpus("a", "web", "4"));
-    w.after(1.0).await;
-    let mut agent = (*w.agent).clone();
+    let mut node = test_node();
+    node.add(with_cpus("a", "web", "4"));
+    node.after(1.0).await;
+    let mut agent = (*node.agent).clone();
     agent.allocatable.clear();
     agent.policy.os = "other".into();
-    w.agent = agent.into();
-    w.restart_agent();
-    w.after(60.0).await;
-    assert_eq!(w.told("a"), RUNNING);
+    node.agent = agent.into();
+    node.restart_agent();
+    node.after(60.0).await;
+    assert_eq!(node.summary("a"), RUNNING);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejections_of_one_controllers_pods_slow_down() {
-    let w = world();
+    let node = test_node();
     let mut seconds = Vec::new();
     for i in 0..14 {
         let name = format!("p{i}");
@@ -238,19 +240,19 @@ async fn rejections_of_one_controllers_pods_slow_down() {
         pod["metadata"]["ownerReferences"] = json!([{
             "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true
         }]);
-        w.add(pod);
-        let begun = w.env.now();
-        while w.told(&name) != "Failed" {
-            w.after(0.1).await;
+        node.add(pod);
+        let begun = node.env.now();
+        while node.summary(&name) != "Failed" {
+            node.after(0.1).await;
         }
-        seconds.push((w.env.now() - begun).as_secs());
+        seconds.push((node.env.now() - begun).as_secs());
     }
     assert_eq!(seconds[9..], [0, 1, 2, 4, 8]);
 }
 
 /// Returns the request in force, the allocated one, restarts and resize conditions.
-fn resized(w: &World, name: &str) -> String {
-    let status = status(w, name);
+fn resized(node: &TestNode, name: &str) -> String {
+    let status = status(node, name);
     let c = &status["containerStatuses"][0];
     let (in_force, allocated) = (
         &c["resources"]["requests"]["cpu"],
@@ -267,55 +269,55 @@ fn resized(w: &World, name: &str) -> String {
     .replace('"', "")
 }
 
-async fn resize(w: &World, name: &str, cpus: &str) -> String {
-    w.update(name, |spec| {
+async fn resize(node: &TestNode, name: &str, cpus: &str) -> String {
+    node.update(name, |spec| {
         spec["containers"][0]["resources"]["requests"]["cpu"] = json!(cpus);
     });
-    w.after(2.0).await;
-    resized(w, name)
+    node.after(2.0).await;
+    resized(node, name)
 }
 
 #[tokio::test(start_paused = true)]
 async fn resize_is_applied_deferred_or_infeasible_and_the_status_shows_what_is_in_force() {
-    let mut w = world();
-    w.add(with_cpus("a", "web", "1"));
-    w.add(with_cpus("other", "web", "2"));
-    w.after(1.0).await;
-    assert_eq!(resize(&w, "a", "2").await, "2 2 #0 []");
-    assert_eq!(resize(&w, "a", "5").await, "2 2 #0 [Infeasible]");
-    w.restart_agent();
-    w.after(1.0).await;
-    assert_eq!(resized(&w, "a"), "2 2 #0 [Infeasible]");
-    assert_eq!(resize(&w, "a", "3").await, "2 2 #0 [Deferred]");
-    w.delete("other", 30);
-    w.after(7.0).await;
-    assert_eq!(resized(&w, "a"), "3 3 #0 []");
-    w.add(with_cpus("late", "web", "2"));
-    w.after(1.0).await;
-    assert_eq!(status(&w, "late")["reason"], "OutOfcpu");
+    let mut node = test_node();
+    node.add(with_cpus("a", "web", "1"));
+    node.add(with_cpus("other", "web", "2"));
+    node.after(1.0).await;
+    assert_eq!(resize(&node, "a", "2").await, "2 2 #0 []");
+    assert_eq!(resize(&node, "a", "5").await, "2 2 #0 [Infeasible]");
+    node.restart_agent();
+    node.after(1.0).await;
+    assert_eq!(resized(&node, "a"), "2 2 #0 [Infeasible]");
+    assert_eq!(resize(&node, "a", "3").await, "2 2 #0 [Deferred]");
+    node.delete("other", 30);
+    node.after(7.0).await;
+    assert_eq!(resized(&node, "a"), "3 3 #0 []");
+    node.add(with_cpus("late", "web", "2"));
+    node.after(1.0).await;
+    assert_eq!(status(&node, "late")["reason"], "OutOfcpu");
 }
 
 #[tokio::test(start_paused = true)]
 async fn resize_restarts_a_container_whose_policy_asks_for_it() {
-    let w = world();
+    let node = test_node();
     let policy = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
     let container = json!({"resizePolicy": policy, "resources": {"requests": {"cpu": "1"}}});
-    w.add(pod("a", "web", json!({}), container));
-    w.after(1.0).await;
-    assert_eq!(resize(&w, "a", "2").await, "2 2 #1 []");
+    node.add(pod("a", "web", json!({}), container));
+    node.after(1.0).await;
+    assert_eq!(resize(&node, "a", "2").await, "2 2 #1 []");
 }
 
 #[tokio::test(start_paused = true)]
 async fn resize_to_a_limit_that_the_runtime_lacks_is_infeasible() {
-    let w = world();
-    w.add(with_cpus("a", "host:/bin/sh", "1"));
-    w.after(1.0).await;
-    w.update("a", |spec| {
+    let node = test_node();
+    node.add(with_cpus("a", "host:/bin/sh", "1"));
+    node.after(1.0).await;
+    node.update("a", |spec| {
         spec["containers"][0]["resources"]["limits"] = json!({"memory": "1Gi"});
     });
-    w.after(1.0).await;
-    assert_eq!(resized(&w, "a"), "1 1 #0 [Infeasible]");
-    assert!(status(&w, "a")["containerStatuses"][0]["resources"]["limits"].is_null());
+    node.after(1.0).await;
+    assert_eq!(resized(&node, "a"), "1 1 #0 [Infeasible]");
+    assert!(status(&node, "a")["containerStatuses"][0]["resources"]["limits"].is_null());
 }
 
 #[test]

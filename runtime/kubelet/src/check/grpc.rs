@@ -1,4 +1,6 @@
-use super::{Origin, Refused, refused};
+//! gRPC health probes.
+
+use super::{CheckError, Origin, check_error};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, rt::Executor};
@@ -9,41 +11,45 @@ use std::time::Duration;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// Asks a server by the gRPC health checking protocol (`grpc.health.v1.Health/Check`) whether it serves.
+/// Calls `grpc.health.v1.Health/Check`, and succeeds if the status is `SERVING`.
 pub(crate) async fn grpc(
     origin: &Origin<'_>,
     at: &GRPCAction,
-    limit: Duration,
-) -> Result<(), Refused> {
+    timeout: Duration,
+) -> Result<(), CheckError> {
     let agent = origin.agent;
-    let port = u16::try_from(at.port).map_err(refused)?;
-    let ask = async {
+    let port = u16::try_from(at.port).map_err(check_error)?;
+    let call = async {
         let stream = origin.dial(&origin.host(None), port).await?;
         if agent.env.is_simulated() {
-            return Ok(()); // simulated servers speak HTTP/1 at most: that they answer must do
+            return Ok(()); // simulated servers have no HTTP/2, so connecting counts as success
         }
-        let spawn = OnEnv(agent.env.clone());
+        let spawn = EnvExecutor(agent.env.clone());
         let (mut send, connection) =
             hyper::client::conn::http2::handshake(spawn, TokioIo::new(stream))
                 .await
-                .map_err(refused)?;
+                .map_err(check_error)?;
         let drive = async {
-            let _ = connection.await; // the request reports what went wrong
+            let _ = connection.await; // the request reports any error
             std::future::pending().await
         };
         luthier_env::select! {
-            answer = check(&mut send, at, port) => answer,
+            response = check(&mut send, at, port) => response,
             never = drive => never,
         }
     };
-    agent.env.timeout(limit, ask).await.map_err(refused)?
+    agent
+        .env
+        .timeout(timeout, call)
+        .await
+        .map_err(check_error)?
 }
 
 async fn check(
     send: &mut hyper::client::conn::http2::SendRequest<Full<Bytes>>,
     at: &GRPCAction,
     port: u16,
-) -> Result<(), Refused> {
+) -> Result<(), CheckError> {
     let service = at.service.as_deref().unwrap_or_default();
     let request = Request::post(format!(
         "http://localhost:{port}/grpc.health.v1.Health/Check"
@@ -51,29 +57,29 @@ async fn check(
     .header("content-type", "application/grpc")
     .header("te", "trailers")
     .header("user-agent", "kube-probe/1.36")
-    .body(Full::new(message(service)))
-    .map_err(refused)?;
-    let answer = send.send_request(request).await.map_err(refused)?;
-    let (head, body) = answer.into_parts();
+    .body(Full::new(encode_request(service)))
+    .map_err(check_error)?;
+    let response = send.send_request(request).await.map_err(check_error)?;
+    let (head, body) = response.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-    let body = body.map_err(refused)?;
+    let body = body.map_err(check_error)?;
     // A response without a message has its status in the headers.
     let code = body.trailers().unwrap_or(&head.headers).get("grpc-status");
     let code = code.and_then(|code| code.to_str().ok()?.parse::<u32>().ok());
     let data = body.to_bytes();
-    // a frame's head of 5 bytes, then field 1 (status) as a varint: 1 is SERVING
+    // After the 5-byte frame header comes field 1 (status) as a varint: 1 is SERVING.
     match (code.unwrap_or(0), data.get(5..7)) {
         (0, Some([0x08, 1])) => Ok(()),
-        (0, _) => Err(refused("service unhealthy")),
-        (12, _) => Err(refused(
+        (0, _) => Err(check_error("service unhealthy")),
+        (12, _) => Err(check_error(
             "this server does not implement the grpc health protocol",
         )),
-        (code, _) => Err(refused(format!("grpc status {code}"))),
+        (code, _) => Err(check_error(format!("grpc status {code}"))),
     }
 }
 
-/// A frame with a HealthCheckRequest: field 1 is the service's name.
-fn message(service: &str) -> Bytes {
+/// Encodes a gRPC frame with a `HealthCheckRequest`, whose field 1 is the service name.
+fn encode_request(service: &str) -> Bytes {
     let mut body = BytesMut::new();
     if !service.is_empty() {
         body.put_u8(0x0a);
@@ -92,10 +98,11 @@ fn message(service: &str) -> Bytes {
     frame.freeze()
 }
 
+/// A hyper executor that spawns tasks on the agent's `Env`.
 #[derive(Clone, Debug)]
-struct OnEnv(Env);
+struct EnvExecutor(Env);
 
-impl<F: Future<Output: Send + 'static> + Send + 'static> Executor<F> for OnEnv {
+impl<F: Future<Output: Send + 'static> + Send + 'static> Executor<F> for EnvExecutor {
     fn execute(&self, work: F) {
         self.0.spawn("gRPC probe", work).detach();
     }

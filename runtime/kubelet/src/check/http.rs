@@ -1,27 +1,27 @@
 //! HTTP requests of probes and hooks.
 //!
-//! The exchange is written out here because a probe must accept servers that an HTTP library
-//! rejects, such as a shell loop that answers before it has read the request.
+//! The exchange is implemented here because a probe must accept servers that an HTTP library
+//! rejects, such as a shell loop that responds before it has read the request.
 
 use super::{
-    Duplex, Origin, Refused, port, refused, tls,
+    CheckError, Duplex, Origin, check_error, port, tls,
     url::{Url, is_absolute},
 };
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
 use std::{fmt::Write, time::Duration};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-/// The most requests of one check, redirects included.
+/// The maximum number of requests in one check, redirects included.
 const MAX_REQUESTS: usize = 10;
 const MAX_HEAD_BYTES: u64 = 64 << 10;
-/// The most that is read of a body, so that the server's write does not fail.
+/// The maximum number of body bytes that are drained, so that the server's write does not fail.
 const MAX_BODY_BYTES: u64 = 10 << 10;
 
 /// The reason for a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Probe,
-    /// A hook falls back to HTTP if the server does not speak TLS.
+    /// A hook falls back to HTTP if the server does not use TLS.
     Hook,
 }
 
@@ -32,8 +32,8 @@ pub(crate) async fn http(
     container: &Container,
     get: &HTTPGetAction,
     purpose: Purpose,
-    limit: Duration,
-) -> Result<u16, Refused> {
+    timeout: Duration,
+) -> Result<u16, CheckError> {
     let env = &origin.agent.env;
     let url = Url::new(
         get.scheme.as_deref() == Some("HTTPS") && !env.is_simulated(),
@@ -44,18 +44,18 @@ pub(crate) async fn http(
     let headers = get.http_headers.clone().unwrap_or_default();
     let dial = |host: String, port| async move { origin.dial(&host, port).await };
     let exchange = follow(dial, url.clone(), headers, purpose);
-    let status = env.timeout(limit, exchange).await.map_err(refused);
+    let status = env.timeout(timeout, exchange).await.map_err(check_error);
     status
         .and_then(|status| status)
-        .map_err(|e| refused(format!("Get \"{url}\": {e}")))
+        .map_err(|e| check_error(format!("Get \"{url}\": {e}")))
 }
 
-async fn follow<F: Future<Output = Result<Box<dyn Duplex>, Refused>>>(
+async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
     dial: impl Fn(String, u16) -> F,
     mut url: Url,
     mut headers: Vec<HTTPHeader>,
     purpose: Purpose,
-) -> Result<u16, Refused> {
+) -> Result<u16, CheckError> {
     for _ in 0..MAX_REQUESTS {
         let mut stream = dial(url.host.clone(), url.port).await?;
         if url.https {
@@ -66,12 +66,12 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, Refused>>>(
                     headers.retain(|h| !h.name.eq_ignore_ascii_case("authorization"));
                     continue;
                 }
-                Err(e) => return Err(refused(e)),
+                Err(e) => return Err(check_error(e)),
             };
         }
         let request = request(&url, &headers, purpose);
         let sent = stream.write_all(request.as_bytes()).await;
-        sent.and(stream.flush().await).map_err(refused)?;
+        sent.and(stream.flush().await).map_err(check_error)?;
         let head = receive(&mut BufReader::new(stream)).await?;
         let redirects = matches!(head.status, 301 | 302 | 303 | 307 | 308);
         let Some(location) = head.location.filter(|l| redirects && !l.is_empty()) else {
@@ -86,7 +86,9 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, Refused>>>(
         }
         url = next;
     }
-    Err(refused(format!("stopped after {MAX_REQUESTS} redirects")))
+    Err(check_error(format!(
+        "stopped after {MAX_REQUESTS} redirects"
+    )))
 }
 
 fn request(url: &Url, headers: &[HTTPHeader], purpose: Purpose) -> String {
@@ -128,8 +130,8 @@ struct Head {
     chunked: bool,
 }
 
-/// Reads the final response. A body that breaks off changes nothing about its status.
-async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Refused> {
+/// Reads the final response. A truncated body does not affect its status.
+async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, CheckError> {
     let mut limited = (&mut *stream).take(MAX_HEAD_BYTES);
     let head = loop {
         let head = read_head(&mut limited).await?;
@@ -152,11 +154,14 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Refus
     Ok(head)
 }
 
-async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Refused> {
+async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, CheckError> {
     let mut head = Head::default();
     loop {
         let mut line = Vec::new();
-        stream.read_until(b'\n', &mut line).await.map_err(refused)?;
+        stream
+            .read_until(b'\n', &mut line)
+            .await
+            .map_err(check_error)?;
         let line = String::from_utf8_lossy(&line);
         let line = line.trim();
         if head.status == 0 {
@@ -164,7 +169,7 @@ async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Ref
                 let code = rest.split_whitespace().nth(1)?.parse().ok();
                 code.filter(|code| (100..1000).contains(code))
             });
-            head.status = code.ok_or_else(|| refused("the response is not HTTP"))?;
+            head.status = code.ok_or_else(|| check_error("the response is not HTTP"))?;
         } else if line.is_empty() {
             return Ok(head);
         } else if let Some((name, value)) = line.split_once(':') {
@@ -192,7 +197,7 @@ mod tests {
         headers: &[(&str, &str)],
         purpose: Purpose,
         responses: &[&str],
-    ) -> (Result<u16, Refused>, Vec<String>) {
+    ) -> (Result<u16, CheckError>, Vec<String>) {
         let servers = Mutex::new(Vec::<DuplexStream>::new());
         let dial = |_, _| async {
             let (near, mut far) = tokio::io::duplex(64 << 10);
@@ -257,7 +262,7 @@ mod tests {
     #[tokio::test]
     async fn redirect_loop_fails_after_ten_requests() {
         let (status, requests) = run(url(false), &[], Purpose::Probe, &[&redirect("/")]).await;
-        assert_eq!(status, Err(refused("stopped after 10 redirects")));
+        assert_eq!(status, Err(check_error("stopped after 10 redirects")));
         assert_eq!(requests.len(), 10);
     }
 

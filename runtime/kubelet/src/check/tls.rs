@@ -1,4 +1,4 @@
-//! TLS for checks, which ask whether a server responds and not who it is.
+//! TLS for probes and hooks. The server's certificate is not verified.
 
 use super::Duplex;
 use luthier_pki::{AnyServerCertificate, provider};

@@ -1,12 +1,12 @@
 //! The URLs of HTTP checks, and the resolution of redirects (RFC 3986, section 5).
 
-use super::{Refused, refused};
+use super::{CheckError, check_error};
 use std::fmt::{self, Write};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
     pub(super) https: bool,
-    /// Without the brackets of an IPv6 address.
+    /// The host, without the brackets of an IPv6 address.
     pub(super) host: String,
     pub(super) port: u16,
     /// Path and query, escaped for a request line.
@@ -32,7 +32,7 @@ impl Url {
         }
     }
 
-    /// Returns host and port as the `Host` header has them.
+    /// Returns the host and port in the format of the `Host` header.
     pub(super) fn authority(&self) -> String {
         match self.host.contains(':') {
             true => format!("[{}]:{}", self.host, self.port),
@@ -41,21 +41,21 @@ impl Url {
     }
 
     /// Resolves the value of a `Location` header against this URL.
-    pub(super) fn join(&self, location: &str) -> Result<Self, Refused> {
+    pub(super) fn join(&self, location: &str) -> Result<Self, CheckError> {
         let location = location.split('#').next().unwrap_or_default();
         let (scheme, rest) = split_scheme(location);
         let https = match scheme.map(str::to_ascii_lowercase).as_deref() {
             None => self.https,
             Some("http") => false,
             Some("https") => true,
-            Some(other) => return Err(refused(format!("redirect to the scheme {other:?}"))),
+            Some(other) => return Err(check_error(format!("redirect to the scheme {other:?}"))),
         };
         let base = self.target.split('?').next().unwrap_or_default();
         let (host, port, target) = match rest.strip_prefix("//") {
             Some(rest) => {
                 let (authority, target) =
                     rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-                let invalid = || refused(format!("redirect to the invalid URL {location:?}"));
+                let invalid = || check_error(format!("redirect to the invalid URL {location:?}"));
                 let (host, port) = split_authority(authority).ok_or_else(invalid)?;
                 let port = port.unwrap_or(if https { 443 } else { 80 });
                 (host, port, target.to_owned())

@@ -1,7 +1,9 @@
+//! Expansion of `$(NAME)` references, with a size limit.
+
 use super::ConfigError;
 use std::cell::Cell;
 
-/// The most that Linux passes to a program as arguments and environment.
+/// The maximum size of the arguments and environment that Linux passes to a program.
 const MAX_BYTES: usize = 6 << 20;
 
 /// The bytes that a container's variables or arguments have used. References multiply sizes: forty
@@ -21,7 +23,7 @@ impl Budget {
         }
     }
 
-    /// Expands `text` as [`expand`] does, and pays for each value.
+    /// Expands `text` as [`expand`] does, and charges each value to the budget.
     pub(crate) fn expand<'v>(
         &self,
         text: &str,
@@ -33,7 +35,8 @@ impl Budget {
     }
 }
 
-/// Puts values in place of `$(NAME)`. `$$` is one `$`; a name that `value_of` does not know stays as it stands.
+/// Replaces each `$(NAME)` with its value. `$$` becomes `$`, and a reference without a value is
+/// left unchanged.
 fn expand(text: &str, value_of: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -73,7 +76,7 @@ mod tests {
 
     #[test]
     fn references_are_replaced_and_escapes_are_not() {
-        for (text, then) in [
+        for (text, expected) in [
             ("$(A)", "1"),
             ("x$(A)y$(B)", "x1y2"),
             ("$$(A)", "$(A)"),
@@ -90,7 +93,7 @@ mod tests {
                 "B" => Some("2".into()),
                 _ => None,
             });
-            assert_eq!(got, then, "{text}");
+            assert_eq!(got, expected, "{text}");
         }
     }
 }

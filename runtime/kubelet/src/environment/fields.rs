@@ -1,12 +1,14 @@
+//! The downward API: `fieldRef` and `resourceFieldRef`.
+
 use super::{ConfigError, References};
-use crate::quantity::{Amounts, divided};
+use crate::quantity::{ResourceList, divided};
 use k8s_openapi::{
     api::core::v1::{Container, Pod},
     apimachinery::pkg::api::resource::Quantity,
 };
 use std::{collections::BTreeMap, fmt::Write, net::IpAddr};
 
-/// What the downward API says of a pod at `path`, such as `metadata.labels['app']`.
+/// Returns the downward API value at `path`, such as `metadata.labels['app']`.
 pub(crate) fn field(pod: &Pod, path: &str, refs: &References) -> Result<String, ConfigError> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
@@ -19,8 +21,8 @@ pub(crate) fn field(pod: &Pod, path: &str, refs: &References) -> Result<String, 
         "metadata.name" => meta.name.clone(),
         "metadata.namespace" => meta.namespace.clone(),
         "metadata.uid" => meta.uid.clone(),
-        "metadata.labels" => Some(listed(meta.labels.as_ref())),
-        "metadata.annotations" => Some(listed(meta.annotations.as_ref())),
+        "metadata.labels" => Some(format_map(meta.labels.as_ref())),
+        "metadata.annotations" => Some(format_map(meta.annotations.as_ref())),
         "spec.nodeName" => spec.and_then(|s| s.node_name.clone()),
         "spec.serviceAccountName" => spec.and_then(|s| s.service_account_name.clone()),
         "status.hostIP" => first(&refs.host_ips),
@@ -43,8 +45,8 @@ pub(crate) fn field(pod: &Pod, path: &str, refs: &References) -> Result<String, 
     Ok(value.unwrap_or_default())
 }
 
-/// One `key="value"` a line, as the files of the downward API have it.
-fn listed(map: Option<&BTreeMap<String, String>>) -> String {
+/// Formats a map with one `key="value"` per line, as in downward API files.
+fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let lines = map.into_iter().flatten().map(|(k, v)| {
         let mut line = format!("{k}=\"");
         for c in v.chars() {
@@ -55,7 +57,7 @@ fn listed(map: Option<&BTreeMap<String, String>>) -> String {
                 '\r' => line.push_str("\\r"),
                 '\t' => line.push_str("\\t"),
                 c if c.is_control() => {
-                    write!(line, "\\x{:02x}", c as u32).expect("a String takes all");
+                    write!(line, "\\x{:02x}", c as u32).expect("writing to a String cannot fail");
                 }
                 c => line.push(c),
             }
@@ -66,17 +68,17 @@ fn listed(map: Option<&BTreeMap<String, String>>) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// What a container may use or asks for, such as `limits.cpu`, in units of `divisor`, rounded up. A limit that is not
-/// set is what the node has.
+/// Returns a container's request or limit, such as `limits.cpu`, in units of `divisor`, rounded up.
+/// An unset limit defaults to the node's allocatable amount.
 pub(crate) fn resource(
     container: &Container,
     name: &str,
     divisor: Option<&Quantity>,
-    allocatable: &Amounts,
+    allocatable: &ResourceList,
 ) -> Result<String, ConfigError> {
     let r = container.resources.as_ref();
-    let wrong = || ConfigError(format!("unsupported container resource: {name}"));
-    let (which, what) = name.split_once('.').ok_or_else(wrong)?;
+    let unsupported = || ConfigError(format!("unsupported container resource: {name}"));
+    let (which, what) = name.split_once('.').ok_or_else(unsupported)?;
     let amount = match which {
         "limits" => r
             .and_then(|r| r.limits.as_ref()?.get(what))
@@ -87,7 +89,7 @@ pub(crate) fn resource(
                 .and_then(|a| a.get(what))
                 .or_else(|| r.limits.as_ref()?.get(what))
         }),
-        _ => return Err(wrong()),
+        _ => return Err(unsupported()),
     };
     let amount = amount.and_then(|q| divided(q, divisor)).unwrap_or(0);
     Ok(amount.to_string())

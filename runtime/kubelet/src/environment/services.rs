@@ -1,9 +1,12 @@
+//! The environment variables for Services (service links).
+
 use super::namespace;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The variables by which containers find services: `{NAME}_SERVICE_HOST`, `_SERVICE_PORT` and the older forms of
-/// container links. Those of the pod's namespace only unless `enableServiceLinks` is off; that of the API always.
+/// Returns `{NAME}_SERVICE_HOST`, `{NAME}_SERVICE_PORT` and the Docker link variables. The
+/// `kubernetes` Service is always included, and those of the pod's namespace unless
+/// `enableServiceLinks` is false.
 pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> BTreeMap<String, String> {
     let links = pod
         .spec
@@ -14,7 +17,7 @@ pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> BTreeMap<String
     for service in services.iter().filter(|s| cluster_ip(s).is_some()) {
         let meta = &service.metadata;
         let name = meta.name.as_deref().unwrap_or_default();
-        // A service of the pod's namespace takes the place of the API's, whole.
+        // A Service of the same name in the pod's namespace replaces `default/kubernetes` entirely.
         if links && meta.namespace.as_deref() == Some(namespace(pod)) {
             by_name.insert(name, service);
         } else if name == "kubernetes" && meta.namespace.as_deref() == Some("default") {

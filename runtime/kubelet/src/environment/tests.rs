@@ -1,3 +1,5 @@
+//! Tests of the resolution of environment variables.
+
 use super::*;
 use serde_json::{Value, from_value, json};
 
@@ -39,12 +41,12 @@ fn run(container: Value, links: bool) -> Result<BTreeMap<String, String>, String
     let c = &pod.spec.as_ref().unwrap().containers[0];
     let all = environment(&pod, c, &references()).map_err(|e| e.to_string())?;
     let map: BTreeMap<_, _> = all.iter().cloned().collect();
-    assert_eq!(map.len(), all.len(), "each name comes once");
+    assert_eq!(map.len(), all.len(), "a variable name is duplicated");
     Ok(map)
 }
 
 #[test]
-fn later_variables_see_earlier_ones_and_take_their_place() {
+fn later_variables_expand_and_override_earlier_ones() {
     let env = run(
         json!({
             "envFrom": [{"configMapRef": {"name": "m"}, "prefix": "M_"}, {"secretRef": {"name": "s"}},
@@ -127,7 +129,7 @@ fn values_come_from_fields_resources_and_keys() {
 }
 
 #[test]
-fn services_are_named_as_container_links_do() {
+fn service_variables_use_docker_link_names() {
     let env = run(json!({}), true).unwrap();
     for (name, value) in [
         ("KUBERNETES_SERVICE_HOST", "10.96.0.1"),

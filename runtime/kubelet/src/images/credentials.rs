@@ -14,7 +14,7 @@ impl Keyring {
     /// Adds a secret's entries.
     ///
     /// # Errors
-    /// Why the secret, or one of its entries, cannot be used. The other entries are added.
+    /// The reason that the secret, or one of its entries, is unusable. The other entries are added.
     pub(super) fn add(&mut self, secret: &Secret) -> Result<(), String> {
         let (key, nested) = match secret.type_.as_deref().unwrap_or("Opaque") {
             "kubernetes.io/dockerconfigjson" => (".dockerconfigjson", true),
@@ -59,7 +59,7 @@ impl Keyring {
     }
 }
 
-/// Finds a field as Go's JSON decoder does, in any case.
+/// Finds a field case-insensitively, as Go's JSON decoder does.
 fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     let found = object.iter().find(|(k, _)| k.eq_ignore_ascii_case(name));
     found.map(|(_, value)| value)

@@ -1,3 +1,5 @@
+//! Reads and follows container logs.
+
 use super::files;
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -13,46 +15,47 @@ use std::{
     time::Duration,
 };
 
-/// What `kubectl logs` asks for.
+/// The options of `kubectl logs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogOptions {
-    /// Go on until the container ends.
+    /// Whether to stream until the container exits.
     pub(crate) follow: bool,
-    /// Begin with so many lines from the end.
+    /// The number of lines from the end to start at.
     pub(crate) tail: Option<u64>,
-    /// Only lines from then on.
+    /// The time of the earliest line to return.
     pub(crate) since: Option<Timestamp>,
-    /// Put its time before each line.
+    /// Whether to prefix each line with its timestamp.
     pub(crate) timestamps: bool,
-    /// End after so many bytes.
+    /// The maximum number of bytes to return.
     pub(crate) limit: Option<u64>,
-    /// Only what came from `stdout` or `stderr`.
+    /// The only stream to return: `stdout` or `stderr`.
     pub(crate) stream: Option<&'static str>,
 }
 
-/// How often a followed file is looked at. Nobody waits when nobody follows.
-const LOOK: Duration = Duration::from_millis(100);
+/// The polling interval of a followed file. Files that are not followed are never polled.
+const FOLLOW_POLL_PERIOD: Duration = Duration::from_millis(100);
 
-/// The lines of a container's log in pieces. With `follow`, `ended` says when the container has written its last.
+/// Returns a container's log as a stream of chunks. With `follow`, the stream ends after `ended`
+/// resolves, which signals that the container has exited.
 ///
 /// # Errors
-/// When there is no log.
+/// The log does not exist or cannot be opened.
 pub(crate) async fn read(
     env: &Env,
-    folder: PathBuf,
+    directory: PathBuf,
     attempt: u32,
     options: LogOptions,
     ended: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + 'static> {
     let (tail, follow) = (options.tail, options.follow);
     let begin = env
-        .blocking(move || Reader::open(folder, attempt, tail, follow))
+        .blocking(move || Reader::open(directory, attempt, tail, follow))
         .await;
     let reader = begin.map_err(io::Error::other)??;
-    let state = Following {
+    let state = LogStream {
         env: env.clone(),
         reader: Some(reader),
-        shape: Shape {
+        filter: LineFilter {
             left: options.limit.unwrap_or(u64::MAX),
             rest: Vec::new(),
             options,
@@ -61,36 +64,37 @@ pub(crate) async fn read(
         last: false,
     };
     Ok(stream::unfold(state, |mut state| async move {
-        let piece = state.next().await?;
-        Some((piece, state))
+        let chunk = state.next().await?;
+        Some((chunk, state))
     }))
 }
 
-struct Following {
+/// The state of a log stream.
+struct LogStream {
     env: Env,
     reader: Option<Reader>,
-    shape: Shape,
+    filter: LineFilter,
     ended: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// The container has ended: what can be read now is all.
+    /// Whether the container has exited, so that the next end of file is final.
     last: bool,
 }
 
-impl Following {
+impl LogStream {
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             let mut reader = self.reader.take()?;
             let read = self.env.blocking(move || {
-                let piece = reader.more();
-                (reader, piece)
+                let chunk = reader.next_chunk();
+                (reader, chunk)
             });
-            let (reader, piece) = read.await.ok()?;
-            let piece = match piece {
-                Ok(piece) => piece,
-                Err(e) => return Some(Err(e)), // the reader is gone: nothing follows
+            let (reader, chunk) = read.await.ok()?;
+            let chunk = match chunk {
+                Ok(chunk) => chunk,
+                Err(e) => return Some(Err(e)), // the reader is dropped, which ends the stream
             };
-            if !piece.is_empty() {
-                let text = self.shape.take(&piece);
-                if self.shape.left > 0 {
+            if !chunk.is_empty() {
+                let text = self.filter.take(&chunk);
+                if self.filter.left > 0 {
                     self.reader = Some(reader);
                 }
                 if text.is_empty() {
@@ -98,36 +102,36 @@ impl Following {
                 }
                 return Some(Ok(text));
             }
-            if !self.shape.options.follow || self.last {
+            if !self.filter.options.follow || self.last {
                 return None;
             }
             self.reader = Some(reader);
             luthier_env::select! {
                 () = &mut self.ended => self.last = true,
-                () = self.env.sleep(LOOK) => {}
+                () = self.env.sleep(FOLLOW_POLL_PERIOD) => {}
             }
         }
     }
 }
 
-/// Goes through a container's files in order.
+/// A sequential reader over a container's log files.
 struct Reader {
-    folder: PathBuf,
+    directory: PathBuf,
     attempt: u32,
     file: File,
     later: VecDeque<PathBuf>,
-    /// Where the last of them ends for one who does not follow.
+    /// The offset in the last file at which to stop. `None` when following.
     end: Option<u64>,
 }
 
 impl Reader {
-    fn open(folder: PathBuf, attempt: u32, tail: Option<u64>, follow: bool) -> io::Result<Self> {
-        let mut later: VecDeque<_> = files(&folder, attempt).into();
+    fn open(directory: PathBuf, attempt: u32, tail: Option<u64>, follow: bool) -> io::Result<Self> {
+        let mut later: VecDeque<_> = files(&directory, attempt).into();
         let newest = later.back().ok_or(io::ErrorKind::NotFound)?;
         let newest = fs::metadata(newest)?.len();
         let mut from = 0;
         if let Some(mut lines) = tail {
-            // from the newest file back to the one in which the first wanted line stands
+            // Walk back from the newest file to the one that holds the first requested line.
             let mut keep = 0;
             for path in later.iter().rev() {
                 let end = match keep {
@@ -148,7 +152,7 @@ impl Reader {
         let mut file = File::open(first)?;
         file.seek(SeekFrom::Start(from))?;
         Ok(Self {
-            folder,
+            directory,
             attempt,
             file,
             later,
@@ -156,18 +160,18 @@ impl Reader {
         })
     }
 
-    /// The next bytes; none at the end of what there is.
-    fn more(&mut self) -> io::Result<Vec<u8>> {
+    /// Returns the next chunk, which is empty if no more data is available.
+    fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
         loop {
             let mut room = 64 << 10;
             if let Some(end) = self.end.filter(|_| self.later.is_empty()) {
                 room = room.min(end.saturating_sub(self.file.stream_position()?));
             }
-            let mut piece = vec![0; room as usize];
-            let n = self.file.read(&mut piece)?;
+            let mut chunk = vec![0; room as usize];
+            let n = self.file.read(&mut chunk)?;
             if n > 0 {
-                piece.truncate(n);
-                return Ok(piece);
+                chunk.truncate(n);
+                return Ok(chunk);
             }
             if self.later.is_empty() && self.end.is_none() {
                 self.later = self.newer()?;
@@ -179,20 +183,21 @@ impl Reader {
         }
     }
 
-    /// The files that came after the one that is open: it may have been put aside meanwhile.
+    /// Returns the files that are newer than the open one, which may have been rotated meanwhile.
     fn newer(&self) -> io::Result<VecDeque<PathBuf>> {
-        let mine = self.file.metadata()?.ino();
-        let mut all: VecDeque<_> = files(&self.folder, self.attempt).into();
-        let is_mine = |path: &Path| fs::metadata(path).is_ok_and(|m| m.ino() == mine);
-        // If it was removed, all that are left are newer.
-        if let Some(at) = all.iter().position(|path| is_mine(path)) {
+        let inode = self.file.metadata()?.ino();
+        let mut all: VecDeque<_> = files(&self.directory, self.attempt).into();
+        let is_open_file = |path: &Path| fs::metadata(path).is_ok_and(|m| m.ino() == inode);
+        // If it was removed, all remaining files are newer.
+        if let Some(at) = all.iter().position(|path| is_open_file(path)) {
             all.drain(..=at);
         }
         Ok(all)
     }
 }
 
-/// Where the last `lines` lines before `end` begin in a file, and how many there are if fewer.
+/// Returns the offset of the last `lines` lines before `end`, and the number of lines found, which
+/// may be smaller.
 fn line_from_end(path: &Path, mut end: u64, lines: u64) -> io::Result<(u64, u64)> {
     let mut file = File::open(path)?;
     if lines == 0 {
@@ -207,7 +212,7 @@ fn line_from_end(path: &Path, mut end: u64, lines: u64) -> io::Result<(u64, u64)
         file.seek(SeekFrom::Start(start))?;
         file.read_exact(part)?;
         for (i, byte) in part.iter().enumerate().rev() {
-            // the newline that ends the file ends its last line, and begins none
+            // The file's final newline ends the last line and does not start another.
             if *byte == b'\n' && start + i as u64 + 1 != last {
                 found += 1;
                 if found == lines {
@@ -220,18 +225,18 @@ fn line_from_end(path: &Path, mut end: u64, lines: u64) -> io::Result<(u64, u64)
     Ok((0, found + u64::from(last > 0)))
 }
 
-/// Turns lines of the file into what was asked for.
-struct Shape {
+/// A filter that converts CRI log lines to the output that the options select.
+struct LineFilter {
     options: LogOptions,
-    /// A line that is not whole yet.
+    /// The incomplete last line of the previous chunk.
     rest: Vec<u8>,
     left: u64,
 }
 
-impl Shape {
-    fn take(&mut self, piece: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(piece.len());
-        self.rest.extend_from_slice(piece);
+impl LineFilter {
+    fn take(&mut self, chunk: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(chunk.len());
+        self.rest.extend_from_slice(chunk);
         let whole = self
             .rest
             .iter()
@@ -251,7 +256,7 @@ impl Shape {
         let (Some(time), Some(stream), Some(tag), Some(text)) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return; // cut off by a crash
+            return; // truncated by a crash
         };
         if self.options.stream.is_some_and(|s| s.as_bytes() != stream) {
             return;
@@ -267,7 +272,7 @@ impl Shape {
             out.extend_from_slice(time);
             out.push(b' ');
         }
-        // a line that was too long for one entry goes on in the next
+        // A partial entry (`P`) continues in the next one.
         let text = match tag {
             b"P" => text.strip_suffix(b"\n").unwrap_or(text),
             _ => text,
@@ -286,18 +291,18 @@ mod tests {
         format!("2026-01-01T00:00:{i:02}.5Z {stream} F line {i}\n")
     }
 
-    async fn all(folder: &Path, options: LogOptions) -> String {
+    async fn all(directory: &Path, options: LogOptions) -> String {
         let env = Env::real();
         let ended = std::future::ready(());
-        let log = read(&env, folder.to_owned(), 0, options, ended)
+        let log = read(&env, directory.to_owned(), 0, options, ended)
             .await
             .unwrap();
-        let pieces: Vec<Bytes> = log.try_collect().await.unwrap();
-        String::from_utf8(pieces.concat()).unwrap()
+        let chunks: Vec<Bytes> = log.try_collect().await.unwrap();
+        String::from_utf8(chunks.concat()).unwrap()
     }
 
     #[tokio::test]
-    async fn options_choose_lines_over_all_files() {
+    async fn log_options_select_lines_across_rotated_files() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, lines: std::ops::Range<usize>| {
             let text: String = lines.map(line).collect();
@@ -339,20 +344,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_meanwhile_is_for_those_who_follow() {
+    fn lines_written_after_open_are_returned_only_when_following() {
         let dir = tempfile::tempdir().unwrap();
         let current = dir.path().join("0.log");
         fs::write(&current, line(1) + &line(2)).unwrap();
         let open = |follow| Reader::open(dir.path().to_owned(), 0, Some(1), follow).unwrap();
         let (mut once, mut follows) = (open(false), open(true));
         fs::write(&current, line(1) + &line(2) + &line(3)).unwrap();
-        assert_eq!(once.more().unwrap(), line(2).as_bytes());
-        assert!(once.more().unwrap().is_empty());
-        assert_eq!(follows.more().unwrap(), (line(2) + &line(3)).as_bytes());
+        assert_eq!(once.next_chunk().unwrap(), line(2).as_bytes());
+        assert!(once.next_chunk().unwrap().is_empty());
+        assert_eq!(
+            follows.next_chunk().unwrap(),
+            (line(2) + &line(3)).as_bytes()
+        );
     }
 
     #[tokio::test]
-    async fn long_lines_are_joined_and_broken_ones_left_out() {
+    async fn partial_lines_are_joined_and_malformed_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let text = "t stdout P ab\nt stdout F cd\nnonsense\nt stdout F \nt stdout F cut";
         fs::write(dir.path().join("0.log"), text).unwrap();
@@ -360,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_follows_into_the_next_file_until_the_container_ends() {
+    async fn follow_continues_across_rotation_until_container_exits() {
         let dir = tempfile::tempdir().unwrap();
         let current = dir.path().join("0.log");
         fs::write(&current, line(1)).unwrap();

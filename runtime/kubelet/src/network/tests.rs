@@ -1,11 +1,11 @@
 //! Pods with networks of their own on a simulated node, in virtual time.
 
-use crate::world::World;
+use crate::test_node::TestNode;
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
-    AttachKey, AttachRequest, Attachment, Capabilities, Error, ErrorKind, HostPort, MemoryIpam,
-    NetworkPlugin, Place, Protocol, Result, Simulated,
+    AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind, HostPort,
+    MemoryIpam, NetworkPlugin, Protocol, Result, Simulated,
 };
 use luthier_runtime::{ContainerRuntime, NetworkOwner, Program};
 use serde_json::{Value, json};
@@ -78,7 +78,7 @@ impl NetworkPlugin for Plugin {
     async fn detach(
         &self,
         key: &AttachKey,
-        place: Option<&Place>,
+        place: Option<&AttachTarget>,
         attachment: Option<&Attachment>,
     ) -> Result<()> {
         self.pause().await;
@@ -105,7 +105,7 @@ impl NetworkPlugin for Plugin {
     }
 }
 
-fn world() -> (World, Arc<Plugin>) {
+fn test_node() -> (TestNode, Arc<Plugin>) {
     let ipam = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
     let plugin = Arc::new(Plugin {
         env: OnceLock::new(),
@@ -119,11 +119,11 @@ fn world() -> (World, Arc<Plugin>) {
             _ => Program::new(),
         })
     };
-    let world = World::with_network(1, runtime, |env| {
+    let test_node = TestNode::with_network(1, runtime, |env| {
         plugin.env.set(env.clone()).unwrap();
         Some(plugin.clone())
     });
-    (world, plugin)
+    (test_node, plugin)
 }
 
 fn pod(name: &str, image: &str, mut spec: Value) -> Value {
@@ -131,23 +131,23 @@ fn pod(name: &str, image: &str, mut spec: Value) -> Value {
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
-fn pod_ip(w: &World, name: &str) -> Option<String> {
-    w.get(name)?.status.as_ref()?.pod_ip.clone()
+fn pod_ip(node: &TestNode, name: &str) -> Option<String> {
+    node.get(name)?.status.as_ref()?.pod_ip.clone()
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_pods_without_host_network_or_host_programs_are_attached() {
-    let (w, plugin) = world();
+    let (node, plugin) = test_node();
     let mut own = pod("own", "web", json!({}));
     own["spec"]["containers"][0]["ports"] =
         json!([{"containerPort": 53, "hostPort": 5353, "protocol": "UDP"}, {"containerPort": 80}]);
-    w.add(own);
-    w.add(pod("shared", "web", json!({"hostNetwork": true})));
-    w.add(pod("program", "host:/bin/sleep", json!({})));
-    w.after(0.5).await;
-    assert!(pod_ip(&w, "own").unwrap().starts_with("10.42.0."));
+    node.add(own);
+    node.add(pod("shared", "web", json!({"hostNetwork": true})));
+    node.add(pod("program", "host:/bin/sleep", json!({})));
+    node.after(0.5).await;
+    assert!(pod_ip(&node, "own").unwrap().starts_with("10.42.0."));
     for name in ["shared", "program"] {
-        assert_eq!(pod_ip(&w, name).as_deref(), Some("192.0.2.1"), "{name}");
+        assert_eq!(pod_ip(&node, name).as_deref(), Some("192.0.2.1"), "{name}");
     }
     let requests: Vec<_> = plugin.state().attached.values().cloned().collect();
     assert_eq!(requests.len(), 1);
@@ -159,112 +159,115 @@ async fn only_pods_without_host_network_or_host_programs_are_attached() {
 
 #[tokio::test(start_paused = true)]
 async fn terminal_pod_is_detached_with_its_attachment_and_keeps_its_address_in_the_status() {
-    let (w, plugin) = world();
-    w.add(pod("a", "job", json!({"restartPolicy": "Never"})));
-    w.after(1.0).await;
-    let address = pod_ip(&w, "a").unwrap();
-    w.after(3.0).await;
-    assert_eq!(w.told("a"), "Succeeded c#0:Completed(0)");
+    let (node, plugin) = test_node();
+    node.add(pod("a", "job", json!({"restartPolicy": "Never"})));
+    node.after(1.0).await;
+    let address = pod_ip(&node, "a").unwrap();
+    node.after(3.0).await;
+    assert_eq!(node.summary("a"), "Succeeded c#0:Completed(0)");
     assert_eq!(plugin.state().detaches, [true]);
-    assert_eq!(pod_ip(&w, "a"), Some(address));
+    assert_eq!(pod_ip(&node, "a"), Some(address));
 }
 
 #[tokio::test(start_paused = true)]
 async fn pod_whose_sandbox_died_is_detached_at_once() {
-    let (w, plugin) = world();
-    w.add(pod("a", "web", json!({"restartPolicy": "Never"})));
-    w.after(1.0).await;
-    let sandbox = w.container("a", "c").await.sandbox;
-    w.runtime.stop_sandbox(&sandbox).await.unwrap();
-    w.after(1.0).await;
+    let (node, plugin) = test_node();
+    node.add(pod("a", "web", json!({"restartPolicy": "Never"})));
+    node.after(1.0).await;
+    let sandbox = node.container("a", "c").await.sandbox;
+    node.runtime.stop_sandbox(&sandbox).await.unwrap();
+    node.after(1.0).await;
     assert!(plugin.state().attached.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn pod_starts_within_a_second_of_the_network_becoming_ready() {
-    let (w, plugin) = world();
+    let (node, plugin) = test_node();
     plugin.state().not_ready = true;
-    w.add(pod("a", "web", json!({})));
-    w.add(pod("shared", "web", json!({"hostNetwork": true})));
-    w.after(100.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
-    assert_eq!(w.told("shared"), "Running ready c#0:runs");
+    node.add(pod("a", "web", json!({})));
+    node.add(pod("shared", "web", json!({"hostNetwork": true})));
+    node.after(100.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:ContainerCreating");
+    assert_eq!(node.summary("shared"), "Running ready c#0:runs");
     assert!(
-        w.events()
+        node.events()
             .iter()
             .any(|e| e.starts_with("NetworkNotReady: "))
     );
     plugin.state().not_ready = false;
-    w.after(1.2).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
+    node.after(1.2).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
 }
 
 #[tokio::test(start_paused = true)]
 async fn gc_at_start_is_retried_until_it_frees_what_no_sandbox_has() {
-    let (mut w, plugin) = world();
-    w.add(pod("a", "web", json!({})));
-    w.after(1.0).await;
+    let (mut node, plugin) = test_node();
+    node.add(pod("a", "web", json!({})));
+    node.after(1.0).await;
     let key = AttachKey::new("pods", "gone", "eth0");
-    let leftover = AttachRequest::new(key.clone(), Place::Simulated("gone".into()));
+    let leftover = AttachRequest::new(key.clone(), AttachTarget::Simulated("gone".into()));
     plugin.attach(&leftover).await.unwrap();
     plugin.state().gc_failures_left = 3;
-    w.restart_agent();
-    w.after(2.0).await;
+    node.restart_agent();
+    node.after(2.0).await;
     let state = plugin.state();
     assert!(state.attached.len() == 1 && !state.attached.contains_key(&key));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_interface_is_attached_again_with_the_same_address() {
-    let (w, plugin) = world();
-    w.add(pod("a", "web", json!({})));
-    w.after(1.0).await;
-    let address = pod_ip(&w, "a");
+    let (node, plugin) = test_node();
+    node.add(pod("a", "web", json!({})));
+    node.after(1.0).await;
+    let address = pod_ip(&node, "a");
     plugin.state().attached.clear();
-    w.after(61.0).await;
+    node.after(61.0).await;
     assert_eq!(plugin.state().attached.len(), 1);
     assert_eq!(
-        (pod_ip(&w, "a"), w.told("a").as_str()),
+        (pod_ip(&node, "a"), node.summary("a").as_str()),
         (address, "Running ready c#0:runs")
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn kills_during_attach_detach_and_gc_neither_leak_nor_change_an_address() {
-    let (mut w, plugin) = world();
+    let (mut node, plugin) = test_node();
     let mut seen = BTreeMap::new();
     for round in 0..60u32 {
-        w.add(pod(&format!("p{round}"), "web", json!({})));
+        node.add(pod(&format!("p{round}"), "web", json!({})));
         if round % 2 == 1 {
-            w.delete(&format!("p{}", round / 2), 1);
+            node.delete(&format!("p{}", round / 2), 1);
         }
-        w.after(f64::from(round * 7 % 130) / 1000.0).await;
+        node.after(f64::from(round * 7 % 130) / 1000.0).await;
         for name in (0..=round).map(|i| format!("p{i}")) {
-            if let Some(address) = pod_ip(&w, &name) {
+            if let Some(address) = pod_ip(&node, &name) {
                 assert_eq!(*seen.entry(name).or_insert(address.clone()), address);
             }
         }
-        w.restart_agent();
+        node.restart_agent();
     }
-    w.after(5.0).await;
+    node.after(5.0).await;
     let names: Vec<_> = (30..60).map(|i| format!("p{i}")).collect();
-    let addresses: BTreeSet<_> = names.iter().map(|name| pod_ip(&w, name).unwrap()).collect();
+    let addresses: BTreeSet<_> = names
+        .iter()
+        .map(|name| pod_ip(&node, name).unwrap())
+        .collect();
     assert_eq!((addresses.len(), plugin.state().attached.len()), (30, 30));
     for name in names.iter().filter(|name| seen.contains_key(*name)) {
-        assert_eq!(pod_ip(&w, name).as_ref(), seen.get(name));
+        assert_eq!(pod_ip(&node, name).as_ref(), seen.get(name));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn host_program_is_refused_in_a_pod_with_its_own_network_or_users() {
-    let (w, _) = world();
+    let (node, _) = test_node();
     let debug = json!({"ephemeralContainers": [{"name": "debug", "image": "host:/bin/sh"}]});
-    w.add(pod("a", "web", debug));
-    w.add(pod("b", "host:/bin/sh", json!({"hostUsers": false})));
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    assert_eq!(w.told("b"), "Failed");
-    let events = w.events().join("\n");
+    node.add(pod("a", "web", debug));
+    node.add(pod("b", "host:/bin/sh", json!({"hostUsers": false})));
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    assert_eq!(node.summary("b"), "Failed");
+    let events = node.events().join("\n");
     assert!(
         events.contains("cannot join a pod that has a network of its own"),
         "{events}"

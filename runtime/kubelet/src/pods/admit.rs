@@ -1,8 +1,8 @@
-//! The admission of one pod, across its reconciles.
+//! The admission state machine of one pod, which can span several syncs.
 
-use super::{known::lock, look::Look};
+use super::{pod_sync::PodSync, worker_state::lock};
 use crate::{
-    actions::Waiting,
+    actions::StatusReason,
     admission::{
         self, Rejection,
         capacity::{self, Fit},
@@ -15,10 +15,11 @@ use kube::Api;
 use luthier_env::Mono;
 use std::{sync::Arc, time::Duration};
 
-/// How often a pod that waits for the share of another is tried again.
-const RETRY: Duration = Duration::from_millis(250);
-const NODE_RETRY: Duration = Duration::from_secs(1);
+/// The retry interval of a pod that waits for another pod to free its resources.
+const FIT_RETRY_PERIOD: Duration = Duration::from_millis(250);
+const NODE_RETRY_PERIOD: Duration = Duration::from_secs(1);
 
+/// The progress of a pod's admission.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Admission {
     #[default]
@@ -26,68 +27,74 @@ pub(super) enum Admission {
     /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
     Placing(Option<Arc<Node>>),
     /// The pod fails at this time.
-    Rejected(Waiting, Mono),
+    Rejected(StatusReason, Mono),
     Admitted,
 }
 
-/// Admits or rejects a pod. A rejection becomes the pod's verdict.
+/// Admits or rejects a pod. A rejection is stored as the reason for which the pod fails.
 ///
 /// # Errors
-/// The time after which to try again.
-pub(super) fn decide(look: &Look<'_>, pod: &Pod, now: Mono) -> Result<(), Duration> {
-    let agent = look.agent;
-    let uid = &look.view.pod_uid;
+/// The delay after which to retry.
+pub(super) fn decide(pod_sync: &PodSync<'_>, pod: &Pod, now: Mono) -> Result<(), Duration> {
+    let agent = pod_sync.agent;
+    let uid = &pod_sync.view.pod_uid;
     loop {
-        let state = lock(&look.known).admission.clone();
+        let state = lock(&pod_sync.state).admission.clone();
         let next = match state {
             Admission::Admitted => return Ok(()),
             Admission::Rejected(verdict, at) => {
-                lock(&agent.ledger).release(uid);
+                lock(&agent.tracker).release(uid);
                 if now < at {
                     return Err(at - now);
                 }
-                lock(&look.known).verdict = Some(verdict);
+                lock(&pod_sync.state).verdict = Some(verdict);
                 return Ok(());
             }
-            Admission::New if capacity::was_admitted(pod) || !look.view.sandboxes.is_empty() => {
+            Admission::New
+                if capacity::was_admitted(pod) || !pod_sync.view.sandboxes.is_empty() =>
+            {
                 Admission::Admitted
             }
             Admission::New => match admission::check_spec(agent, pod) {
                 Ok(warnings) => {
                     for warning in warnings {
-                        agent.say(pod, true, "FieldHasNoEffect", warning);
+                        agent.record_event(pod, true, "FieldHasNoEffect", warning);
                     }
-                    lock(&look.known).admitted_generation = pod.metadata.generation;
+                    lock(&pod_sync.state).admitted_generation = pod.metadata.generation;
                     Admission::Placing(None)
                 }
                 Err(rejection) => reject(agent, pod, rejection),
             },
-            Admission::Placing(confirmed) => place(look, pod, confirmed)?,
+            Admission::Placing(confirmed) => check_placement(pod_sync, pod, confirmed)?,
         };
-        lock(&look.known).admission = next;
+        lock(&pod_sync.state).admission = next;
     }
 }
 
 /// Records the event of a rejection and returns the pod's next state.
 pub(super) fn reject(agent: &Agent, pod: &Pod, rejection: Rejection) -> Admission {
     let Rejection { reason, message } = rejection;
-    agent.say(pod, true, &reason, &message);
+    agent.record_event(pod, true, &reason, &message);
     let now = agent.env.now();
-    let delay = lock(&agent.ledger).rejection_delay(pod, now);
-    let verdict = Waiting::new(reason, format!("Pod was rejected: {message}"));
+    let delay = lock(&agent.tracker).rejection_delay(pod, now);
+    let verdict = StatusReason::new(reason, format!("Pod was rejected: {message}"));
     Admission::Rejected(verdict, now + delay)
 }
 
-fn place(look: &Look<'_>, pod: &Pod, confirmed: Option<Arc<Node>>) -> Result<Admission, Duration> {
-    let agent = look.agent;
+fn check_placement(
+    pod_sync: &PodSync<'_>,
+    pod: &Pod,
+    confirmed: Option<Arc<Node>>,
+) -> Result<Admission, Duration> {
+    let agent = pod_sync.agent;
     let node = confirmed.clone().unwrap_or_else(|| agent.node());
     let (rejection, depends_on_node) = match placement::check(pod, &node) {
         Err(rejection) => (rejection, true),
         Ok(()) => {
             let allocatable = capacity::allocatable(&agent.allocatable, &node);
-            match lock(&agent.ledger).admit(pod, &allocatable, |key| look.pods.get(key)) {
+            match lock(&agent.tracker).admit(pod, &allocatable, |key| pod_sync.pods.get(key)) {
                 Fit::Yes => return Ok(Admission::Admitted),
-                Fit::Later => return Err(RETRY),
+                Fit::Later => return Err(FIT_RETRY_PERIOD),
                 Fit::No(rejection) => {
                     let is_extended = rejection.reason.contains('/');
                     (rejection, is_extended)
@@ -99,12 +106,12 @@ fn place(look: &Look<'_>, pod: &Pod, confirmed: Option<Arc<Node>>) -> Result<Adm
         return Ok(reject(agent, pod, rejection));
     }
     // The scheduler may have seen a newer Node than this agent's watch has.
-    let (agent, known) = (agent.clone(), look.known.clone());
-    look.cx.child("node", async move {
+    let (agent, state) = (agent.clone(), pod_sync.state.clone());
+    pod_sync.cx.child("node", async move {
         let nodes = Api::<Node>::all(agent.client.clone());
         match agent.call(nodes.get_opt(&agent.name)).await {
             Ok(found) => {
-                if let Admission::Placing(confirmed) = &mut lock(&known).admission {
+                if let Admission::Placing(confirmed) = &mut lock(&state).admission {
                     *confirmed = Some(found.map_or(node, Arc::new));
                 }
             }
@@ -113,9 +120,9 @@ fn place(look: &Look<'_>, pod: &Pod, confirmed: Option<Arc<Node>>) -> Result<Adm
                     node = agent.name,
                     "cannot read the Node to admit a pod: {e}"
                 );
-                agent.env.sleep(NODE_RETRY).await;
+                agent.env.sleep(NODE_RETRY_PERIOD).await;
             }
         }
     });
-    Err(NODE_RETRY)
+    Err(NODE_RETRY_PERIOD)
 }

@@ -1,6 +1,6 @@
-//! What a pod takes from the API: the objects behind its environment, and its volumes.
+//! Fetches the objects for a pod's environment, and sets up and refreshes its volumes.
 
-use super::known::{Known, Refreshed, lock};
+use super::worker_state::{PodWorkerState, Refreshed, lock};
 use crate::{
     agent::Agent,
     environment::{References, namespace},
@@ -15,41 +15,42 @@ use std::{
     time::Duration,
 };
 
-/// How often mounted files are read again without a hint. Tokens are renewed at these times.
+/// The interval at which mounted files are refreshed without a watch event. Tokens are renewed
+/// then.
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
 const REFRESH_RETRY: Duration = Duration::from_secs(10);
-/// The least time between two updates of one pod's files.
+/// The minimum interval between two updates of one pod's files.
 const MIN_REFRESH_GAP: Duration = Duration::from_millis(200);
-/// How long a restarting container waits for the API before it takes its earlier environment.
+/// The time that a restarting container waits for the API before it reuses its earlier environment.
 const RESTART_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What has run in the pod's live sandbox, perhaps under an earlier agent.
+/// The containers that have run in the pod's live sandbox, possibly under an earlier agent.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Past {
+pub(super) enum RunHistory {
     Nothing,
     OtherContainers,
     /// A container that is about to start again.
     SameContainer,
 }
 
-/// Gets ready to start containers. Volumes are set up once, and [`follow`] keeps them current, so a
-/// container restarts without the API and after its ConfigMap was deleted. Also returns whether
-/// containers have to take their environment from their checkpoints.
+/// Prepares the volumes and references for starting containers. Volumes are set up once, and
+/// [`follow`] keeps them current, so a container restarts without the API and after its ConfigMap
+/// was deleted. Also returns whether containers must take their environment from their checkpoints.
 pub(super) async fn prepare(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
     addresses: Vec<IpAddr>,
-    past: Past,
+    history: RunHistory,
 ) -> Result<(References, bool), String> {
     let mount = async {
-        if past == Past::Nothing && !lock(known).mounted {
-            refresh(agent, known, pod, true).await?;
-            lock(known).mounted = true;
+        if history == RunHistory::Nothing && !lock(state).mounted {
+            refresh(agent, state, pod, true).await?;
+            lock(state).mounted = true;
         }
         Ok::<(), String>(())
     };
-    let (mounted, fetched) = futures::join!(mount, environment(agent, known, pod, past));
+    let (mounted, fetched) = futures::join!(mount, environment(agent, state, pod, history));
     mounted?;
     let fetched = fetched?;
     let from_checkpoint = fetched.is_none();
@@ -69,15 +70,15 @@ pub(super) async fn prepare(
 }
 
 /// Keeps the pod's mounted files current for as long as it is polled.
-pub(super) async fn follow(agent: &Agent, known: &Mutex<Known>, first: &Pod) {
-    let changed = lock(known).files_changed.clone();
+pub(super) async fn follow(agent: &Agent, state: &Mutex<PodWorkerState>, first: &Pod) {
+    let changed = lock(state).files_changed.clone();
     let subscribe = |source| {
         let watch = watches::subscribe(agent, namespace(first), &source, &changed);
         (source, watch)
     };
     let watches: Vec<_> = fetch::sources(first).into_iter().map(subscribe).collect();
-    let is_stale = |known: &Known| {
-        let (Some(last), Some(pod)) = (&known.refreshed, &known.pod) else {
+    let is_stale = |state: &PodWorkerState| {
+        let (Some(last), Some(pod)) = (&state.refreshed, &state.pod) else {
             return true;
         };
         let mut watches = watches.iter();
@@ -93,39 +94,40 @@ pub(super) async fn follow(agent: &Agent, known: &Mutex<Known>, first: &Pod) {
             () = agent.env.sleep_until(due) => false,
             () = changed.notified() => true,
         };
-        if hinted && !is_stale(&lock(known)) {
+        if hinted && !is_stale(&lock(state)) {
             continue;
         }
-        let pod = lock(known).pod.clone();
+        let pod = lock(state).pod.clone();
         let pod = pod.as_deref().unwrap_or(first);
-        let (wait, failure) = match refresh(agent, known, pod, false).await {
+        let (wait, failure) = match refresh(agent, state, pod, false).await {
             Ok(stale) => (REFRESH_PERIOD, stale),
             Err(e) => {
                 let note = format!("Unable to update volumes: {e}");
-                agent.say(pod, true, "FailedMount", note);
+                agent.record_event(pod, true, "FailedMount", note);
                 (REFRESH_RETRY, Some(e))
             }
         };
-        lock(known).record(agent, "volume-refresh", failure.as_deref());
+        lock(state).record(agent, "volume-refresh", failure.as_deref());
         due = agent.env.now() + wait;
         agent.env.sleep(MIN_REFRESH_GAP).await;
     }
 }
 
-/// Sets up `all` volumes, or those with files from the API. Returns why one kept its old files.
+/// Sets up `all` volumes, or only those with files from the API. Returns the cause if a volume kept
+/// its old files.
 async fn refresh(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
     all: bool,
 ) -> Result<Option<String>, String> {
     if agent.root.is_none() {
         return Ok(None);
     }
-    let before = lock(known).refreshed.as_ref().map(|r| r.fetched.clone());
+    let before = lock(state).refreshed.as_ref().map(|r| r.fetched.clone());
     let fetched = fetch::for_volumes(agent, pod, &before.unwrap_or_default(), all).await?;
     let stale = volumes::prepare(agent, pod, &fetched, &node_references(agent, pod), all).await?;
-    lock(known).refreshed = Some(Refreshed {
+    lock(state).refreshed = Some(Refreshed {
         fetched: Arc::new(fetched),
         generation: pod.metadata.generation,
         labels: pod.metadata.labels.clone(),
@@ -134,16 +136,16 @@ async fn refresh(
     Ok(stale)
 }
 
-/// Returns `None` if only the checkpoints have the environment.
+/// Fetches the objects for the pod's environment. Returns `None` if only the checkpoints have it.
 async fn environment(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
-    past: Past,
+    history: RunHistory,
 ) -> Result<Option<Arc<Fetched>>, String> {
-    let before = lock(known).environment.clone();
+    let before = lock(state).environment.clone();
     let before = before.filter(|before| before.covers_environment(pod));
-    let has_checkpoint = past == Past::SameContainer && agent.root.is_some();
+    let has_checkpoint = history == RunHistory::SameContainer && agent.root.is_some();
     let fetch = fetch::for_environment(agent, pod);
     let fetched = match before.is_some() || has_checkpoint {
         false => fetch.await?,
@@ -153,11 +155,11 @@ async fn environment(
         },
     };
     let fetched = Arc::new(fetched);
-    lock(known).environment = Some(fetched.clone());
+    lock(state).environment = Some(fetched.clone());
     Ok(Some(fetched))
 }
 
-/// Returns what the downward API knows without the API. A container's limit defaults to its pod's.
+/// Returns the references that need no API request. A container's limit defaults to its pod's.
 pub(crate) fn node_references(agent: &Agent, pod: &Pod) -> References {
     let mut allocatable = agent.allocatable.clone();
     allocatable.extend(qos::pod_limits(pod).cloned().unwrap_or_default());

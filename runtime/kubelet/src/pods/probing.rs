@@ -1,12 +1,14 @@
+//! The probe workers of a pod: one child task for each active probe.
+
 use super::{
-    known::{Known, lock},
-    look::Look,
+    pod_sync::PodSync,
+    worker_state::{PodWorkerState, lock},
 };
 use crate::{
-    actions::Memory,
+    actions::PodSyncState,
     agent::Agent,
-    members::{member, members},
-    probe::{Asking, Question, ask},
+    pod_containers::{pod_container, pod_containers},
+    probe::{ProbeType, ProbeWorker, run_once},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Mono, Wall};
@@ -16,94 +18,114 @@ use std::{
     time::Duration,
 };
 
-/// Sees to it that just the questions are asked that have to be.
-pub(super) fn tend(look: &Look<'_>, pod: &Arc<Pod>, memory: &Memory, ends: bool, wall: Wall) {
-    let child = |q: Question, id: &ContainerId| format!("probe {q} {id}");
-    for member in members(pod) {
-        let c = &member.container;
-        if !Question::ALL.iter().any(|q| q.of(c).is_some()) {
+/// Starts the probe workers that should run, and stops the others.
+pub(super) fn sync_probes(
+    pod_sync: &PodSync<'_>,
+    pod: &Arc<Pod>,
+    sync_state: &PodSyncState,
+    terminating: bool,
+    wall: Wall,
+) {
+    let child = |probe_type: ProbeType, id: &ContainerId| format!("probe {probe_type} {id}");
+    for pod_container in pod_containers(pod) {
+        let c = &pod_container.container;
+        if !ProbeType::ALL
+            .iter()
+            .any(|probe_type| probe_type.of(c).is_some())
+        {
             continue;
         }
-        let Some(newest) = look.view.container(member.name()) else {
+        let Some(newest) = pod_sync.view.container(pod_container.name()) else {
             continue;
         };
         let State::Running { started } = newest.state else {
             continue;
         };
-        let probed = memory.probes.get(&newest.id).copied().unwrap_or_default();
-        for q in Question::ALL {
-            let name = child(q, &newest.id);
-            if !q.is_asked(c, probed, ends) {
-                look.cx.stop_child(&name);
-            } else if !look.cx.running(&name) {
-                let (agent, known) = (look.agent.clone(), look.known.clone());
+        let results = sync_state
+            .probes
+            .get(&newest.id)
+            .copied()
+            .unwrap_or_default();
+        for probe_type in ProbeType::ALL {
+            let name = child(probe_type, &newest.id);
+            if !probe_type.should_run(c, results, terminating) {
+                pod_sync.cx.stop_child(&name);
+            } else if !pod_sync.cx.running(&name) {
+                let (agent, state) = (pod_sync.agent.clone(), pod_sync.state.clone());
                 let (pod, id, of) = (pod.clone(), newest.id.clone(), newest.name.clone());
                 let ago = Duration::from_nanos(wall.0.saturating_sub(started.0));
                 let started = Mono(agent.env.now() - Mono(ago));
-                look.cx.child(name, async move {
-                    run(&agent, &known, &pod, &of, &id, q, started).await;
+                pod_sync.cx.child(name, async move {
+                    run(&agent, &state, &pod, &of, &id, probe_type, started).await;
                 });
             }
         }
     }
     let gone: Vec<_> = {
-        let mut known = lock(&look.known);
-        let runs = |id| look.view.by_id(id).is_some_and(|c| c.state.is_running());
-        let keys = known.asking.keys().filter(|(id, _)| !runs(id));
+        let mut state = lock(&pod_sync.state);
+        let runs = |id| {
+            pod_sync
+                .view
+                .by_id(id)
+                .is_some_and(|c| c.state.is_running())
+        };
+        let keys = state.probe_workers.keys().filter(|(id, _)| !runs(id));
         let gone: Vec<_> = keys.cloned().collect();
         for key in &gone {
-            known.asking.remove(key);
+            state.probe_workers.remove(key);
         }
         gone
     };
-    for (id, q) in gone {
-        look.cx.stop_child(&child(q, &id));
+    for (id, probe_type) in gone {
+        pod_sync.cx.stop_child(&child(probe_type, &id));
     }
 }
 
-/// Asks until the probe's word changes; the pod is looked at then.
+/// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
 async fn run(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
     name: &str,
     id: &ContainerId,
-    q: Question,
+    probe_type: ProbeType,
     started: Mono,
 ) {
-    let Some(member) = member(pod, name) else {
+    let Some(pod_container) = pod_container(pod, name) else {
         return;
     };
-    let Some(probe) = q.of(&member.container) else {
+    let Some(probe) = probe_type.of(&pod_container.container) else {
         return;
     };
-    let key = (id.clone(), q);
+    let key = (id.clone(), probe_type);
     loop {
         let next = {
-            let mut known = lock(known);
-            let asking = known.asking.entry(key.clone());
-            asking.or_insert_with(|| Asking::new(probe, started)).next
+            let mut state = lock(state);
+            let entry = state.probe_workers.entry(key.clone());
+            entry
+                .or_insert_with(|| ProbeWorker::new(probe, started))
+                .next
         };
         agent.env.sleep_until(next).await;
-        let answer = ask(agent, pod, &member, id, probe).await;
-        if let Some(Err(why)) = &answer {
-            let note = format!("{q} probe failed: {why}");
-            agent.say_of(pod, &member, true, "Unhealthy", note);
+        let outcome = run_once(agent, pod, &pod_container, id, probe).await;
+        if let Some(Err(why)) = &outcome {
+            let note = format!("{probe_type} probe failed: {why}");
+            agent.record_container_event(pod, &pod_container, true, "Unhealthy", note);
         }
         let now = agent.env.now();
-        let mut known = lock(known);
-        let Some(asking) = known.asking.get_mut(&key) else {
+        let mut state = lock(state);
+        let Some(worker) = state.probe_workers.get_mut(&key) else {
             return; // the container is gone
         };
-        let Some(answer) = answer else {
-            asking.unanswered(probe, now);
+        let Some(outcome) = outcome else {
+            worker.skip(probe, now);
             continue;
         };
-        let word = asking.answered(probe, answer.is_ok(), now);
-        let probed = known.memory.probes.entry(id.clone()).or_default();
-        let before = q.answer(probed);
-        if word.is_some() && *before != word {
-            *before = word;
+        let result = worker.record_result(probe, outcome.is_ok(), now);
+        let results = state.sync_state.probes.entry(id.clone()).or_default();
+        let before = probe_type.result_mut(results);
+        if result.is_some() && *before != result {
+            *before = result;
             return;
         }
     }

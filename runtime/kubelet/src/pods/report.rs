@@ -1,9 +1,9 @@
-//! What the API is told of a pod.
+//! Writes a pod's status to the API, and deletes the pod once it has terminated.
 
-use super::{known::lock, look::Look};
+use super::{pod_sync::PodSync, worker_state::lock};
 use crate::{
     environment::namespace,
-    status::{has_status, status_patch, with_transitions},
+    status::{has_status, set_transition_times, status_patch},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{
@@ -16,54 +16,63 @@ use luthier_kube::{ApiError, version_of};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
-/// How long a look waits for the cache to show what was written.
-const SEEN: Duration = Duration::from_secs(5);
+/// The maximum time to wait for the cache to reflect a write.
+const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long details may wait for more to be written with them. Phase and readiness never wait.
-const GATHER: Duration = Duration::from_millis(100);
+/// The time for which minor changes are batched. Changes of phase or readiness are never delayed.
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// Whether the API has what it should.
-pub(super) enum Told {
-    /// It has.
-    Yes,
-    /// It is being written.
-    Soon,
-    /// Look again after this time.
-    Later(Duration),
+/// The state of a pod's status in the API.
+pub(super) enum StatusSync {
+    /// The API has the current status.
+    Synced,
+    /// A write is in flight.
+    InFlight,
+    /// The write is delayed for batching. Sync again after this time.
+    Delayed(Duration),
 }
 
-/// Writes the status if the API says something else.
+/// Writes the status if it differs from that in the API.
 ///
-/// One write a pod is under way at a time, and what changes meanwhile goes with the next: so however much happens, the API
-/// gets the newest state and no queue.
-pub(super) fn status(look: &Look<'_>, pod: &Arc<Pod>, mut status: PodStatus, now: Wall) -> Told {
-    with_transitions(pod, &mut status, now);
+/// At most one write per pod is in flight, and changes in the meantime go into the next. So the API
+/// gets the newest state, and writes never queue up.
+pub(super) fn status(
+    pod_sync: &PodSync<'_>,
+    pod: &Arc<Pod>,
+    mut status: PodStatus,
+    now: Wall,
+) -> StatusSync {
+    set_transition_times(pod, &mut status, now);
     if has_status(pod.status.as_ref(), &status) {
-        let mut known = lock(&look.known);
-        known.stale = None;
+        let mut state = lock(&pod_sync.state);
+        state.stale = None;
         if pod.metadata.deletion_timestamp.is_none() {
-            known.record(look.agent, "pod-status", None);
+            state.record(pod_sync.agent, "pod-status", None);
         }
-        return Told::Yes;
+        return StatusSync::Synced;
     }
-    if look.cx.running("status") {
-        return Told::Soon;
+    if pod_sync.cx.running("status") {
+        return StatusSync::InFlight;
     }
     {
-        let mut known = lock(&look.known);
-        if known.sent.as_ref() == Some(&status) {
-            return Told::Yes; // the API keeps it in another form
+        let mut state = lock(&pod_sync.state);
+        if state.sent.as_ref() == Some(&status) {
+            return StatusSync::Synced; // the API stores a normalized form
         }
-        let now = look.agent.env.now();
-        let until = *known.stale.get_or_insert(now) + GATHER;
-        if now < until && !matters(pod, &status) {
-            return Told::Later(until - now);
+        let now = pod_sync.agent.env.now();
+        let until = *state.stale.get_or_insert(now) + BATCH_PERIOD;
+        if now < until && !is_urgent(pod, &status) {
+            return StatusSync::Delayed(until - now);
         }
-        known.stale = None;
+        state.stale = None;
     }
-    let (agent, known, pods) = (look.agent.clone(), look.known.clone(), look.pods.clone());
+    let (agent, state, pods) = (
+        pod_sync.agent.clone(),
+        pod_sync.state.clone(),
+        pod_sync.pods.clone(),
+    );
     let pod = pod.clone();
-    look.cx.child("status", async move {
+    pod_sync.cx.child("status", async move {
         let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let patch = status_patch(pod.status.as_ref(), &status);
@@ -72,28 +81,29 @@ pub(super) fn status(look: &Look<'_>, pod: &Arc<Pod>, mut status: PodStatus, now
         let written = agent.call(api.patch_status(name, &params, &patch)).await;
         match written {
             Ok(new) => {
-                lock(&known).sent = Some(status);
-                lock(&known).record(&agent, "pod-status", None);
+                lock(&state).sent = Some(status);
+                lock(&state).record(&agent, "pod-status", None);
                 let _ = agent
                     .env
-                    .timeout(SEEN, pods.observed(version_of(&new)))
+                    .timeout(CACHE_SYNC_TIMEOUT, pods.observed(version_of(&new)))
                     .await;
             }
             Err(e) if e.is_not_found() || e.is_conflict() => {
-                // gone, or another pod by now: the cache will say so
+                // The pod was deleted or replaced. The cache will reflect that shortly.
                 agent.env.sleep(Duration::from_millis(100)).await;
             }
             Err(e) => {
-                lock(&known).record(&agent, "pod-status", Some(&error_chain(&e)));
+                lock(&state).record(&agent, "pod-status", Some(&error_chain(&e)));
                 agent.env.sleep(Duration::from_secs(1)).await;
             }
         }
     });
-    Told::Soon
+    StatusSync::InFlight
 }
 
-/// Whether others wait for this: a phase, readiness, the end.
-fn matters(pod: &Pod, new: &PodStatus) -> bool {
+/// Returns whether the write must not be delayed: the phase or readiness changed, or the pod is
+/// being deleted.
+fn is_urgent(pod: &Pod, new: &PodStatus) -> bool {
     let ready = |s: &PodStatus| {
         let mut all = s.conditions.iter().flatten();
         all.any(|c| c.type_ == "Ready" && c.status == "True")
@@ -105,11 +115,11 @@ fn matters(pod: &Pod, new: &PodStatus) -> bool {
         || pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Lets go of a pod that was deleted and has ended: only now does it leave the API.
-pub(super) fn delete(look: &Look<'_>, pod: &Arc<Pod>) {
-    let (agent, pods, pod) = (look.agent.clone(), look.pods.clone(), pod.clone());
-    let known = look.known.clone();
-    look.cx.child("delete", async move {
+/// Removes a terminating pod from the API, once its containers have stopped.
+pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
+    let (agent, pods, pod) = (pod_sync.agent.clone(), pod_sync.pods.clone(), pod.clone());
+    let state = pod_sync.state.clone();
+    pod_sync.cx.child("delete", async move {
         let api = Api::<Pod>::namespaced(agent.client.clone(), namespace(&pod));
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let same = Preconditions {
@@ -118,16 +128,16 @@ pub(super) fn delete(look: &Look<'_>, pod: &Arc<Pod>) {
         };
         let now = DeleteParams::default().grace_period(0).preconditions(same);
         match agent.call(api.delete(name, &now)).await {
-            Ok(answer) => {
-                if let Some(last) = answer.left() {
+            Ok(response) => {
+                if let Some(last) = response.left() {
                     let seen = pods.observed(version_of(&last));
-                    let _ = agent.env.timeout(SEEN, seen).await;
+                    let _ = agent.env.timeout(CACHE_SYNC_TIMEOUT, seen).await;
                 }
             }
             Err(e) if e.is_not_found() || e.is_conflict() => {}
             Err(e) => {
                 let cause = format!("cannot delete the pod: {}", error_chain(&e));
-                lock(&known).record(&agent, "pod-status", Some(&cause));
+                lock(&state).record(&agent, "pod-status", Some(&cause));
                 agent.env.sleep(Duration::from_secs(1)).await;
             }
         }

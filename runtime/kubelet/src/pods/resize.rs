@@ -1,16 +1,16 @@
 //! In-place resize (Kubernetes: pkg/kubelet/allocation).
 //!
 //! The spec has the desired resources. They become allocated once the node has room, and are in
-//! force once the runtime has applied them. Containers start with the allocated ones, and the
-//! status reports those in force.
+//! force (actuated) once the runtime has applied them. Containers start with the allocated ones,
+//! and the status reports those in force.
 
-use super::{known::lock, look::Look};
+use super::{pod_sync::PodSync, worker_state::lock};
 use crate::{
-    actions::{Actions, Stop, Why, reported},
+    actions::{ContainerToStop, PodActions, StopReason, api_status},
     admission::{Rejection, capacity, fields},
     agent::Agent,
     checkpoint,
-    members::{Role, members},
+    pod_containers::{ContainerRole, pod_containers},
     qos,
     status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
 };
@@ -18,28 +18,29 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, Resour
 use luthier_runtime::{ContainerId, Resources};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How often a deferred or failed resize is tried again.
-const RETRY: Duration = Duration::from_secs(5);
+/// The retry interval of a deferred or failed resize.
+const RETRY_PERIOD: Duration = Duration::from_secs(5);
 
-type Sizes = Option<ResourceRequirements>;
+type Requirements = Option<ResourceRequirements>;
 
+/// The resize state of one pod.
 #[derive(Debug, Default)]
 pub(super) struct Resize {
     /// A version of the pod whose resources are allocated.
     allocated: Option<Arc<Pod>>,
-    /// By container name.
+    /// The resources in force, by container name.
     in_force: BTreeMap<String, InForce>,
-    /// Why the desired resources are not allocated.
+    /// The reason that the desired resources are not allocated.
     pending: Option<Rejection>,
-    /// Why the allocated resources are not in force.
+    /// The error that keeps the allocated resources from being in force.
     error: Option<String>,
 }
 
 #[derive(Debug)]
 struct InForce {
     attempt: u32,
-    sizes: Sizes,
-    /// False if `sizes` comes from a status that an earlier agent wrote.
+    requirements: Requirements,
+    /// False if `requirements` comes from a status that an earlier agent wrote.
     is_certain: bool,
 }
 
@@ -48,7 +49,7 @@ impl Resize {
     pub(super) fn created(&mut self, container: &Container, attempt: u32) {
         let in_force = InForce {
             attempt,
-            sizes: container.resources.clone(),
+            requirements: container.resources.clone(),
             is_certain: true,
         };
         self.in_force.insert(container.name.clone(), in_force);
@@ -58,55 +59,55 @@ impl Resize {
 /// Allocates the desired resources if possible, unless the pod `stops`. Returns the pod with its
 /// allocated resources, and when to try a deferred resize again.
 pub(super) fn allocate(
-    look: &Look<'_>,
+    pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
     stops: bool,
 ) -> (Arc<Pod>, Option<Duration>) {
-    let (agent, uid) = (look.agent, &look.view.pod_uid);
-    let before = lock(&look.known).resize.allocated.clone();
+    let (agent, uid) = (pod_sync.agent, &pod_sync.view.pod_uid);
+    let before = lock(&pod_sync.state).resize.allocated.clone();
     let allocated = before.unwrap_or_else(|| {
-        let of_status = |c: &Container| reported(pod, &c.name)?.resources.clone();
+        let of_status = |c: &Container| api_status(pod, &c.name)?.resources.clone();
         let of_pod = pod.status.as_ref().and_then(|s| s.resources.as_ref());
-        let of_pod = of_pod.or(pod_sizes(pod).as_ref()).cloned();
-        let allocated = with_sizes(pod, of_pod, |c| {
+        let of_pod = of_pod.or(pod_requirements(pod).as_ref()).cloned();
+        let allocated = with_requirements(pod, of_pod, |c| {
             of_status(c).or_else(|| c.resources.clone())
         });
-        lock(&agent.ledger).set_requests(uid, capacity::requests(&allocated));
+        lock(&agent.tracker).set_requests(uid, capacity::requests(&allocated));
         Arc::new(allocated)
     });
     let is_same = containers(pod)
         .zip(containers(&allocated))
         .all(|(a, b)| same(&a.resources, &b.resources))
-        && same(pod_sizes(pod), pod_sizes(&allocated));
+        && same(pod_requirements(pod), pod_requirements(&allocated));
     let pending = match is_same || stops {
         true => None,
-        false => book(agent, pod, &allocated).err(),
+        false => reserve(agent, pod, &allocated).err(),
     };
     let allocated = if is_same || (pending.is_none() && !stops) {
         pod.clone()
     } else {
         let of = |c: &Container| containers(&allocated).find(|old| old.name == c.name);
-        let of_pod = pod_sizes(&allocated).clone();
-        Arc::new(with_sizes(pod, of_pod, |c| of(c)?.resources.clone()))
+        let of_pod = pod_requirements(&allocated).clone();
+        Arc::new(with_requirements(pod, of_pod, |c| of(c)?.resources.clone()))
     };
-    let resize = &mut lock(&look.known).resize;
+    let resize = &mut lock(&pod_sync.state).resize;
     if let Some(why) = &pending
         && resize.pending.as_ref().map(|old| &old.reason) != Some(&why.reason)
     {
-        agent.say(pod, true, &format!("Resize{}", why.reason), &why.message);
+        agent.record_event(pod, true, &format!("Resize{}", why.reason), &why.message);
     }
     let again = pending.as_ref().filter(|why| why.reason == "Deferred");
-    let again = again.map(|_| RETRY);
+    let again = again.map(|_| RETRY_PERIOD);
     (resize.allocated, resize.pending) = (Some(allocated.clone()), pending);
     (allocated, again)
 }
 
-fn book(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
+fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
     let infeasible = |message: &str| Rejection {
         reason: "Infeasible".to_owned(),
         message: message.to_owned(),
     };
-    if !same(pod_sizes(pod), pod_sizes(allocated)) {
+    if !same(pod_requirements(pod), pod_requirements(allocated)) {
         return Err(infeasible("this node cannot resize spec.resources"));
     }
     if !agent.runtime.capabilities().resize {
@@ -114,80 +115,83 @@ fn book(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
             "the runtime of this node cannot resize containers",
         ));
     }
-    for member in members(pod).iter().filter(|m| m.role != Role::Ephemeral) {
-        fields::check_container(agent, pod, member).map_err(|e| infeasible(&e.message))?;
+    for pod_container in pod_containers(pod)
+        .iter()
+        .filter(|m| m.role != ContainerRole::Ephemeral)
+    {
+        fields::check_container(agent, pod, pod_container).map_err(|e| infeasible(&e.message))?;
     }
     let allocatable = capacity::allocatable(&agent.allocatable, &agent.node());
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    lock(&agent.ledger).resize(uid, capacity::requests(pod), &allocatable)
+    lock(&agent.tracker).resize(uid, capacity::requests(pod), &allocatable)
 }
 
 /// Brings running containers to their allocated resources: in place, or by adding a restart to
 /// `actions` if their `resizePolicy` asks for one.
-pub(super) fn apply(look: &Look<'_>, pod: &Arc<Pod>, actions: &mut Actions) {
+pub(super) fn apply(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, actions: &mut PodActions) {
     let mut updates = Vec::new();
-    let mut known = lock(&look.known);
+    let mut state = lock(&pod_sync.state);
     for c in containers(pod) {
-        let Some(running) = look
+        let Some(running) = pod_sync
             .view
             .container(&c.name)
             .filter(|r| r.state.is_running())
         else {
             continue;
         };
-        let all = &mut known.resize.in_force;
+        let all = &mut state.resize.in_force;
         if all
             .get(&c.name)
             .is_none_or(|f| f.attempt != running.attempt)
         {
-            let status = reported(pod, &c.name).filter(|s| s.resources.is_some());
+            let status = api_status(pod, &c.name).filter(|s| s.resources.is_some());
             let adopted = InForce {
                 attempt: running.attempt,
-                sizes: status.map_or(&c.resources, |s| &s.resources).clone(),
+                requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
                 // The first generation was never resized.
                 is_certain: pod.metadata.generation <= Some(1)
-                    || !look.agent.runtime.capabilities().resize,
+                    || !pod_sync.agent.runtime.capabilities().resize,
             };
             all.insert(c.name.clone(), adopted);
         }
         let in_force = &all[&c.name];
-        if needs_restart(c, &in_force.sizes) {
-            actions.stop.push(Stop {
+        if needs_restart(c, &in_force.requirements) {
+            actions.stop.push(ContainerToStop {
                 id: running.id.clone(),
                 name: c.name.clone(),
-                why: Why::Changed,
+                why: StopReason::Changed,
                 replace: true,
             });
-        } else if !in_force.is_certain || !same(&in_force.sizes, &c.resources) {
+        } else if !in_force.is_certain || !same(&in_force.requirements, &c.resources) {
             updates.push((running.id.clone(), running.attempt, c.clone()));
         }
     }
     if updates.is_empty() {
-        known.resize.error = None;
+        state.resize.error = None;
         return;
     }
-    drop(known);
-    if look.cx.running("resize") {
+    drop(state);
+    if pod_sync.cx.running("resize") {
         return;
     }
-    let (agent, known, pod) = (look.agent.clone(), look.known.clone(), pod.clone());
-    look.cx.child("resize", async move {
-        if lock(&known).resize.error.is_some() {
-            agent.env.sleep(RETRY).await;
+    let (agent, state, pod) = (pod_sync.agent.clone(), pod_sync.state.clone(), pod.clone());
+    pod_sync.cx.child("resize", async move {
+        if lock(&state).resize.error.is_some() {
+            agent.env.sleep(RETRY_PERIOD).await;
         }
         let mut error = None;
         for (id, attempt, c) in updates {
             match update(&agent, &pod, &id, &c).await {
-                Ok(()) => lock(&known).resize.created(&c, attempt),
+                Ok(()) => lock(&state).resize.created(&c, attempt),
                 Err(e) => error = Some(format!("cannot resize container {}: {e}", c.name)),
             }
         }
-        let addresses = lock(&known).addresses.clone().unwrap_or_default();
+        let addresses = lock(&state).addresses.clone().unwrap_or_default();
         checkpoint::save_pod(&agent, &pod, &addresses).await;
         if let Some(error) = &error {
-            agent.say(&pod, true, "ResizeError", error);
+            agent.record_event(&pod, true, "ResizeError", error);
         }
-        lock(&known).resize.error = error;
+        lock(&state).resize.error = error;
     });
 }
 
@@ -211,23 +215,23 @@ async fn update(agent: &Agent, pod: &Pod, id: &ContainerId, c: &Container) -> Re
 }
 
 /// Puts the resources in force and the resize conditions into `status`.
-pub(super) fn report(look: &Look<'_>, pod: &Pod, status: &mut PodStatus) {
-    let resize = &lock(&look.known).resize;
+pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus) {
+    let resize = &lock(&pod_sync.state).resize;
     let mut in_progress = false;
     let lists = [
         &mut status.container_statuses,
         &mut status.init_container_statuses,
     ];
     for status in lists.into_iter().flatten().flatten() {
-        let running = look
+        let running = pod_sync
             .view
             .container(&status.name)
             .filter(|c| c.state.is_running());
         let in_force = resize.in_force.get(&status.name);
         if let Some(in_force) = in_force.filter(|f| running.is_some_and(|c| c.attempt == f.attempt))
-            && !same(&in_force.sizes, &status.resources)
+            && !same(&in_force.requirements, &status.resources)
         {
-            status.resources.clone_from(&in_force.sizes);
+            status.resources.clone_from(&in_force.requirements);
             in_progress = true;
         }
     }
@@ -253,10 +257,10 @@ pub(super) fn report(look: &Look<'_>, pod: &Pod, status: &mut PodStatus) {
     }
 }
 
-fn needs_restart(c: &Container, in_force: &Sizes) -> bool {
+fn needs_restart(c: &Container, in_force: &Requirements) -> bool {
     c.resize_policy.iter().flatten().any(|policy| {
-        let of = |sizes: &Sizes| {
-            let lists = sizes
+        let of = |requirements: &Requirements| {
+            let lists = requirements
                 .as_ref()
                 .map_or([&None, &None], |s| [&s.requests, &s.limits]);
             lists.map(|list| list.as_ref()?.get(&policy.resource_name).cloned())
@@ -270,12 +274,12 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec.flat_map(|s| s.init_containers.iter().flatten().chain(&s.containers))
 }
 
-fn pod_sizes(pod: &Pod) -> &Sizes {
+fn pod_requirements(pod: &Pod) -> &Requirements {
     pod.spec.as_ref().map_or(&None, |s| &s.resources)
 }
 
 /// Compares requests and limits. A missing list equals an empty one.
-fn same(a: &Sizes, b: &Sizes) -> bool {
+fn same(a: &Requirements, b: &Requirements) -> bool {
     let requests = |s| {
         Option::iter(s)
             .flat_map(|r: &ResourceRequirements| &r.requests)
@@ -289,13 +293,17 @@ fn same(a: &Sizes, b: &Sizes) -> bool {
     requests(a).eq(requests(b)) && limits(a).eq(limits(b))
 }
 
-fn with_sizes(pod: &Pod, of_pod: Sizes, sizes: impl Fn(&Container) -> Sizes) -> Pod {
+fn with_requirements(
+    pod: &Pod,
+    of_pod: Requirements,
+    requirements: impl Fn(&Container) -> Requirements,
+) -> Pod {
     let mut pod = pod.clone();
     if let Some(spec) = &mut pod.spec {
         spec.resources = of_pod;
         let init = spec.init_containers.iter_mut().flatten();
         for c in init.chain(&mut spec.containers) {
-            c.resources = sizes(c);
+            c.resources = requirements(c);
         }
     }
     pod

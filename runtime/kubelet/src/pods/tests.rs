@@ -1,6 +1,6 @@
 //! Pods on a simulated node, in virtual time.
 
-use crate::world::World;
+use crate::test_node::TestNode;
 use luthier_runtime::{ContainerRuntime, Program};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -13,9 +13,9 @@ fn one(image: &str) -> Value {
     json!({"containers": [{"name": "c", "image": image}]})
 }
 
-/// Images say how their program behaves.
-fn world() -> World {
-    World::new(1, |runtime| {
+/// Starts a node on which the image name selects the behaviour of the simulated program.
+fn test_node() -> TestNode {
+    TestNode::new(1, |runtime| {
         runtime.with_programs(|c| match c.image.as_str() {
             "job" => Program::new().with_exit(Duration::from_secs(3), 0),
             "crash" => Program::new().with_exit(Duration::from_secs(1), 1),
@@ -29,224 +29,229 @@ fn world() -> World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_runs_and_goes_when_it_is_deleted() {
-    let w = world();
-    w.add(pod("a", one("web")));
-    w.after(0.5).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    let status = w.get("a").unwrap().status.clone().unwrap();
+async fn pod_runs_and_is_removed_after_deletion() {
+    let node = test_node();
+    node.add(pod("a", one("web")));
+    node.after(0.5).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    let status = node.get("a").unwrap().status.clone().unwrap();
     assert_eq!(status.pod_ip.as_deref(), Some("192.0.2.1"));
-    let seen = w.events().join("\n");
+    let seen = node.events().join("\n");
     for reason in ["Pulling", "Pulled", "Created", "Started"] {
         assert!(seen.contains(&format!("{reason}: ")), "{seen}");
     }
-    assert!(w.writes() <= 1, "writes are joined: {}", w.writes());
-    w.delete("a", 30);
-    w.after(0.5).await;
-    assert_eq!(w.told("a"), "gone");
-    assert!(w.runtime.views().await.unwrap().is_empty());
-    assert!(w.events().last().unwrap().starts_with("Killing: "));
+    assert!(
+        node.writes() <= 1,
+        "status writes were not batched: {}",
+        node.writes()
+    );
+    node.delete("a", 30);
+    node.after(0.5).await;
+    assert_eq!(node.summary("a"), "gone");
+    assert!(node.runtime.views().await.unwrap().is_empty());
+    assert!(node.events().last().unwrap().starts_with("Killing: "));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_node_does_nothing() {
-    let w = world();
-    w.add(pod("a", one("web")));
-    w.after(1.0).await;
-    let writes = w.writes();
-    w.after(100_000.0).await;
-    assert_eq!(w.writes(), writes);
+async fn idle_node_writes_no_pod_status() {
+    let node = test_node();
+    node.add(pod("a", one("web")));
+    node.after(1.0).await;
+    let writes = node.writes();
+    node.after(100_000.0).await;
+    assert_eq!(node.writes(), writes);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_crashes_comes_again_after_longer_and_longer_waits() {
-    let w = world();
-    w.add(pod("a", one("crash")));
+async fn crashing_container_restarts_with_exponential_back_off() {
+    let node = test_node();
+    node.add(pod("a", one("crash")));
     let mut starts = Vec::new();
     for second in 0..200 {
-        w.after(1.0).await;
-        let status = w.get("a").unwrap().status.clone().unwrap();
+        node.after(1.0).await;
+        let status = node.get("a").unwrap().status.clone().unwrap();
         let count = status.container_statuses.unwrap()[0].restart_count;
         if count as usize > starts.len() {
             starts.push(second);
         }
     }
-    let gaps: Vec<_> = starts.windows(2).map(|w| w[1] - w[0]).collect();
+    let gaps: Vec<_> = starts.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert_eq!(gaps, [11, 21, 41, 81]);
-    assert_eq!(w.told("a"), "Running c#5:CrashLoopBackOff");
+    assert_eq!(node.summary("a"), "Running c#5:CrashLoopBackOff");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_succeeds_and_stays_to_be_seen() {
-    let w = world();
+async fn completed_pod_stays_succeeded_until_deleted() {
+    let node = test_node();
     let mut spec = one("job");
     spec["restartPolicy"] = json!("Never");
-    w.add(pod("a", spec));
-    w.after(5.0).await;
-    assert_eq!(w.told("a"), "Succeeded c#0:Completed(0)");
-    let view = w.runtime.view("uid-a").await.unwrap();
-    assert!(!view.sandbox().unwrap().ready, "its sandbox is stopped");
-    w.delete("a", 30);
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "gone");
+    node.add(pod("a", spec));
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Succeeded c#0:Completed(0)");
+    let view = node.runtime.view("uid-a").await.unwrap();
+    assert!(!view.sandbox().unwrap().ready, "the sandbox is still ready");
+    node.delete("a", 30);
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_image_is_tried_again_and_says_so() {
-    let w = world();
-    w.add(pod("a", one("missing")));
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:ErrImagePull");
-    w.after(6.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:ImagePullBackOff");
-    w.after(5.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:ErrImagePull");
-    w.delete("a", 30);
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "gone");
+async fn missing_image_alternates_between_pull_error_and_back_off() {
+    let node = test_node();
+    node.add(pod("a", one("missing")));
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:ErrImagePull");
+    node.after(6.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:ImagePullBackOff");
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:ErrImagePull");
+    node.delete("a", 30);
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_run_is_a_failed_container() {
-    let w = world();
-    w.add(pod("a", one("broken")));
-    w.after(5.0).await;
-    assert_eq!(w.told("a"), "Running c#1:CrashLoopBackOff");
+async fn container_that_cannot_start_counts_as_failed() {
+    let node = test_node();
+    node.add(pod("a", one("broken")));
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Running c#1:CrashLoopBackOff");
     let mut spec = one("broken");
     spec["restartPolicy"] = json!("Never");
-    w.add(pod("b", spec));
-    w.after(5.0).await;
-    assert_eq!(w.told("b"), "Failed c#0:StartError(128)");
+    node.add(pod("b", spec));
+    node.after(5.0).await;
+    assert_eq!(node.summary("b"), "Failed c#0:StartError(128)");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_container_refers_to_may_come_later() {
-    let w = world();
+async fn container_starts_once_its_missing_config_map_exists() {
+    let node = test_node();
     let mut spec = one("web");
     spec["containers"][0]["envFrom"] = json!([{"configMapRef": {"name": "m"}}]);
-    w.add(pod("a", spec));
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:CreateContainerConfigError");
-    w.put_config_map("m", json!({"a": "1"}));
-    w.after(10.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:CreateContainerConfigError");
+    node.put_config_map("m", json!({"a": "1"}));
+    node.after(10.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
 }
 
 #[tokio::test(start_paused = true)]
-async fn init_containers_come_one_by_one_and_sidecars_go_last() {
-    let w = world();
+async fn init_containers_run_in_order_and_sidecars_stop_last() {
+    let node = test_node();
     let mut spec = one("web");
     spec["initContainers"] = json!([
         {"name": "first", "image": "job"},
         {"name": "side", "image": "stubborn", "restartPolicy": "Always"},
         {"name": "second", "image": "job"}
     ]);
-    w.add(pod("a", spec));
-    w.after(1.0).await;
-    let then =
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+    let expected =
         "Pending first#0:runs side#0:PodInitializing second#0:PodInitializing c#0:PodInitializing";
-    assert_eq!(w.told("a"), then);
-    w.after(3.0).await;
-    let then = "Pending first#0:Completed(0) side#0:runs second#0:runs c#0:PodInitializing";
-    assert_eq!(w.told("a"), then);
-    w.after(3.0).await;
-    let then = "Running ready first#0:Completed(0) side#0:runs second#0:Completed(0) c#0:runs";
-    assert_eq!(w.told("a"), then);
-    w.delete("a", 10);
-    w.after(5.0).await;
-    let then = "Running first#0:Completed(0) side#0:runs second#0:Completed(0) c#0:Completed(0)";
-    assert_eq!(w.told("a"), then);
-    w.after(6.0).await;
-    assert_eq!(w.told("a"), "gone");
+    assert_eq!(node.summary("a"), expected);
+    node.after(3.0).await;
+    let expected = "Pending first#0:Completed(0) side#0:runs second#0:runs c#0:PodInitializing";
+    assert_eq!(node.summary("a"), expected);
+    node.after(3.0).await;
+    let expected = "Running ready first#0:Completed(0) side#0:runs second#0:Completed(0) c#0:runs";
+    assert_eq!(node.summary("a"), expected);
+    node.delete("a", 10);
+    node.after(5.0).await;
+    let expected =
+        "Running first#0:Completed(0) side#0:runs second#0:Completed(0) c#0:Completed(0)";
+    assert_eq!(node.summary("a"), expected);
+    node.after(6.0).await;
+    assert_eq!(node.summary("a"), "gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_deletion_can_only_make_it_shorter() {
-    let w = world();
-    w.add(pod("a", one("stubborn")));
-    w.after(1.0).await;
-    w.delete("a", 100);
-    w.after(10.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    w.delete("a", 5);
-    w.after(6.0).await;
-    assert_eq!(w.told("a"), "gone");
+async fn second_deletion_shortens_the_grace_period() {
+    let node = test_node();
+    node.add(pod("a", one("stubborn")));
+    node.after(1.0).await;
+    node.delete("a", 100);
+    node.after(10.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    node.delete("a", 5);
+    node.after(6.0).await;
+    assert_eq!(node.summary("a"), "gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_api_no_longer_has_is_stopped() {
-    let w = world();
-    w.add(pod("a", one("stubborn")));
-    w.after(1.0).await;
-    w.delete("a", 0);
-    w.after(3.0).await;
-    assert!(w.runtime.views().await.unwrap().is_empty());
+async fn force_deleted_pod_is_stopped_and_removed() {
+    let node = test_node();
+    node.add(pod("a", one("stubborn")));
+    node.after(1.0).await;
+    node.delete("a", 0);
+    node.after(3.0).await;
+    assert!(node.runtime.views().await.unwrap().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_slow_ends_do_not_hold_up_a_new_pod() {
-    let w = world();
+async fn slowly_terminating_pods_do_not_block_a_new_pod() {
+    let node = test_node();
     for i in 0..20 {
-        w.add(pod(&format!("old{i}"), one("stubborn")));
+        node.add(pod(&format!("old{i}"), one("stubborn")));
     }
-    w.after(1.0).await;
+    node.after(1.0).await;
     for i in 0..20 {
-        w.delete(&format!("old{i}"), 30);
+        node.delete(&format!("old{i}"), 30);
     }
-    w.after(1.0).await;
-    w.add(pod("new", one("web")));
-    w.after(0.5).await;
-    assert_eq!(w.told("new"), "Running ready c#0:runs");
-    assert_eq!(w.told("old0"), "Running ready c#0:runs");
-    w.after(30.0).await;
-    assert_eq!(w.told("old0"), "gone");
+    node.after(1.0).await;
+    node.add(pod("new", one("web")));
+    node.after(0.5).await;
+    assert_eq!(node.summary("new"), "Running ready c#0:runs");
+    assert_eq!(node.summary("old0"), "Running ready c#0:runs");
+    node.after(30.0).await;
+    assert_eq!(node.summary("old0"), "gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_agent_adopts_what_runs() {
-    let mut w = world();
+async fn restarted_agent_adopts_running_containers() {
+    let mut node = test_node();
     let mut spec = one("web");
     let probe = json!({"exec": {"command": ["x"]}, "initialDelaySeconds": 5});
     spec["containers"][0]["readinessProbe"] = probe;
-    w.add(pod("a", spec));
-    w.add(pod("gone", one("web")));
-    w.after(10.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    let before = w.container("a", "c").await;
-    let writes = w.writes();
-    w.restart_agent();
-    w.delete("gone", 0);
-    w.after(60.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    assert_eq!(w.container("a", "c").await, before);
-    assert_eq!(w.writes(), writes, "nothing flips");
-    assert_eq!(w.runtime.views().await.unwrap().len(), 1);
+    node.add(pod("a", spec));
+    node.add(pod("gone", one("web")));
+    node.after(10.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    let before = node.container("a", "c").await;
+    let writes = node.writes();
+    node.restart_agent();
+    node.delete("gone", 0);
+    node.after(60.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    assert_eq!(node.container("a", "c").await, before);
+    assert_eq!(node.writes(), writes, "the restart caused a status write");
+    assert_eq!(node.runtime.views().await.unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_decide_about_readiness_and_restarts() {
-    let w = world();
+async fn probes_control_readiness_and_restarts() {
+    let node = test_node();
     let probe = |failures: u32| json!({"httpGet": {"port": 80}, "periodSeconds": 2, "failureThreshold": failures});
     let mut spec = one("slow");
     spec["containers"][0]["readinessProbe"] = probe(1);
-    w.add(pod("ready", spec));
+    node.add(pod("ready", spec));
     let mut spec = one("slow");
     spec["containers"][0]["startupProbe"] = probe(30);
     spec["containers"][0]["livenessProbe"] = probe(1);
-    w.add(pod("started", spec));
+    node.add(pod("started", spec));
     let mut spec = one("never-ready");
     spec["containers"][0]["livenessProbe"] = probe(3);
-    w.add(pod("dead", spec));
-    w.after(3.0).await;
-    assert_eq!(w.told("ready"), "Running c#0:runs");
-    assert_eq!(w.told("started"), "Running c#0:runs");
-    assert_eq!(w.told("dead"), "Running ready c#0:runs");
-    w.after(3.0).await;
-    assert_eq!(w.told("dead"), "Running ready c#1:runs");
-    w.after(20.0).await;
-    assert_eq!(w.told("ready"), "Running ready c#0:runs");
-    assert_eq!(w.told("started"), "Running ready c#0:runs");
-    let seen = w.events().join("\n");
+    node.add(pod("dead", spec));
+    node.after(3.0).await;
+    assert_eq!(node.summary("ready"), "Running c#0:runs");
+    assert_eq!(node.summary("started"), "Running c#0:runs");
+    assert_eq!(node.summary("dead"), "Running ready c#0:runs");
+    node.after(3.0).await;
+    assert_eq!(node.summary("dead"), "Running ready c#1:runs");
+    node.after(20.0).await;
+    assert_eq!(node.summary("ready"), "Running ready c#0:runs");
+    assert_eq!(node.summary("started"), "Running ready c#0:runs");
+    let seen = node.events().join("\n");
     assert!(
         seen.contains("Unhealthy: Liveness probe failed: "),
         "{seen}"
@@ -255,101 +260,101 @@ async fn probes_decide_about_readiness_and_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_that_may_run_for_so_long_ends_then() {
-    let w = world();
+async fn pod_fails_when_active_deadline_is_exceeded() {
+    let node = test_node();
     let mut spec = one("web");
     spec["activeDeadlineSeconds"] = json!(20);
-    w.add(pod("a", spec));
-    w.after(19.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    w.after(3.0).await;
-    assert_eq!(w.told("a"), "Failed c#0:Completed(0)");
-    let status = w.get("a").unwrap().status.clone().unwrap();
+    node.add(pod("a", spec));
+    node.after(19.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    node.after(3.0).await;
+    assert_eq!(node.summary("a"), "Failed c#0:Completed(0)");
+    let status = node.get("a").unwrap().status.clone().unwrap();
     assert_eq!(status.reason.as_deref(), Some("DeadlineExceeded"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn hooks_come_before_ready_and_before_the_end() {
-    let w = world();
+async fn post_start_runs_before_ready_and_pre_stop_before_termination() {
+    let node = test_node();
     let mut spec = one("web");
     spec["containers"][0]["lifecycle"] = json!({
         "postStart": {"exec": {"command": ["x"]}}, "preStop": {"sleep": {"seconds": 7}}
     });
-    w.add(pod("a", spec));
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    w.delete("a", 30);
-    w.after(6.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    w.after(2.0).await;
-    assert_eq!(w.told("a"), "gone");
-    // a failing postStart hook ends the container
+    node.add(pod("a", spec));
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    node.delete("a", 30);
+    node.after(6.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    node.after(2.0).await;
+    assert_eq!(node.summary("a"), "gone");
+    // A failed postStart hook kills the container.
     let mut spec = one("never-ready");
     spec["containers"][0]["lifecycle"] = json!({"postStart": {"exec": {"command": ["x"]}}});
-    w.add(pod("b", spec));
-    w.after(5.0).await;
-    assert_eq!(w.told("b"), "Running c#1:CrashLoopBackOff");
+    node.add(pod("b", spec));
+    node.after(5.0).await;
+    assert_eq!(node.summary("b"), "Running c#1:CrashLoopBackOff");
 }
 
 #[tokio::test(start_paused = true)]
 async fn container_is_neither_running_nor_probed_until_its_post_start_hook_returns() {
-    let w = world();
+    let node = test_node();
     let mut spec = one("slow");
     spec["containers"][0]["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 30}}});
     spec["containers"][0]["livenessProbe"] =
         json!({"exec": {"command": ["x"]}, "periodSeconds": 1, "failureThreshold": 1});
-    w.add(pod("a", spec));
-    w.after(29.0).await;
-    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
-    w.after(3.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
+    node.add(pod("a", spec));
+    node.after(29.0).await;
+    assert_eq!(node.summary("a"), "Pending c#0:ContainerCreating");
+    node.after(3.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
 }
 
 #[tokio::test(start_paused = true)]
 async fn container_whose_post_start_hook_failed_is_not_ready_while_it_stops() {
-    let w = world();
+    let node = test_node();
     let mut spec = one("stubborn");
     spec["containers"][0]["lifecycle"] = json!({"postStart": {"exec": {"command": ["exit", "1"]}}});
-    w.add(pod("a", spec));
-    w.after(1.8).await;
-    assert!(w.container("a", "c").await.state.is_running());
-    assert_eq!(w.told("a"), "Pending c#0:ContainerCreating");
+    node.add(pod("a", spec));
+    node.after(1.8).await;
+    assert!(node.container("a", "c").await.state.is_running());
+    assert_eq!(node.summary("a"), "Pending c#0:ContainerCreating");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_that_comes_up_at_once_costs_one_write() {
-    let w = world();
+async fn pod_that_starts_immediately_needs_one_status_write() {
+    let node = test_node();
     for i in 0..500 {
-        w.add(pod(&format!("p{i}"), one("web")));
+        node.add(pod(&format!("p{i}"), one("web")));
     }
-    w.after(10.0).await;
-    assert_eq!(w.told("p499"), "Running ready c#0:runs");
-    assert_eq!(w.writes(), 500);
+    node.after(10.0).await;
+    assert_eq!(node.summary("p499"), "Running ready c#0:runs");
+    assert_eq!(node.writes(), 500);
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_post_start_hook_is_followed_by_pre_stop_and_the_grace_period() {
-    let w = world();
+    let node = test_node();
     let mut spec = one("stubborn");
     spec["terminationGracePeriodSeconds"] = json!(20);
     let fail = json!({"exec": {"command": ["exit", "1"]}});
     spec["containers"][0]["lifecycle"] = json!({"postStart": fail, "preStop": fail});
-    w.add(pod("a", spec));
-    w.after(19.0).await;
-    assert_eq!(w.container("a", "c").await.attempt, 0);
-    assert!(w.events().join("\n").contains("FailedPreStopHook"));
-    w.after(3.0).await;
-    assert_eq!(w.container("a", "c").await.attempt, 1);
+    node.add(pod("a", spec));
+    node.after(19.0).await;
+    assert_eq!(node.container("a", "c").await.attempt, 0);
+    assert!(node.events().join("\n").contains("FailedPreStopHook"));
+    node.after(3.0).await;
+    assert_eq!(node.container("a", "c").await.attempt, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn deadline_that_passes_after_success_leaves_the_status_alone() {
-    let w = world();
+    let node = test_node();
     let mut spec = one("job");
     (spec["restartPolicy"], spec["activeDeadlineSeconds"]) = (json!("Never"), json!(10));
-    w.add(pod("a", spec));
-    w.after(20.0).await;
-    w.update("a", |_| {});
-    w.after(1.0).await;
-    assert_eq!(w.get("a").unwrap().status.as_ref().unwrap().reason, None);
+    node.add(pod("a", spec));
+    node.after(20.0).await;
+    node.update("a", |_| {});
+    node.after(1.0).await;
+    assert_eq!(node.get("a").unwrap().status.as_ref().unwrap().reason, None);
 }

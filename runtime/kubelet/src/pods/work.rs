@@ -1,69 +1,71 @@
-//! What takes time for one pod. Each of these may be dropped where it stands and started over.
+//! The slow operations of a pod sync. Each can be cancelled at any point and started again.
 
 use super::{
     admit,
-    files::{self, Past},
-    known::{Known, lock},
+    files::{self, RunHistory},
+    worker_state::{PodWorkerState, lock},
 };
 use crate::{
-    actions::Actions,
+    actions::PodActions,
     admission,
     agent::Agent,
     checkpoint, hooks,
-    launch::{Ground, has_run},
-    members::member,
-    network, sandbox, tree, volumes,
+    launch::{SandboxContext, has_run},
+    network,
+    pod_containers::pod_container,
+    sandbox, tree, volumes,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{PodView, SandboxView};
+use luthier_runtime::{PodStatus, SandboxStatus};
 use std::{path::Path, sync::Mutex, time::Duration};
 
-/// How long a pod waits for the node's network before an event reports it.
+/// The time that a pod waits for the node's network before an event is recorded.
 const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
 /// The delay before a failed teardown is tried again.
 const TEARDOWN_RETRY: Duration = Duration::from_secs(1);
 
-/// Reason and note of the event that tells it.
-type Trouble = (&'static str, String);
+/// The reason and message of the event for a failed setup.
+type SetupError = (&'static str, String);
 
-/// Brings a pod nearer to running: forgets old containers, makes the sandbox, connects it, starts containers.
+/// Performs the actions: removes old containers, creates the sandbox, attaches its network and
+/// starts containers.
 pub(super) async fn work(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
-    view: &PodView,
-    actions: &Actions,
+    view: &PodStatus,
+    actions: &PodActions,
 ) {
-    let done = steps(agent, known, pod, view, actions).await;
+    let done = steps(agent, state, pod, view, actions).await;
     let failure = done.as_ref().err().map(|(_, note)| note.as_str());
-    lock(known).record(agent, "pod-setup", failure);
+    lock(state).record(agent, "pod-setup", failure);
     match done {
-        Ok(()) => lock(known).trouble = None,
+        Ok(()) => lock(state).setup_back_off = None,
         Err((reason, note)) => {
-            agent.say(pod, true, reason, note);
-            lock(known).failed(agent.env.now());
+            agent.record_event(pod, true, reason, note);
+            lock(state).failed(agent.env.now());
         }
     }
 }
 
 async fn steps(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: &Pod,
-    view: &PodView,
-    actions: &Actions,
-) -> Result<(), Trouble> {
+    view: &PodStatus,
+    actions: &PodActions,
+) -> Result<(), SetupError> {
     for old in &actions.remove {
         if let Err(e) = agent.runtime.remove(&old.id).await {
-            tracing::warn!(container = %old.id, "not removed: {e}");
-        } else if let Some(logs) = agent.logs_of(pod) {
+            tracing::warn!(container = %old.id, "cannot remove the container: {e}");
+        } else if let Some(logs) = agent.pod_log_dir(pod) {
             let (name, attempt) = (old.name.clone(), old.attempt);
-            let remove = move |folder: &Path| {
+            let remove = move |directory: &Path| {
                 crate::logs::remove(&logs.join(&name), attempt);
-                tree::remove(&volumes::termination_file(folder, &name, attempt))
+                tree::remove(&volumes::termination_file(directory, &name, attempt))
             };
             if let Err(e) = volumes::in_pod_directory(agent, &view.pod_uid, remove).await {
-                tracing::warn!(container = %old.id, "termination log not removed: {e}");
+                tracing::warn!(container = %old.id, "cannot remove the termination log: {e}");
             }
         }
     }
@@ -82,11 +84,11 @@ async fn steps(
                 return Err(fails(rejection.message));
             }
             let rejected = admit::reject(agent, pod, rejection);
-            lock(known).admission = rejected;
+            lock(state).admission = rejected;
             return Ok(());
         }
         if let Some(old) = view.sandbox() {
-            agent.say(
+            agent.record_event(
                 pod,
                 false,
                 "SandboxChanged",
@@ -97,14 +99,14 @@ async fn steps(
         let config = sandbox::config(agent, pod, attempt).await.map_err(fails)?;
         let made = agent.runtime.create_sandbox(&config).await;
         made.map_err(|e| fails(e.to_string()))?;
-        return Ok(()); // the next look sees it, and goes on
+        return Ok(()); // the next sync continues with the new sandbox
     }
     let Some(ready) = view.sandbox().filter(|s| s.ready) else {
         return Ok(());
     };
     if network::addresses(agent, ready).is_none() && !agent.network.is_ready() {
         wait_for_network(agent, pod).await;
-        return Ok(()); // the pod may have changed meanwhile: the next look goes on
+        return Ok(()); // the pod may have changed meanwhile, so the next sync continues
     }
     let addresses = network::attach(agent, pod, ready).await.map_err(|e| {
         let note = format!("Failed to set up the pod's network: {e}");
@@ -113,18 +115,18 @@ async fn steps(
     if actions.start.is_empty() {
         return Ok(());
     }
-    let past = if actions.start.iter().any(|s| has_run(view, &s.name)) {
-        Past::SameContainer
+    let history = if actions.start.iter().any(|s| has_run(view, &s.name)) {
+        RunHistory::SameContainer
     } else if view.containers.iter().any(|c| c.sandbox == ready.id) {
-        Past::OtherContainers
+        RunHistory::OtherContainers
     } else {
-        Past::Nothing
+        RunHistory::Nothing
     };
-    let (refs, from_checkpoint) = files::prepare(agent, known, pod, addresses, past)
+    let (refs, from_checkpoint) = files::prepare(agent, state, pod, addresses, history)
         .await
         .map_err(|e| ("FailedMount", format!("Unable to mount volumes: {e}")))?;
     checkpoint::save_pod(agent, pod, &refs.pod_ips).await;
-    let ground = Ground {
+    let context = SandboxContext {
         agent,
         pod,
         sandbox: ready,
@@ -132,32 +134,34 @@ async fn steps(
         from_checkpoint,
     };
     for start in &actions.start {
-        let Some(member) = member(pod, &start.name) else {
+        let Some(pod_container) = pod_container(pod, &start.name) else {
             continue;
         };
-        let before = lock(known).memory.failures.get(&start.name).cloned();
-        if hooks::post_start(&member).is_some() {
-            let pending = &mut lock(known).post_start_pending;
+        let before = lock(state).sync_state.failures.get(&start.name).cloned();
+        if hooks::post_start(&pod_container).is_some() {
+            let pending = &mut lock(state).post_start_pending;
             pending.insert(start.name.clone(), start.attempt);
         }
         if view
             .container(&start.name)
             .is_none_or(|c| c.attempt != start.attempt)
         {
-            lock(known).resize.created(&member.container, start.attempt);
+            lock(state)
+                .resize
+                .created(&pod_container.container, start.attempt);
         }
-        let done = ground.start(&member, start, before.as_ref()).await;
-        let mut known = lock(known);
+        let done = context.start(&pod_container, start, before.as_ref()).await;
+        let mut state = lock(state);
         if done == Ok(true) {
-            known.post_start_pending.remove(&start.name);
+            state.post_start_pending.remove(&start.name);
         }
-        let failures = &mut known.memory.failures;
+        let failures = &mut state.sync_state.failures;
         match done {
             Ok(_) => drop(failures.remove(&start.name)),
             Err(failure) => drop(failures.insert(start.name.clone(), failure)),
         }
         let failure = failures.values().next().map(|f| f.first.message.clone());
-        known.record(agent, "container-start", failure.as_deref());
+        state.record(agent, "container-start", failure.as_deref());
     }
     Ok(())
 }
@@ -170,7 +174,7 @@ async fn wait_for_network(agent: &Agent, pod: &Pod) {
     if soon.is_err()
         && let Err(e) = network.status(env).await
     {
-        agent.say(
+        agent.record_event(
             pod,
             true,
             "NetworkNotReady",
@@ -180,14 +184,14 @@ async fn wait_for_network(agent: &Agent, pod: &Pod) {
     network.until_ready().await;
 }
 
-/// Takes a pod's network, mounts and sandbox away; how its containers ended stays to be seen. The
-/// sandbox goes last, so an agent that is killed here starts over.
+/// Tears down a pod's network, mounts and sandbox. The containers' exit statuses remain. The
+/// sandbox stops last, so an agent that is killed here repeats the teardown.
 pub(super) async fn stop_sandbox(
     agent: &Agent,
-    known: &Mutex<Known>,
+    state: &Mutex<PodWorkerState>,
     pod: Option<&Pod>,
     uid: &str,
-    sandbox: &SandboxView,
+    sandbox: &SandboxStatus,
 ) {
     let steps = async {
         network::detach(agent, sandbox).await?;
@@ -196,38 +200,43 @@ pub(super) async fn stop_sandbox(
         stopped.map_err(|e| e.to_string())
     };
     let failure = steps.await.err();
-    lock(known).record(agent, "pod-teardown", failure.as_deref());
+    lock(state).record(agent, "pod-teardown", failure.as_deref());
     if let Some(e) = failure {
         if let Some(pod) = pod {
-            agent.say(
+            agent.record_event(
                 pod,
                 true,
                 "FailedKillPod",
                 format!("error killing pod: {e}"),
             );
         }
-        agent.env.sleep(TEARDOWN_RETRY).await; // then the pod is looked at again
+        agent.env.sleep(TEARDOWN_RETRY).await; // then the next sync retries
     }
 }
 
-/// Forgets a pod whose containers have all ended: sandboxes, volumes, logs.
-pub(super) async fn remove(agent: &Agent, known: &Mutex<Known>, pod: Option<&Pod>, view: &PodView) {
+/// Removes the sandboxes, volumes and logs of a pod whose containers have all exited.
+pub(super) async fn remove(
+    agent: &Agent,
+    state: &Mutex<PodWorkerState>,
+    pod: Option<&Pod>,
+    view: &PodStatus,
+) {
     for sandbox in &view.sandboxes {
         if let Err(e) = agent.runtime.remove_sandbox(&sandbox.id).await {
-            lock(known).record(agent, "pod-teardown", Some(&e.to_string()));
+            lock(state).record(agent, "pod-teardown", Some(&e.to_string()));
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
     }
     let of_view = || {
         let sandbox = view.sandbox()?;
-        agent.log_folder(&sandbox.namespace, &sandbox.name, &view.pod_uid)
+        agent.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid)
     };
-    let logs = pod.and_then(|p| agent.logs_of(p)).or_else(of_view);
+    let logs = pod.and_then(|p| agent.pod_log_dir(p)).or_else(of_view);
     if let Err(e) = volumes::remove(agent, &view.pod_uid, logs).await {
-        lock(known).record(agent, "pod-teardown", Some(&e));
+        lock(state).record(agent, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }
     agent.id_ranges.release(&view.pod_uid);
-    lock(known).clean = true;
+    lock(state).clean = true;
 }

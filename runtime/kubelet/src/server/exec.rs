@@ -1,7 +1,9 @@
-//! exec and attach: a program's streams, over WebSocket or SPDY.
+//! The exec and attach endpoints, over WebSocket or SPDY.
 
-use super::{Answer, NodeApi, Refusal, bad, mux, query::Query, refuse, websocket};
-use crate::members::member;
+use super::{
+    HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query, spdy, websocket,
+};
+use crate::pod_containers::pod_container;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use http::{Request, StatusCode};
@@ -17,167 +19,169 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-/// `kubectl exec`.
+/// Handles `kubectl exec`.
 pub(super) async fn exec(
-    api: &NodeApi,
+    api: &KubeletServer,
     pod: &Pod,
     container: &str,
     query: &Query,
     request: Request<Incoming>,
-) -> Answer {
+) -> HandlerResult {
     let command: Vec<String> = query.all("command").map(ToOwned::to_owned).collect();
     if command.is_empty() {
-        return Err(bad("a command is missing"));
+        return Err(bad_request("query parameter \"command\" is required"));
     }
-    let what = StreamRequest::Exec {
+    let stream_request = StreamRequest::Exec {
         container: running(api, pod, container).await?,
         command,
-        stdin: query.is(&["input", "stdin"]),
-        tty: query.is(&["tty"]),
+        stdin: query.flag(&["input", "stdin"]),
+        tty: query.flag(&["tty"]),
     };
-    answer(api, query, request, what).await
+    upgrade(api, query, request, stream_request).await
 }
 
-/// `kubectl attach`.
+/// Handles `kubectl attach`.
 pub(super) async fn attach(
-    api: &NodeApi,
+    api: &KubeletServer,
     pod: &Pod,
     container: &str,
     query: &Query,
     request: Request<Incoming>,
-) -> Answer {
-    let what = StreamRequest::Attach {
+) -> HandlerResult {
+    let stream_request = StreamRequest::Attach {
         container: running(api, pod, container).await?,
-        stdin: query.is(&["input", "stdin"]),
+        stdin: query.flag(&["input", "stdin"]),
     };
-    answer(api, query, request, what).await
+    upgrade(api, query, request, stream_request).await
 }
 
-async fn running(api: &NodeApi, pod: &Pod, name: &str) -> Result<ContainerId, Refusal> {
-    if member(pod, name).is_none() {
+async fn running(api: &KubeletServer, pod: &Pod, name: &str) -> Result<ContainerId, HttpError> {
+    if pod_container(pod, name).is_none() {
         let why = format!("container not found ({name:?})");
-        return Err(refuse(StatusCode::NOT_FOUND, why));
+        return Err(http_error(StatusCode::NOT_FOUND, why));
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let view = api.agent.runtime.view(uid).await;
-    let view = view.map_err(|e| refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+    let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let running = view.container(name).filter(|c| c.state.is_running());
-    let running = running.ok_or_else(|| bad(format!("container {name:?} is not running")))?;
+    let running =
+        running.ok_or_else(|| bad_request(format!("container {name:?} is not running")))?;
     Ok(running.id.clone())
 }
 
-/// Which streams the client wants.
+/// The streams that the client requested.
 #[derive(Copy, Clone, Debug)]
-struct Wanted {
+struct StreamOptions {
     stdin: bool,
     stdout: bool,
     stderr: bool,
     tty: bool,
 }
 
-impl Wanted {
+impl StreamOptions {
     fn of(query: &Query) -> Self {
-        let tty = query.is(&["tty"]);
+        let tty = query.flag(&["tty"]);
         Self {
-            stdin: query.is(&["input", "stdin"]),
-            stdout: query.is(&["output", "stdout"]),
-            stderr: query.is(&["error", "stderr"]) && !tty,
+            stdin: query.flag(&["input", "stdin"]),
+            stdout: query.flag(&["output", "stdout"]),
+            stderr: query.flag(&["error", "stderr"]) && !tty,
             tty,
         }
     }
 
-    /// The streams that a SPDY client opens: one for the end, and one for each of these.
+    /// Returns the number of streams that a SPDY client opens: the error stream, and one for each
+    /// option that is set.
     fn streams(self) -> usize {
         let each = [self.stdin, self.stdout, self.stderr, self.tty];
         1 + each.into_iter().filter(|w| *w).count()
     }
 }
 
-async fn answer(
-    api: &NodeApi,
+async fn upgrade(
+    api: &KubeletServer,
     query: &Query,
     request: Request<Incoming>,
-    what: StreamRequest,
-) -> Answer {
-    let wanted = Wanted::of(query);
-    if !(wanted.stdin || wanted.stdout || wanted.stderr) {
-        return Err(bad("you must specify at least 1 of stdin, stdout, stderr"));
+    stream_request: StreamRequest,
+) -> HandlerResult {
+    let options = StreamOptions::of(query);
+    if !(options.stdin || options.stdout || options.stderr) {
+        return Err(bad_request(
+            "you must specify at least 1 of stdin, stdout, stderr",
+        ));
     }
     let env = api.agent.env.clone();
     let runtime = api.agent.runtime.clone();
     if let Some(names) = websocket::offered(request.headers()) {
-        let protocol = Subprotocol::choose(names.iter().map(String::as_str)).ok_or_else(|| {
-            bad(format!(
-                "no subprotocol that this node speaks among {names:?}"
-            ))
-        })?;
+        let protocol = Subprotocol::choose(names.iter().map(String::as_str))
+            .ok_or_else(|| bad_request(format!("no supported subprotocol among {names:?}")))?;
         return websocket::accept(
             &env.clone(),
             request,
             protocol.name(),
             move |socket| async move {
                 let session = runtime
-                    .open(what)
+                    .open(stream_request)
                     .await
                     .unwrap_or_else(|e| Session::ended(Err(e)));
-                over_websocket(&env, socket, protocol, session, wanted).await;
+                over_websocket(&env, socket, protocol, session, options).await;
             },
         );
     }
-    let names = mux::offered(request.headers());
-    let names = names.ok_or_else(|| bad("you must ask for an upgrade to WebSocket or SPDY/3.1"))?;
+    let names = spdy::offered(request.headers());
+    let names =
+        names.ok_or_else(|| bad_request("the request must upgrade to WebSocket or SPDY/3.1"))?;
     if !names.iter().any(|n| n == Protocol::V4.name()) {
-        return Err(refuse(
+        return Err(http_error(
             StatusCode::FORBIDDEN,
             format!("unable to upgrade: {names:?}"),
         ));
     }
-    mux::accept(
+    spdy::accept(
         &env.clone(),
         request,
         Protocol::V4.name(),
         move |stream| async move {
-            let open = runtime.open(what);
-            over_spdy(&env, stream, open, wanted).await;
+            let open = runtime.open(stream_request);
+            over_spdy(&env, stream, open, options).await;
         },
     )
 }
 
-/// How long a client may take to say goodbye after it was told how the program ended.
-const GOODBYE: Duration = Duration::from_secs(5);
+/// The time that a client has to close the connection after it was sent the exit status.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most that a client may say before all its streams are open.
-const EARLY: usize = 64;
+/// The maximum number of events that are buffered before all of a client's streams are open.
+const MAX_EARLY_EVENTS: usize = 64;
 
 async fn over_websocket(
     env: &Env,
     socket: websocket::Socket,
     protocol: Subprotocol,
     session: Session,
-    wanted: Wanted,
+    options: StreamOptions,
 ) {
     let Session { input, mut output } = session;
     let (send, mut receive) = socket.split();
-    let mut client = Messages(send, protocol);
+    let mut client = WebSocketClient(send, protocol);
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {
             // As in Kubernetes, a message that cannot be decoded is skipped.
             if matches!(frame, Frame::Binary(_) | Frame::Text(_))
                 && let Ok(message) = protocol.decode(frame.into_data())
             {
-                take(&input, message).await;
+                handle_input(&input, message).await;
             }
         }
     };
     let down = async {
-        // tells clients that the connection stands, before the program says anything
-        let first = match wanted {
-            Wanted { stdout: true, .. } => Channel::Stdout,
-            Wanted { stderr: true, .. } => Channel::Stderr,
+        // An empty first message signals that the connection is established, before any output.
+        let first = match options {
+            StreamOptions { stdout: true, .. } => Channel::Stdout,
+            StreamOptions { stderr: true, .. } => Channel::Stderr,
             _ => Channel::Error,
         };
         client.write(first, Bytes::new()).await;
-        let outcome = pass_on(&mut output, wanted, &mut client).await;
+        let outcome = copy_output(&mut output, options, &mut client).await;
         if let Some(report) = protocol.report(&outcome) {
             client.write(Channel::Error, report.into()).await;
         }
@@ -185,13 +189,13 @@ async fn over_websocket(
     };
     luthier_env::select! {
         () = down => {}
-        () = up => return, // the client left: dropping the session ends what it ran
+        () = up => return, // the client disconnected: dropping the session ends its process
     }
     let rest = async { while let Some(Ok(_)) = receive.next().await {} };
-    let _ = env.timeout(GOODBYE, rest).await;
+    let _ = env.timeout(CLOSE_TIMEOUT, rest).await;
 }
 
-async fn take(input: &Input, message: Message) {
+async fn handle_input(input: &Input, message: Message) {
     match message {
         Message::Data(Channel::Stdin, data) if !data.is_empty() => {
             input.send(data).await;
@@ -206,15 +210,15 @@ async fn take(input: &Input, message: Message) {
     }
 }
 
-/// The client, as what it is written to.
+/// The sending side of a connection to the client.
 trait Client {
-    /// Whether it took the data.
+    /// Writes data to a channel, and returns whether it succeeded.
     fn write(&mut self, channel: Channel, data: Bytes) -> impl Future<Output = bool> + Send;
 }
 
-struct Messages(SplitSink<websocket::Socket, Frame>, Subprotocol);
+struct WebSocketClient(SplitSink<websocket::Socket, Frame>, Subprotocol);
 
-impl Client for Messages {
+impl Client for WebSocketClient {
     async fn write(&mut self, channel: Channel, data: Bytes) -> bool {
         let payload = self.1.encode(channel, data);
         let frame = match self.1.is_text() {
@@ -225,9 +229,9 @@ impl Client for Messages {
     }
 }
 
-struct Streams<'a, S>(&'a mux::Writer<S>, &'a BTreeMap<Channel, StreamId>);
+struct SpdyClient<'a, S>(&'a spdy::Writer<S>, &'a BTreeMap<Channel, StreamId>);
 
-impl<S: AsyncRead + AsyncWrite + Send> Client for Streams<'_, S> {
+impl<S: AsyncRead + AsyncWrite + Send> Client for SpdyClient<'_, S> {
     async fn write(&mut self, channel: Channel, data: Bytes) -> bool {
         match self.1.get(&channel) {
             Some(id) => self.0.send(*id, &data).await.is_ok(),
@@ -236,20 +240,24 @@ impl<S: AsyncRead + AsyncWrite + Send> Client for Streams<'_, S> {
     }
 }
 
-/// Writes the program's output until it ends, and returns how it ended.
-async fn pass_on(output: &mut Outputs, wanted: Wanted, client: &mut impl Client) -> Outcome {
+/// Copies the process's output to the client until it exits, and returns the outcome.
+async fn copy_output(
+    output: &mut Outputs,
+    options: StreamOptions,
+    client: &mut impl Client,
+) -> Outcome {
     loop {
         match output.next().await {
-            Some(Output::Stdout(data)) if wanted.stdout && !data.is_empty() => {
+            Some(Output::Stdout(data)) if options.stdout && !data.is_empty() => {
                 client.write(Channel::Stdout, data).await;
             }
-            Some(Output::Stderr(data)) if wanted.stderr && !data.is_empty() => {
+            Some(Output::Stderr(data)) if options.stderr && !data.is_empty() => {
                 client.write(Channel::Stderr, data).await;
             }
             Some(Output::End(Ok(code))) => break Outcome::Exited(code),
             Some(Output::End(Err(e))) => break Outcome::Failed(e.to_string()),
             Some(_) => {}
-            None => break Outcome::Failed("the connection to the container broke".to_owned()),
+            None => break Outcome::Failed("the connection to the container was lost".to_owned()),
         }
     }
 }
@@ -258,15 +266,16 @@ async fn over_spdy(
     env: &Env,
     stream: impl AsyncRead + AsyncWrite + Send,
     open: impl Future<Output = luthier_runtime::Result<Session>>,
-    wanted: Wanted,
+    options: StreamOptions,
 ) {
-    let mut events = mux::split(stream);
+    let mut events = spdy::split(stream);
     let writer = events.writer.clone();
-    // The client opens its streams first; nothing runs before all are there. What it says meanwhile is for later.
+    // The client opens its streams first, and the process starts once all are open. Earlier events
+    // are buffered.
     let mut streams: BTreeMap<Channel, StreamId> = BTreeMap::new();
     let mut early = Vec::new();
     let collect = async {
-        while streams.len() < wanted.streams() {
+        while streams.len() < options.streams() {
             match events.next().await {
                 Some(Event::Opened(id, headers)) => {
                     let channel = headers.get("streamtype").and_then(Channel::of_stream_type);
@@ -278,7 +287,7 @@ async fn over_spdy(
                         return false;
                     }
                 }
-                Some(other) if early.len() < EARLY => early.push(other),
+                Some(other) if early.len() < MAX_EARLY_EVENTS => early.push(other),
                 _ => return false,
             }
         }
@@ -306,12 +315,12 @@ async fn over_spdy(
             match event {
                 Event::Data(id, data) => {
                     if let Some(channel) = channel_of(id) {
-                        take(&input, Message::Data(channel, data)).await;
+                        handle_input(&input, Message::Data(channel, data)).await;
                     }
                 }
                 Event::Finished(id) | Event::Reset(id, _) => {
                     if let Some(channel) = channel_of(id) {
-                        take(&input, Message::Close(channel)).await;
+                        handle_input(&input, Message::Close(channel)).await;
                     }
                 }
                 _ => {}
@@ -319,8 +328,8 @@ async fn over_spdy(
         }
     };
     let down = async {
-        let mut client = Streams(&writer, &streams);
-        let outcome = pass_on(&mut output, wanted, &mut client).await;
+        let mut client = SpdyClient(&writer, &streams);
+        let outcome = copy_output(&mut output, options, &mut client).await;
         client.write(Channel::Error, outcome.to_json().into()).await;
         for id in streams.values() {
             let _ = writer.finish(*id).await;
@@ -328,8 +337,8 @@ async fn over_spdy(
     };
     luthier_env::select! {
         () = down => {}
-        () = up => return, // the client left
+        () = up => return, // the client disconnected
     }
     let rest = async { while events.next().await.is_some() {} };
-    let _ = env.timeout(GOODBYE, rest).await;
+    let _ = env.timeout(CLOSE_TIMEOUT, rest).await;
 }

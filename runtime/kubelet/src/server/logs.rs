@@ -1,8 +1,10 @@
-use super::{Answer, Body, NodeApi, Refusal, bad, query::Query, refuse};
+//! The `containerLogs` endpoint.
+
+use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
-    actions::reported,
+    actions::api_status,
     logs::{LogOptions, read},
-    members::member,
+    pod_containers::pod_container,
 };
 use futures::StreamExt;
 use http::{Response, StatusCode, header};
@@ -12,18 +14,23 @@ use k8s_openapi::{api::core::v1::Pod, jiff::Timestamp};
 use luthier_runtime::{ContainerRuntimeExt, State};
 use std::time::Duration;
 
-/// `kubectl logs`.
-pub(super) async fn answer(api: &NodeApi, pod: &Pod, container: &str, query: &Query) -> Answer {
+/// Handles `kubectl logs`.
+pub(super) async fn handle(
+    api: &KubeletServer,
+    pod: &Pod,
+    container: &str,
+    query: &Query,
+) -> HandlerResult {
     let agent = &api.agent;
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
-    if member(pod, container).is_none() {
+    if pod_container(pod, container).is_none() {
         let why = format!("container {container:?} not found in pod {name:?}");
-        return Err(refuse(StatusCode::NOT_FOUND, why));
+        return Err(http_error(StatusCode::NOT_FOUND, why));
     }
     let options = options(query, agent.env.wall())?;
     let view = agent.runtime.view(&uid).await;
-    let view = view.map_err(|e| refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+    let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let newest = view
         .container(container)
         .filter(|c| c.state != State::Created);
@@ -31,49 +38,52 @@ pub(super) async fn answer(api: &NodeApi, pod: &Pod, container: &str, query: &Qu
         let why = format!(
             "container {container:?} in pod {name:?} is waiting to start: ContainerCreating"
         );
-        return Err(bad(why));
+        return Err(bad_request(why));
     };
     let mut attempt = newest.attempt;
     // In a back-off, `lastState` is the run that has just ended.
-    let last = reported(pod, container).and_then(|s| s.last_state.as_ref()?.terminated.as_ref());
+    let last = api_status(pod, container).and_then(|s| s.last_state.as_ref()?.terminated.as_ref());
     let last = last.and_then(|t| t.container_id.as_deref()?.split_once("://"));
-    if query.is(&["previous"]) && last.is_none_or(|(_, id)| id != newest.id.0) {
+    if query.flag(&["previous"]) && last.is_none_or(|(_, id)| id != newest.id.0) {
         let before = view.containers.iter().filter(|c| c.name == container);
         let before = before.map(|c| c.attempt).filter(|a| *a < attempt).max();
         attempt = before.ok_or_else(|| {
-            bad(format!(
+            bad_request(format!(
                 "previous terminated container {container:?} in pod {name:?} not found"
             ))
         })?;
     }
-    let folder = agent.logs_of(pod).map(|l| l.join(container));
-    let folder = folder.ok_or_else(|| bad("this node keeps no logs"))?;
+    let directory = agent.pod_log_dir(pod).map(|l| l.join(container));
+    let directory = directory.ok_or_else(|| {
+        bad_request("this node stores no logs: its kubelet has no root directory")
+    })?;
     let mut runs = view.containers.iter();
     let shown = runs.find(|c| c.name == container && c.attempt == attempt);
     let id = shown.unwrap_or(newest).id.clone();
     let runtime = agent.runtime.clone();
     let ended = async move {
-        let over = |v: &luthier_runtime::PodView| {
+        let over = |v: &luthier_runtime::PodStatus| {
             v.by_id(&id)
                 .is_none_or(|c| c.state.exit().is_some())
                 .then_some(())
         };
         let _ = runtime.until(&uid, over).await;
     };
-    let lines = read(&agent.env, folder, attempt, options, ended).await;
-    let lines = lines.map_err(|e| refuse(StatusCode::NOT_FOUND, format!("no log: {e}")))?;
-    let body = StreamBody::new(lines.map(|piece| piece.map(Frame::data)));
-    let mut answer = Response::new(Body::new(body));
+    let lines = read(&agent.env, directory, attempt, options, ended).await;
+    let lines = lines
+        .map_err(|e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}")))?;
+    let body = StreamBody::new(lines.map(|chunk| chunk.map(Frame::data)));
+    let mut response = Response::new(Body::new(body));
     let text = header::HeaderValue::from_static("text/plain");
-    answer.headers_mut().insert(header::CONTENT_TYPE, text);
-    Ok(answer)
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    Ok(response)
 }
 
-fn options(query: &Query, now: luthier_env::Wall) -> Result<LogOptions, Refusal> {
-    let number = |name: &str| -> Result<Option<u64>, Refusal> {
+fn options(query: &Query, now: luthier_env::Wall) -> Result<LogOptions, HttpError> {
+    let number = |name: &str| -> Result<Option<u64>, HttpError> {
         let parse = |text: &str| {
-            let wrong = |_| bad(format!("invalid {name}: {text:?}"));
-            text.parse().map_err(wrong)
+            let invalid = |_| bad_request(format!("invalid {name}: {text:?}"));
+            text.parse().map_err(invalid)
         };
         query.get(name).map(parse).transpose()
     };
@@ -84,16 +94,16 @@ fn options(query: &Query, now: luthier_env::Wall) -> Result<LogOptions, Refusal>
             Some(Timestamp::from_nanosecond(at).unwrap_or(Timestamp::MIN))
         }
         (None, Some(time)) => {
-            let wrong = |e| bad(format!("invalid sinceTime: {e}"));
-            Some(time.parse().map_err(wrong)?)
+            let invalid = |e| bad_request(format!("invalid sinceTime: {e}"));
+            Some(time.parse().map_err(invalid)?)
         }
         _ => None,
     };
     Ok(LogOptions {
-        follow: query.is(&["follow"]),
+        follow: query.flag(&["follow"]),
         tail: number("tailLines")?,
         since,
-        timestamps: query.is(&["timestamps"]),
+        timestamps: query.flag(&["timestamps"]),
         limit: number("limitBytes")?,
         stream: match query.get("stream") {
             Some("Stdout") => Some("stdout"),

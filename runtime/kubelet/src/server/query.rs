@@ -1,12 +1,14 @@
-/// Parameters of a request. A name may come more than once.
+//! Parsing of URL query strings.
+
+/// The query parameters of a request. A name can occur more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|p| !p.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decoded(name), decoded(value))
+            (decode(name), decode(value))
         });
         Self(pairs.collect())
     }
@@ -21,8 +23,8 @@ impl Query {
         found.map(|(_, v)| v.as_str()).filter(|v| !v.is_empty())
     }
 
-    /// Whether any of these names says yes.
-    pub(super) fn is(&self, names: &[&str]) -> bool {
+    /// Returns whether any of the named parameters is true.
+    pub(super) fn flag(&self, names: &[&str]) -> bool {
         names.iter().any(|n| {
             matches!(
                 self.get(n),
@@ -32,8 +34,8 @@ impl Query {
     }
 }
 
-/// What percent signs and plus signs stand for (application/x-www-form-urlencoded).
-fn decoded(text: &str) -> String {
+/// Decodes `application/x-www-form-urlencoded` text.
+fn decode(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len());
     let bytes = text.as_bytes();
     let mut i = 0;
@@ -63,17 +65,17 @@ mod tests {
     #[test]
     fn parameters_are_decoded_and_keep_their_order() {
         let q =
-            Query::read("command=sh&command=-c&command=a+%26%26%20b&tty=1&x&stdin=false&bad=%zz");
+            Query::parse("command=sh&command=-c&command=a+%26%26%20b&tty=1&x&stdin=false&bad=%zz");
         let command: Vec<_> = q.all("command").collect();
         assert_eq!(command, ["sh", "-c", "a && b"]);
-        assert!(q.is(&["input", "tty"]) && !q.is(&["stdin"]));
+        assert!(q.flag(&["input", "tty"]) && !q.flag(&["stdin"]));
         assert_eq!((q.get("x"), q.get("bad")), (None, Some("%zz")));
     }
 
     proptest! {
         #[test]
-        fn nothing_panics(text: String) {
-            Query::read(&text);
+        fn query_parser_never_panics(text: String) {
+            Query::parse(&text);
         }
     }
 }

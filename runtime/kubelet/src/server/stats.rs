@@ -1,13 +1,16 @@
-use super::{Answer, full, refuse};
+//! The `/stats/summary` endpoint.
+
+use super::{HandlerResult, full, http_error};
 use crate::agent::Agent;
 use http::StatusCode;
 use luthier_runtime::PodStats;
 use serde_json::{Value, json};
 
-/// What pods use now, as far as metrics servers ask for it.
-pub(super) async fn summary(agent: &Agent) -> Answer {
+/// Returns the CPU and memory usage of the node's pods: the part of the Summary API that metrics
+/// servers read.
+pub(super) async fn summary(agent: &Agent) -> HandlerResult {
     let failed =
-        |e: luthier_runtime::Error| refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string());
+        |e: luthier_runtime::Error| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string());
     let all = agent.runtime.stats(None).await.map_err(failed)?;
     let views = agent.runtime.views().await.map_err(failed)?;
     let pods: Vec<Value> = all

@@ -1,7 +1,7 @@
-//! Clients of every kind, over connections in memory and in virtual time.
+//! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
-use super::NodeApi;
-use crate::world::World;
+use super::KubeletServer;
+use crate::test_node::TestNode;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
@@ -9,7 +9,8 @@ use http_body_util::{BodyExt, Empty};
 use hyper::{body::Incoming, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use luthier_streams::{
-    Channel, Message, Outcome, PORT_FORWARD, PROTOCOL_HEADER, TUNNEL,
+    Channel, Message, Outcome, PORT_FORWARD_PROTOCOL, PORT_FORWARD_TUNNEL_PROTOCOL,
+    PROTOCOL_HEADER,
     spdy::{Connection, Event, Headers, Role, StreamId},
 };
 use serde_json::json;
@@ -17,32 +18,34 @@ use std::collections::BTreeMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::{WebSocketStream, tungstenite::Message as Frame};
 
-/// A node with one running pod, and its API.
-async fn node() -> (World, NodeApi) {
-    let w = World::new(1, |runtime| runtime);
-    w.add(
+/// Starts a node with one running pod, and returns it with its server.
+async fn start_node() -> (TestNode, KubeletServer) {
+    let node = TestNode::new(1, |runtime| runtime);
+    node.add(
         json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "x"}]}}),
     );
-    w.after(1.0).await;
-    assert_eq!(w.told("a"), "Running ready c#0:runs");
-    let api = NodeApi::new(w.agent.clone(), w.pods.clone());
-    (w, api)
+    node.after(1.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    let api = KubeletServer::new(node.agent.clone(), node.pods.clone());
+    (node, api)
 }
 
-async fn ask(
-    w: &World,
-    api: &NodeApi,
-    known: bool,
+async fn send_get(
+    node: &TestNode,
+    api: &KubeletServer,
+    authorized: bool,
     path: &str,
     headers: &[(&str, &str)],
 ) -> Response<Incoming> {
     let (near, far) = tokio::io::duplex(64 << 10);
-    w.env
-        .spawn("server", api.clone().serve(far, known))
+    node.env
+        .spawn("server", api.clone().serve(far, authorized))
         .detach();
     let io = TokioIo::new(near);
     let (mut send, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();
-    w.env.spawn("client", connection.with_upgrades()).detach();
+    node.env
+        .spawn("client", connection.with_upgrades())
+        .detach();
     let mut request = Request::get(path).header("host", "node");
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -51,15 +54,15 @@ async fn ask(
     send.send_request(request).await.unwrap()
 }
 
-async fn text(answer: Response<Incoming>) -> (StatusCode, String) {
-    let code = answer.status();
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+async fn text(response: Response<Incoming>) -> (StatusCode, String) {
+    let code = response.status();
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     (code, String::from_utf8(body.to_vec()).unwrap())
 }
 
 async fn websocket(
-    w: &World,
-    api: &NodeApi,
+    node: &TestNode,
+    api: &KubeletServer,
     path: &str,
     protocol: &str,
 ) -> WebSocketStream<TokioIo<Upgraded>> {
@@ -71,34 +74,40 @@ async fn websocket(
         ("sec-websocket-protocol", protocol),
     ];
     let headers: Vec<_> = headers.into_iter().filter(|(_, v)| !v.is_empty()).collect();
-    let answer = ask(w, api, true, path, &headers).await;
-    assert_eq!(answer.status(), StatusCode::SWITCHING_PROTOCOLS);
+    let response = send_get(node, api, true, path, &headers).await;
+    assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
     assert_eq!(
-        answer.headers()["sec-websocket-accept"],
+        response.headers()["sec-websocket-accept"],
         "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
     );
-    let chosen = answer.headers().get("sec-websocket-protocol");
+    let chosen = response.headers().get("sec-websocket-protocol");
     let chosen = chosen.map(|name| name.to_str().unwrap());
     assert_eq!(chosen, Some(protocol).filter(|name| !name.is_empty()));
-    let io = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
+    let io = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
     let role = tokio_tungstenite::tungstenite::protocol::Role::Client;
     WebSocketStream::from_raw_socket(io, role, None).await
 }
 
-async fn spdy(w: &World, api: &NodeApi, path: &str, protocol: &str) -> TokioIo<Upgraded> {
+async fn spdy(
+    node: &TestNode,
+    api: &KubeletServer,
+    path: &str,
+    protocol: &str,
+) -> TokioIo<Upgraded> {
     let headers = [
         ("connection", "Upgrade"),
         ("upgrade", "SPDY/3.1"),
         (PROTOCOL_HEADER, protocol),
     ];
-    let answer = ask(w, api, true, path, &headers).await;
-    assert_eq!(answer.status(), StatusCode::SWITCHING_PROTOCOLS);
-    assert_eq!(answer.headers()[PROTOCOL_HEADER], protocol);
-    TokioIo::new(hyper::upgrade::on(answer).await.unwrap())
+    let response = send_get(node, api, true, path, &headers).await;
+    assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
+    assert_eq!(response.headers()[PROTOCOL_HEADER], protocol);
+    TokioIo::new(hyper::upgrade::on(response).await.unwrap())
 }
 
-/// Opens streams with these headers, writes and ends each, and collects what comes until all of them have ended.
-async fn talk<S: AsyncRead + AsyncWrite + Unpin>(
+/// Opens SPDY streams with these headers, writes to and half-closes each, and returns the data
+/// received on each once all are closed.
+async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     mut io: S,
     streams: &[(&[(&str, &str)], &str)],
 ) -> Vec<String> {
@@ -127,23 +136,23 @@ async fn talk<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[tokio::test(start_paused = true)]
 async fn only_the_api_server_is_answered() {
-    let (w, api) = node().await;
-    let (code, body) = text(ask(&w, &api, false, "/healthz", &[]).await).await;
+    let (node, api) = start_node().await;
+    let (code, body) = text(send_get(&node, &api, false, "/healthz", &[]).await).await;
     assert_eq!((code, body.as_str()), (StatusCode::OK, "ok"));
-    let (code, _) = text(ask(&w, &api, false, "/pods", &[]).await).await;
+    let (code, _) = text(send_get(&node, &api, false, "/pods", &[]).await).await;
     assert_eq!(code, StatusCode::UNAUTHORIZED);
-    let (code, body) = text(ask(&w, &api, true, "/pods", &[]).await).await;
+    let (code, body) = text(send_get(&node, &api, true, "/pods", &[]).await).await;
     assert_eq!(code, StatusCode::OK);
     let list: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(list["items"][0]["metadata"]["name"], "a");
-    let (code, body) = text(ask(&w, &api, true, "/stats/summary", &[]).await).await;
+    let (code, body) = text(send_get(&node, &api, true, "/stats/summary", &[]).await).await;
     assert_eq!(code, StatusCode::OK);
     assert!(body.contains("\"workingSetBytes\":10485760"), "{body}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_there_is_said() {
-    let (w, api) = node().await;
+async fn invalid_requests_are_rejected_with_400_or_404() {
+    let (node, api) = start_node().await;
     for (path, code) in [
         ("/x", 404),
         ("/containerLogs/ns/none/c", 404),
@@ -157,17 +166,17 @@ async fn what_is_not_there_is_said() {
         ("/exec/ns/a/other-uid/c?command=x&output=1", 404),
         ("/portForward/ns/a", 400),
     ] {
-        let (got, body) = text(ask(&w, &api, true, path, &[]).await).await;
+        let (got, body) = text(send_get(&node, &api, true, path, &[]).await).await;
         assert_eq!(got.as_u16(), code, "{path}: {body}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn exec_tells_how_it_ended_over_websocket_and_spdy() {
-    let (w, api) = node().await;
+async fn exec_reports_exit_status_over_websocket_and_spdy() {
+    let (node, api) = start_node().await;
     let path = "/exec/ns/a/c?command=true&output=1&error=1";
     for protocol in ["v5.channel.k8s.io", "v4.channel.k8s.io"] {
-        let mut socket = websocket(&w, &api, path, protocol).await;
+        let mut socket = websocket(&node, &api, path, protocol).await;
         let (mut end, mut code) = (None, None);
         while let Some(Ok(frame)) = socket.next().await {
             match frame {
@@ -182,21 +191,21 @@ async fn exec_tells_how_it_ended_over_websocket_and_spdy() {
         }
         assert_eq!((end, code), (Some(Outcome::Exited(0)), Some(1000)));
     }
-    let io = spdy(&w, &api, path, "v4.channel.k8s.io").await;
+    let io = spdy(&node, &api, path, "v4.channel.k8s.io").await;
     let streams: [(&[_], _); 3] = [
         (&[("streamType", "error")], ""),
         (&[("streamType", "stdout")], ""),
         (&[("streamType", "stderr")], ""),
     ];
-    let got = talk(io, &streams).await;
+    let got = exchange(io, &streams).await;
     assert_eq!(Outcome::from_json(got[0].as_bytes()), Outcome::Exited(0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn ports_are_forwarded_in_all_three_ways() {
-    let (w, api) = node().await;
+async fn port_forward_works_over_spdy_tunnelled_spdy_and_websocket() {
+    let (node, api) = start_node().await;
     let path = "/portForward/ns/a";
-    let ask = "GET / HTTP/1.0\r\n\r\n";
+    let http_get = "GET / HTTP/1.0\r\n\r\n";
     let streams: [(&[_], _); 4] = [
         (
             &[("streamType", "error"), ("port", "80"), ("requestID", "0")],
@@ -204,7 +213,7 @@ async fn ports_are_forwarded_in_all_three_ways() {
         ),
         (
             &[("streamType", "data"), ("port", "80"), ("requestID", "0")],
-            ask,
+            http_get,
         ),
         (
             &[("streamType", "error"), ("port", "81"), ("requestID", "1")],
@@ -212,7 +221,7 @@ async fn ports_are_forwarded_in_all_three_ways() {
         ),
         (
             &[("streamType", "data"), ("port", "81"), ("requestID", "1")],
-            ask,
+            http_get,
         ),
     ];
     let check = |got: Vec<String>| {
@@ -221,10 +230,16 @@ async fn ports_are_forwarded_in_all_three_ways() {
             assert!(pair[1].starts_with("HTTP/1.1 200 OK"), "{pair:?}");
         }
     };
-    check(talk(spdy(&w, &api, path, PORT_FORWARD).await, &streams).await);
+    check(
+        exchange(
+            spdy(&node, &api, path, PORT_FORWARD_PROTOCOL).await,
+            &streams,
+        )
+        .await,
+    );
 
     let (near, far) = tokio::io::duplex(1000);
-    let socket = websocket(&w, &api, path, TUNNEL).await;
+    let socket = websocket(&node, &api, path, PORT_FORWARD_TUNNEL_PROTOCOL).await;
     let carry = async {
         let (mut send, mut receive) = socket.split();
         let (mut read, mut write) = tokio::io::split(far);
@@ -242,24 +257,24 @@ async fn ports_are_forwarded_in_all_three_ways() {
         };
         luthier_env::select! { () = up => {}, () = down => {} }
     };
-    let (got, ()) = futures::join!(talk(near, &streams), carry);
+    let (got, ()) = futures::join!(exchange(near, &streams), carry);
     check(got);
 
     let path = "/portForward/ns/a?ports=80";
-    let mut socket = websocket(&w, &api, path, "v4.channel.k8s.io").await;
+    let mut socket = websocket(&node, &api, path, "v4.channel.k8s.io").await;
     for channel in 0..2u8 {
         let hello = socket.next().await.unwrap().unwrap().into_data();
         assert_eq!(hello.as_ref(), [channel, 80, 0]);
     }
-    let request = Bytes::from(format!("\0{ask}"));
+    let request = Bytes::from(format!("\0{http_get}"));
     socket.send(Frame::Binary(request)).await.unwrap();
-    let answer = socket.next().await.unwrap().unwrap().into_data();
-    assert!(answer.starts_with(b"\0HTTP/1.1 200 OK"));
+    let response = socket.next().await.unwrap().unwrap().into_data();
+    assert!(response.starts_with(b"\0HTTP/1.1 200 OK"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn exec_uses_the_framing_of_each_older_websocket_subprotocol() {
-    let (w, api) = node().await;
+    let (node, api) = start_node().await;
     let success = "3eyJtZXRhZGF0YSI6e30sInN0YXR1cyI6IlN1Y2Nlc3MifQ==";
     for (protocol, expected) in [
         ("", vec![Frame::binary(vec![1])]),
@@ -270,7 +285,8 @@ async fn exec_uses_the_framing_of_each_older_websocket_subprotocol() {
             vec![Frame::text("1"), Frame::text(success)],
         ),
     ] {
-        let mut socket = websocket(&w, &api, "/exec/ns/a/c?command=true&output=1", protocol).await;
+        let mut socket =
+            websocket(&node, &api, "/exec/ns/a/c?command=true&output=1", protocol).await;
         let mut frames = Vec::new();
         while let Some(Ok(frame @ (Frame::Binary(_) | Frame::Text(_)))) = socket.next().await {
             frames.push(frame);

@@ -1,4 +1,6 @@
-use super::{Answer, Body, bad};
+//! WebSocket upgrades, and tunnelling of other protocols through a WebSocket.
+
+use super::{Body, HandlerResult, bad_request};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, stream::SplitSink};
 use http::{HeaderMap, Request, Response, StatusCode, header};
@@ -18,7 +20,7 @@ use tokio_tungstenite::{
 
 pub(super) type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// The subprotocols that a client offers, if it asks for a WebSocket at all.
+/// Returns the subprotocols that the client offers, or `None` if it requests no WebSocket upgrade.
 pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
     let upgrade = headers.get(header::UPGRADE)?.to_str().ok()?;
     if !upgrade.eq_ignore_ascii_case("websocket") {
@@ -30,16 +32,16 @@ pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
     Some(names.map(|n| n.trim().to_owned()).collect())
 }
 
-/// Answers that the connection becomes a WebSocket, and runs `work` on it.
+/// Accepts the upgrade to WebSocket, and spawns `work` on the upgraded connection.
 pub(super) fn accept<F: Future<Output = ()> + Send>(
     env: &Env,
     request: Request<Incoming>,
     protocol: &str,
     work: impl FnOnce(Socket) -> F + Send + 'static,
-) -> Answer {
+) -> HandlerResult {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
-    let key = key.ok_or_else(|| bad("Sec-WebSocket-Key is missing"))?;
-    let mut answer = Response::builder()
+    let key = key.ok_or_else(|| bad_request("Sec-WebSocket-Key is missing"))?;
+    let mut response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
@@ -48,7 +50,7 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
             derive_accept_key(key.as_bytes()),
         );
     if !protocol.is_empty() {
-        answer = answer.header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+        response = response.header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
     let task = async move {
         match hyper::upgrade::on(request).await {
@@ -56,11 +58,13 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
                 let io = TokioIo::new(upgraded);
                 work(WebSocketStream::from_raw_socket(io, Role::Server, None).await).await;
             }
-            Err(e) => tracing::debug!("no WebSocket after all: {e}"),
+            Err(e) => tracing::debug!("the WebSocket upgrade failed: {e}"),
         }
     };
     env.spawn("websocket", task).detach();
-    answer.body(empty()).map_err(|e| bad(e.to_string()))
+    response
+        .body(empty())
+        .map_err(|e| bad_request(e.to_string()))
 }
 
 pub(super) fn empty() -> Body {
@@ -68,7 +72,7 @@ pub(super) fn empty() -> Body {
     Body::new(Empty::<Bytes>::new().map_err(|never| match never {}))
 }
 
-/// Says that all is said. Clients take an end without this code for a broken connection.
+/// Sends a normal close frame. Clients treat a close without this code as a broken connection.
 pub(super) async fn finish(send: &mut SplitSink<Socket, Message>) {
     let normal = CloseFrame {
         code: CloseCode::Normal,
@@ -77,7 +81,7 @@ pub(super) async fn finish(send: &mut SplitSink<Socket, Message>) {
     let _ = send.send(Message::Close(Some(normal))).await;
 }
 
-/// Carries the bytes of another protocol in binary messages until either side ends.
+/// Tunnels another protocol through binary messages until either side closes.
 pub(super) async fn tunnel(socket: Socket, inner: DuplexStream) {
     let (mut send, mut receive) = socket.split();
     let (mut read, mut write) = tokio::io::split(inner);

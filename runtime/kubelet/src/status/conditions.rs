@@ -1,17 +1,19 @@
+//! The pod conditions that the kubelet owns.
+
 use super::time;
-use crate::members::{Role, members};
+use crate::pod_containers::{ContainerRole, pod_containers};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use luthier_env::Wall;
 
-/// The conditions that the kubelet owns.
+/// Returns the conditions that the kubelet owns.
 pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<PodCondition> {
-    let all = Facts {
+    let all = ConditionInputs {
         pod,
         status,
         phase: status.phase.as_deref().unwrap_or_default(),
     };
     let containers = all.containers_ready();
-    let condition = |type_: &str, (status, reason, message): Verdict| PodCondition {
+    let condition = |type_: &str, (status, reason, message): ConditionValue| PodCondition {
         type_: type_.to_owned(),
         status: if status { "True" } else { "False" }.to_owned(),
         reason,
@@ -24,12 +26,15 @@ pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<Po
         condition("Initialized", all.initialized()),
         condition("Ready", all.ready(&containers)),
         condition("ContainersReady", containers),
-        condition("PodScheduled", yes()),
+        condition("PodScheduled", met()),
     ]
 }
 
-/// Sets when each condition last changed, and when it was first said, from what the API has.
-pub fn with_transitions(pod: &Pod, new: &mut PodStatus, now: Wall) {
+/// Sets `lastTransitionTime` on each condition of `new`.
+///
+/// A condition whose status is the same as in `pod` keeps its time. A new or changed one gets
+/// `now`.
+pub fn set_transition_times(pod: &Pod, new: &mut PodStatus, now: Wall) {
     let old = pod.status.as_ref().and_then(|s| s.conditions.as_deref());
     for c in new.conditions.iter_mut().flatten() {
         let before = old.iter().copied().flatten().find(|o| o.type_ == c.type_);
@@ -40,25 +45,25 @@ pub fn with_transitions(pod: &Pod, new: &mut PodStatus, now: Wall) {
     }
 }
 
-/// Status, reason, message.
-type Verdict = (bool, Option<String>, Option<String>);
+/// The status, reason and message of a condition.
+type ConditionValue = (bool, Option<String>, Option<String>);
 
-fn yes() -> Verdict {
+fn met() -> ConditionValue {
     (true, None, None)
 }
 
-fn no(reason: &str, message: String) -> Verdict {
+fn unmet(reason: &str, message: String) -> ConditionValue {
     let message = Some(message).filter(|m| !m.is_empty());
     (false, Some(reason.to_owned()), message)
 }
 
-struct Facts<'a> {
+struct ConditionInputs<'a> {
     pod: &'a Pod,
     status: &'a PodStatus,
     phase: &'a str,
 }
 
-impl Facts<'_> {
+impl ConditionInputs<'_> {
     fn find(&self, name: &str) -> Option<&ContainerStatus> {
         let s = self.status;
         [&s.container_statuses, &s.init_container_statuses]
@@ -68,9 +73,14 @@ impl Facts<'_> {
             .find(|s| s.name == name)
     }
 
-    /// The names of the containers in these roles that are not `fit`, in the form of Kubernetes' messages.
-    fn lacking(&self, roles: &[Role], fit: impl Fn(Role, &ContainerStatus) -> bool) -> String {
-        let names: Vec<_> = members(self.pod)
+    /// Returns the names of the containers in these roles that are not `fit`, separated by spaces
+    /// as in Kubernetes' messages.
+    fn names_failing(
+        &self,
+        roles: &[ContainerRole],
+        fit: impl Fn(ContainerRole, &ContainerStatus) -> bool,
+    ) -> String {
+        let names: Vec<_> = pod_containers(self.pod)
             .into_iter()
             .filter(|m| roles.contains(&m.role))
             .filter(|m| !self.find(m.name()).is_some_and(|s| fit(m.role, s)))
@@ -79,21 +89,23 @@ impl Facts<'_> {
         names.join(" ")
     }
 
-    fn containers_ready(&self) -> Verdict {
+    fn containers_ready(&self) -> ConditionValue {
         match self.phase {
-            "Succeeded" => return no("PodCompleted", String::new()),
-            "Failed" => return no("PodFailed", String::new()),
+            "Succeeded" => return unmet("PodCompleted", String::new()),
+            "Failed" => return unmet("PodFailed", String::new()),
             _ => {}
         }
-        let unready = self.lacking(&[Role::Sidecar, Role::Main], |_, s| s.ready);
+        let unready = self.names_failing(&[ContainerRole::Sidecar, ContainerRole::Main], |_, s| {
+            s.ready
+        });
         if unready.is_empty() {
-            return yes();
+            return met();
         }
         let message = format!("containers with unready status: [{unready}]");
-        no("ContainersNotReady", message)
+        unmet("ContainersNotReady", message)
     }
 
-    fn ready(&self, containers: &Verdict) -> Verdict {
+    fn ready(&self, containers: &ConditionValue) -> ConditionValue {
         if !containers.0 {
             return containers.clone();
         }
@@ -113,36 +125,39 @@ impl Facts<'_> {
             })
             .collect();
         if closed.is_empty() {
-            yes()
+            met()
         } else {
-            no("ReadinessGatesNotReady", closed.join(", "))
+            unmet("ReadinessGatesNotReady", closed.join(", "))
         }
     }
 
-    fn initialized(&self) -> Verdict {
+    fn initialized(&self) -> ConditionValue {
         if self.phase == "Succeeded" {
             return (true, Some("PodCompleted".to_owned()), None);
         }
         let ran = |s: &ContainerStatus| {
-            let is = s.state.as_ref();
+            let current = s.state.as_ref();
             s.started == Some(true)
-                || is.is_some_and(|s| s.running.is_some())
+                || current.is_some_and(|s| s.running.is_some())
                 || s.last_state
                     .as_ref()
                     .is_some_and(|s| s.terminated.is_some())
         };
         // Once a main container ran, a restarting sidecar changes nothing.
         if self.status.container_statuses.iter().flatten().any(ran) {
-            return yes();
+            return met();
         }
-        let incomplete = self.lacking(&[Role::Init, Role::Sidecar], |role, s| match role {
-            Role::Sidecar => s.started == Some(true),
-            _ => s.ready,
-        });
+        let incomplete = self.names_failing(
+            &[ContainerRole::Init, ContainerRole::Sidecar],
+            |role, s| match role {
+                ContainerRole::Sidecar => s.started == Some(true),
+                _ => s.ready,
+            },
+        );
         if incomplete.is_empty() {
-            return yes();
+            return met();
         }
         let message = format!("containers with incomplete status: [{incomplete}]");
-        no("ContainersNotInitialized", message)
+        unmet("ContainersNotInitialized", message)
     }
 }

@@ -1,47 +1,50 @@
-use super::{Surroundings, time};
+//! Computes the API status of each container.
+
+use super::{StatusContext, time};
 use crate::{
-    actions::{Actions, Memory, ended_before, reported},
-    members::{Member, Role},
+    actions::{PodActions, PodSyncState, api_status, terminated_in_api},
+    pod_containers::{ContainerRole, PodContainer},
 };
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
     ContainerStatus, Pod, VolumeMountStatus,
 };
-use luthier_runtime::{ContainerView, PodView, State};
+use luthier_runtime::{ContainerStatus as RuntimeContainerStatus, PodStatus, State};
 
-pub(super) struct Describe<'a> {
+/// The inputs from which container statuses are computed.
+pub(super) struct StatusBuilder<'a> {
     pub(super) pod: &'a Pod,
-    pub(super) view: &'a PodView,
-    pub(super) memory: &'a Memory,
-    pub(super) actions: &'a Actions,
-    pub(super) around: &'a Surroundings,
+    pub(super) view: &'a PodStatus,
+    pub(super) sync_state: &'a PodSyncState,
+    pub(super) actions: &'a PodActions,
+    pub(super) context: &'a StatusContext,
 }
 
-impl Describe<'_> {
-    pub(super) fn container(&self, member: &Member<'_>) -> ContainerStatus {
-        let name = member.name();
-        let c = &member.container;
-        let old = reported(self.pod, name);
+impl StatusBuilder<'_> {
+    pub(super) fn container(&self, pod_container: &PodContainer<'_>) -> ContainerStatus {
+        let name = pod_container.name();
+        let c = &pod_container.container;
+        let old = api_status(self.pod, name);
         let mut status = ContainerStatus {
             name: name.to_owned(),
             image: c.image.clone().unwrap_or_default(),
             resources: c.resources.clone(),
             allocated_resources: c.resources.as_ref().and_then(|r| r.requests.clone()),
-            volume_mounts: volume_mounts(member),
+            volume_mounts: volume_mounts(pod_container),
             started: Some(false),
             ..ContainerStatus::default()
         };
         match self.view.container(name) {
-            Some(newest) => self.known(member, newest, old, &mut status),
-            None => self.unknown(member, old, &mut status),
+            Some(newest) => self.fill_from_runtime(pod_container, newest, old, &mut status),
+            None => self.fill_from_api(pod_container, old, &mut status),
         }
         status
     }
 
-    fn known(
+    fn fill_from_runtime(
         &self,
-        member: &Member<'_>,
-        newest: &ContainerView,
+        pod_container: &PodContainer<'_>,
+        newest: &RuntimeContainerStatus,
         old: Option<&ContainerStatus>,
         status: &mut ContainerStatus,
     ) {
@@ -61,7 +64,7 @@ impl Describe<'_> {
             .max_by_key(|c| c.attempt);
         status.last_state = match before {
             Some(before) => self.ended(before),
-            // the runtime forgot it, the API has not
+            // The runtime no longer has the previous attempt, but the API status may.
             None => old
                 .filter(|o| o.restart_count == status.restart_count)
                 .and_then(|o| o.last_state.clone()),
@@ -74,61 +77,63 @@ impl Describe<'_> {
                     }),
                     ..ContainerState::default()
                 });
-                self.probed(member, newest, old, status);
+                self.set_started_and_ready(pod_container, newest, old, status);
             }
             State::Exited(exit) => {
                 status.state = self.ended(newest);
-                status.ready = member.role == Role::Init && exit.code == 0;
-                if let Some(waits) = self.actions.waiting.get(member.name()) {
+                status.ready = pod_container.role == ContainerRole::Init && exit.code == 0;
+                if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
                     status.last_state = status.state.take();
-                    status.state = waiting(&waits.reason, &waits.message);
+                    status.state = waiting(&reason.reason, &reason.message);
                 }
             }
-            _ => self.not_yet(member, status),
+            _ => self.set_not_started(pod_container, status),
         }
     }
 
-    fn unknown(
+    fn fill_from_api(
         &self,
-        member: &Member<'_>,
+        pod_container: &PodContainer<'_>,
         old: Option<&ContainerStatus>,
         status: &mut ContainerStatus,
     ) {
         let Some(old) = old else {
-            return self.not_yet(member, status);
+            return self.set_not_started(pod_container, status);
         };
         status.restart_count = old.restart_count;
         status.last_state.clone_from(&old.last_state);
         if old.container_id.is_none() {
-            return self.not_yet(member, status);
+            return self.set_not_started(pod_container, status);
         }
-        // It was there and is gone. What the API knows stays; an end that nobody saw counts as a failure.
+        // The container has disappeared from the runtime. Keep what the API status has, and count
+        // an unobserved exit as a failure.
         let was = old.state.clone().unwrap_or_default();
-        let over = self.around.ended || self.pod.metadata.deletion_timestamp.is_some();
-        if was.terminated.is_some() && (over || ended_before(self.pod, member)) {
+        let over = self.context.ended || self.pod.metadata.deletion_timestamp.is_some();
+        if was.terminated.is_some() && (over || terminated_in_api(self.pod, pod_container)) {
             *status = old.clone();
             return;
         }
         status.restart_count += i32::from(!over);
-        let lost = lost("The container could not be found").filter(|_| was.running.is_some());
+        let unknown_exit =
+            unknown_exit("The container could not be found").filter(|_| was.running.is_some());
         status.last_state = match was.terminated {
             Some(_) => old.state.clone(),
-            None => lost.or_else(|| old.last_state.clone()),
+            None => unknown_exit.or_else(|| old.last_state.clone()),
         };
-        self.not_yet(member, status);
+        self.set_not_started(pod_container, status);
     }
 
-    /// It does not run, and never did in this attempt.
-    fn not_yet(&self, member: &Member<'_>, status: &mut ContainerStatus) {
+    /// Sets the state of a container whose current attempt has not started.
+    fn set_not_started(&self, pod_container: &PodContainer<'_>, status: &mut ContainerStatus) {
         let inits = self
             .pod
             .spec
             .as_ref()
             .and_then(|s| s.init_containers.as_ref());
-        status.state = if let Some(waits) = self.actions.waiting.get(member.name()) {
-            waiting(&waits.reason, &waits.message)
-        } else if self.around.ended {
-            lost("The pod ended before the container ran")
+        status.state = if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
+            waiting(&reason.reason, &reason.message)
+        } else if self.context.ended {
+            unknown_exit("The pod ended before the container ran")
         } else if inits.is_some_and(|i| !i.is_empty()) {
             waiting("PodInitializing", "")
         } else {
@@ -136,31 +141,31 @@ impl Describe<'_> {
         };
     }
 
-    /// Started and ready, for a running container. While its probes have not spoken, it is what the API says of the same
-    /// container: so nothing flips when the agent restarts.
-    fn probed(
+    /// Sets `started` and `ready` for a running container. Until its probes have a result, the
+    /// values in the API status are kept, so that a restart of the agent does not change them.
+    fn set_started_and_ready(
         &self,
-        member: &Member<'_>,
-        running: &ContainerView,
+        pod_container: &PodContainer<'_>,
+        running: &RuntimeContainerStatus,
         old: Option<&ContainerStatus>,
         status: &mut ContainerStatus,
     ) {
-        let probed = self.memory.probes.get(&running.id).copied();
-        let probed = probed.unwrap_or_default();
+        let results = self.sync_state.probes.get(&running.id).copied();
+        let results = results.unwrap_or_default();
         let old = old.filter(|o| o.container_id == status.container_id);
-        let started = member.container.startup_probe.is_none()
-            || probed
+        let started = pod_container.container.startup_probe.is_none()
+            || results
                 .startup
                 .unwrap_or_else(|| old.is_some_and(|o| o.started == Some(true)));
-        let ready = member.container.readiness_probe.is_none()
-            || probed
+        let ready = pod_container.container.readiness_probe.is_none()
+            || results
                 .readiness
                 .unwrap_or_else(|| old.is_some_and(|o| o.ready));
         status.started = Some(started);
-        status.ready = started && ready && member.role != Role::Init;
+        status.ready = started && ready && pod_container.role != ContainerRole::Init;
     }
 
-    fn ended(&self, c: &ContainerView) -> Option<ContainerState> {
+    fn ended(&self, c: &RuntimeContainerStatus) -> Option<ContainerState> {
         let exit = c.state.exit()?;
         Some(ContainerState {
             terminated: Some(ContainerStateTerminated {
@@ -176,8 +181,8 @@ impl Describe<'_> {
         })
     }
 
-    fn id(&self, c: &ContainerView) -> String {
-        format!("{}://{}", self.around.runtime, c.id)
+    fn id(&self, c: &RuntimeContainerStatus) -> String {
+        format!("{}://{}", self.context.runtime, c.id)
     }
 }
 
@@ -191,8 +196,8 @@ fn waiting(reason: &str, message: &str) -> Option<ContainerState> {
     })
 }
 
-/// An end that nobody saw: 137, as if it had been killed.
-fn lost(message: &str) -> Option<ContainerState> {
+/// Returns the state for an unobserved exit: code 137, as if the container had been killed.
+fn unknown_exit(message: &str) -> Option<ContainerState> {
     Some(ContainerState {
         terminated: Some(ContainerStateTerminated {
             exit_code: 137,
@@ -204,8 +209,8 @@ fn lost(message: &str) -> Option<ContainerState> {
     })
 }
 
-fn volume_mounts(member: &Member<'_>) -> Option<Vec<VolumeMountStatus>> {
-    let mounts = member.container.volume_mounts.as_ref()?;
+fn volume_mounts(pod_container: &PodContainer<'_>) -> Option<Vec<VolumeMountStatus>> {
+    let mounts = pod_container.container.volume_mounts.as_ref()?;
     let status = mounts.iter().map(|m| VolumeMountStatus {
         name: m.name.clone(),
         mount_path: m.mount_path.clone(),

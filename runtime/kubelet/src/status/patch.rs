@@ -1,3 +1,5 @@
+//! Compares pod statuses, and builds the patch from one to another.
+
 use super::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
 use serde_json::{Map, Value, json};
@@ -25,13 +27,17 @@ fields!(
     ephemeral_container_statuses "ephemeralContainerStatuses"
 );
 
-/// Whether the API has all that the kubelet says of a pod. What others say of it does not count.
+/// Returns whether `old` matches `new` in all fields and conditions that the kubelet owns.
 pub(crate) fn has_status(old: Option<&PodStatus>, new: &PodStatus) -> bool {
     old.is_some_and(|old| {
         same_fields(old, new)
             && old.host_ips == new.host_ips
             && old.pod_ips == new.pod_ips
-            && new.conditions.iter().flatten().all(|c| there(old, c))
+            && new
+                .conditions
+                .iter()
+                .flatten()
+                .all(|c| has_condition(old, c))
             && obsolete(old, new).next().is_none()
     })
 }
@@ -43,17 +49,18 @@ fn obsolete(old: &PodStatus, new: &PodStatus) -> impl Iterator<Item = &'static s
     types.filter(move |type_| has(old, type_) && !has(new, type_))
 }
 
-fn there(old: &PodStatus, condition: &PodCondition) -> bool {
+fn has_condition(old: &PodStatus, condition: &PodCondition) -> bool {
     old.conditions.iter().flatten().any(|o| o == condition)
 }
 
-/// What has to be sent, as a strategic merge patch of the status, so that the API says `new` where it says `old`. What the
-/// kubelet does not own is left alone.
+/// Returns the strategic merge patch that turns `old` into `new`. Fields that the kubelet does not
+/// own are left unchanged.
 pub(crate) fn status_patch(old: Option<&PodStatus>, new: &PodStatus) -> Value {
     let nothing = PodStatus::default();
     let old = old.unwrap_or(&nothing);
     let mut patch = changed_fields(old, new);
-    // These lists are merged by address: what is to go must be said, but not to a list that is not there.
+    // These lists merge by address, so removing an entry needs `$patch: replace`. The directive is
+    // only valid if the list already exists.
     let replaced = |old: Value, new: Value| match old {
         Value::Null => new,
         _ => {
@@ -74,12 +81,12 @@ pub(crate) fn status_patch(old: Option<&PodStatus>, new: &PodStatus) -> Value {
         .conditions
         .iter()
         .flatten()
-        .filter(|c| !there(old, c))
+        .filter(|c| !has_condition(old, c))
         .map(|c| {
             let mut value = json!(c);
             for gone in ["reason", "message"] {
                 if value.get(gone).is_none() {
-                    value[gone] = Value::Null; // merged by type: an old one would stay
+                    value[gone] = Value::Null; // conditions merge by type: clear the old value
                 }
             }
             value
@@ -101,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_is_sent() {
+    fn status_patch_contains_only_changed_fields() {
         let old = status(json!({
             "phase": "Running", "reason": "X", "podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}],
             "conditions": [{"type": "Ready", "status": "False", "reason": "Y"}, {"type": "Mine", "status": "True"}]

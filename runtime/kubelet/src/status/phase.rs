@@ -1,13 +1,15 @@
-use super::Surroundings;
-use crate::actions::Actions;
+//! Computes the pod phase.
+
+use super::StatusContext;
+use crate::actions::PodActions;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-/// Where the pod is in its life. Once terminal, it stays so. Sidecars count for nothing here.
+/// Returns the pod's phase. A terminal phase never changes, and sidecars are ignored.
 pub(super) fn phase(
     pod: &Pod,
     status: &PodStatus,
-    actions: &Actions,
-    around: &Surroundings,
+    actions: &PodActions,
+    context: &StatusContext,
 ) -> &'static str {
     match pod.status.as_ref().and_then(|s| s.phase.as_deref()) {
         Some("Succeeded") => return "Succeeded",
@@ -19,11 +21,12 @@ pub(super) fn phase(
         let ended = s.state.as_ref()?.terminated.as_ref();
         ended.map(|t| t.exit_code)
     };
-    if around.verdict.is_some() {
+    if context.verdict.is_some() {
         return "Failed";
     }
-    if actions.finished || around.ended {
-        // Sandbox and sidecars may still be ending; main containers that run keep the pod running.
+    if actions.finished || context.ended {
+        // The sandbox and sidecars may still be stopping. Only main containers keep the pod
+        // Running.
         let runs = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
         return if mains.iter().any(runs) {
             "Running"
@@ -34,8 +37,8 @@ pub(super) fn phase(
         };
     }
     let ran = |s: &ContainerStatus| {
-        let is = s.state.as_ref();
-        is.is_some_and(|s| s.running.is_some() || s.terminated.is_some())
+        let current = s.state.as_ref();
+        current.is_some_and(|s| s.running.is_some() || s.terminated.is_some())
             || s.last_state
                 .as_ref()
                 .is_some_and(|s| s.terminated.is_some())

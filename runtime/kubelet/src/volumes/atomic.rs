@@ -1,6 +1,7 @@
-//! Files that change together: a reader sees all of the old ones or all of the new ones.
+//! Atomic updates of a volume's files: a reader sees all the old files or all the new ones
+//! (Kubernetes: `AtomicWriter`).
 //!
-//! The files lie in a directory `..v<number>`. `..data` is a link to it, and users see links
+//! The files are in a directory `..v<number>`. `..data` is a link to it, and containers see links
 //! through `..data`. An update writes a new directory and swaps that one link. It removes only
 //! links, so the mount points of nested mounts stay.
 
@@ -19,47 +20,50 @@ const VERSION_PREFIX: &str = "..v";
 /// The permissions that `fsGroup` adds to each file.
 const FS_GROUP_BITS: u32 = 0o440;
 
-/// Makes `folder` hold exactly these files. Does nothing if it does already.
-pub(super) fn write(folder: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
-    if !folder.exists() {
-        create_dir(folder)?;
+/// Makes `directory` hold exactly these files. Does nothing if it already does.
+pub(super) fn write(directory: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
+    if !directory.exists() {
+        create_dir(directory)?;
     }
-    let mut name = version(folder).map(|number| format!("{VERSION_PREFIX}{number}"));
-    if !name.as_ref().is_some_and(|n| holds(&folder.join(n), files)) {
-        let number = version(folder).map_or(1, |number| number.wrapping_add(1));
+    let mut name = version(directory).map(|number| format!("{VERSION_PREFIX}{number}"));
+    if !name
+        .as_ref()
+        .is_some_and(|n| has_files(&directory.join(n), files))
+    {
+        let number = version(directory).map_or(1, |number| number.wrapping_add(1));
         let next = format!("{VERSION_PREFIX}{number}");
-        remove_other_versions(folder, name.as_deref())?;
-        fill(&folder.join(&next), files, group)?;
-        let swap = folder.join("..data_tmp");
+        remove_other_versions(directory, name.as_deref())?;
+        fill(&directory.join(&next), files, group)?;
+        let swap = directory.join("..data_tmp");
         let _ = fs::remove_file(&swap); // left by an agent that was killed here
         symlink(&next, &swap)?;
-        fs::rename(&swap, folder.join(DATA))?;
+        fs::rename(&swap, directory.join(DATA))?;
         name = Some(next);
     }
-    // Also without a change, since an agent may have been killed before these.
-    link(folder, Path::new(""))?;
-    remove_other_versions(folder, name.as_deref())
+    // These steps also run without a change, since an agent may have been killed before them.
+    link(directory, Path::new(""))?;
+    remove_other_versions(directory, name.as_deref())
 }
 
 /// Returns the directory with the current files, if some were written.
-pub(super) fn current(folder: &Path) -> Option<PathBuf> {
-    version(folder).map(|number| folder.join(format!("{VERSION_PREFIX}{number}")))
+pub(super) fn current(directory: &Path) -> Option<PathBuf> {
+    version(directory).map(|number| directory.join(format!("{VERSION_PREFIX}{number}")))
 }
 
-/// Returns the directory and the path in it that a subPath of the volume means. A mount point may
-/// have taken the place of the link that users see.
-pub(super) fn resolve<'a>(folder: &Path, path: &'a Path) -> io::Result<(PathBuf, &'a Path)> {
-    let base = current(folder).ok_or_else(|| io::Error::other("the volume has no files yet"))?;
+/// Returns the directory, and the path in it, that a subPath of the volume refers to. A mount point
+/// may have replaced the link that containers see.
+pub(super) fn resolve<'a>(directory: &Path, path: &'a Path) -> io::Result<(PathBuf, &'a Path)> {
+    let base = current(directory).ok_or_else(|| io::Error::other("the volume has no files yet"))?;
     Ok((base, path.strip_prefix(DATA).unwrap_or(path)))
 }
 
 /// Creates a mount point that updates leave alone. It hides a file of the same path, and no other.
-pub(super) fn add_mount_point(folder: &Path, path: &Path, is_dir: bool) -> io::Result<()> {
+pub(super) fn add_mount_point(directory: &Path, path: &Path, is_dir: bool) -> io::Result<()> {
     if path.as_os_str().as_encoded_bytes().starts_with(b"..") {
         return Err(io::Error::other("names that begin with '..' are reserved"));
     }
-    create_mount_point(folder, path, is_dir)?;
-    link(folder, Path::new(""))
+    create_mount_point(directory, path, is_dir)?;
+    link(directory, Path::new(""))
 }
 
 /// Creates a directory or an empty file without permissions at `path` below `base`. Links on the
@@ -88,8 +92,8 @@ pub(super) fn create_mount_point(base: &Path, path: &Path, is_dir: bool) -> io::
 }
 
 /// Reads the link `..data`, whose target is never used as a path.
-fn version(folder: &Path) -> Option<u64> {
-    let target = fs::read_link(folder.join(DATA)).ok()?;
+fn version(directory: &Path) -> Option<u64> {
+    let target = fs::read_link(directory.join(DATA)).ok()?;
     let number = target
         .to_str()?
         .strip_prefix(VERSION_PREFIX)?
@@ -97,12 +101,12 @@ fn version(folder: &Path) -> Option<u64> {
         .ok()?;
     // Containers that earlier releases started can write here.
     let name = format!("{VERSION_PREFIX}{number}");
-    let found = fs::symlink_metadata(folder.join(&name)).ok()?;
+    let found = fs::symlink_metadata(directory.join(&name)).ok()?;
     (found.is_dir() && target == Path::new(&name)).then_some(number)
 }
 
-fn remove_other_versions(folder: &Path, keep: Option<&str>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn remove_other_versions(directory: &Path, keep: Option<&str>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
@@ -120,7 +124,7 @@ fn fill(to: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
         create_mount_point(to, path.parent().unwrap_or(Path::new("")), true)?;
         let mut out = create_file(&to.join(path))?;
         out.write_all(&file.data)?;
-        // Only root may give files away. Without it, containers run as the agent's user anyway.
+        // Only root can change the owner. Without root, containers run as the agent's user anyway.
         let owned =
             (file.owner.is_some() || group.is_some()) && fchown(&out, file.owner, group).is_ok();
         let extra = if owned && group.is_some() {
@@ -135,8 +139,8 @@ fn fill(to: &Path, files: &[File], group: Option<u32>) -> io::Result<()> {
 
 /// Brings the links in the directory `inside` of the volume up to date: one for each entry of
 /// `..data` there. Real directories lead to mount points, and get links of their own.
-fn link(folder: &Path, inside: &Path) -> io::Result<()> {
-    let (visible, data) = (folder.join(inside), folder.join(DATA).join(inside));
+fn link(directory: &Path, inside: &Path) -> io::Result<()> {
+    let (visible, data) = (directory.join(inside), directory.join(DATA).join(inside));
     let mut missing = BTreeSet::new();
     if data.is_dir() {
         for entry in fs::read_dir(&data)? {
@@ -151,7 +155,7 @@ fn link(folder: &Path, inside: &Path) -> io::Result<()> {
         }
         let wanted = missing.remove(&name);
         if kind.is_dir() {
-            link(folder, &inside.join(name))?;
+            link(directory, &inside.join(name))?;
         } else if kind.is_symlink() && !wanted {
             fs::remove_file(entry.path())?;
         }
@@ -163,8 +167,8 @@ fn link(folder: &Path, inside: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether just these files are there, with this content and these modes.
-fn holds(data: &Path, files: &[File]) -> bool {
+/// Returns whether the directory has exactly these files, with this content and these modes.
+fn has_files(data: &Path, files: &[File]) -> bool {
     let is_there = |file: &File| {
         let path = data.join(&file.path);
         let mode = fs::metadata(&path).map(|m| m.permissions().mode() & 0o777);
@@ -175,9 +179,9 @@ fn holds(data: &Path, files: &[File]) -> bool {
     files.iter().all(is_there) && has_only(data, &wanted).unwrap_or(false)
 }
 
-/// Returns whether each file below `folder` is wanted or a mount point.
-fn has_only(folder: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<bool> {
-    for entry in fs::read_dir(folder)? {
+/// Returns whether each file below `directory` is wanted or a mount point.
+fn has_only(directory: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let (path, found) = (entry.path(), entry.metadata()?);
         let is_mount_point = found.len() == 0 && found.permissions().mode() & 0o777 == 0;
@@ -216,8 +220,8 @@ mod tests {
         }
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap();
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = fs::read_dir(directory).unwrap();
         let mut all: Vec<_> = entries
             .map(|e| e.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -226,19 +230,19 @@ mod tests {
     }
 
     #[test]
-    fn an_update_swaps_all_files_at_once_and_leaves_nothing_behind() {
+    fn update_swaps_all_files_atomically_and_removes_the_old_version() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().join("v");
         write(&at, &[file("a", "1"), file("deep/b", "2")], None).unwrap();
         assert_eq!(names(&at), ["..data", "..v1", "a", "deep"]);
         let mode = fs::metadata(at.join("a")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o640);
-        // a reader that holds the old folder goes on reading it until it is gone
+        // Writing the same files creates no new version.
         write(&at, &[file("a", "1"), file("deep/b", "2")], None).unwrap();
         assert_eq!(
             names(&at),
             ["..data", "..v1", "a", "deep"],
-            "nothing changed"
+            "an unchanged write created a new version"
         );
         write(&at, &[file("a", "new"), file("c", "3")], None).unwrap();
         assert_eq!(names(&at), ["..data", "..v2", "a", "c"]);
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_agent_left_is_no_hindrance() {
+    fn write_recovers_from_an_interrupted_update() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path();
         fs::create_dir(at.join("..v1")).unwrap();
@@ -284,7 +288,7 @@ mod tests {
         symlink(outside.join("..v1"), at.join("..v1")).unwrap();
         assert_eq!(current(&at), None);
         write(&at, &[file("a", "2")], None).unwrap();
-        let read = |folder: &Path| fs::read_to_string(folder.join("a")).unwrap();
+        let read = |directory: &Path| fs::read_to_string(directory.join("a")).unwrap();
         assert_eq!([read(&at), read(&outside)], ["2", "1"]);
     }
 

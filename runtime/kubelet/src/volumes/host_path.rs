@@ -1,3 +1,5 @@
+//! `hostPath` volumes: type checks, and creation of missing paths.
+
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 use std::{
     fs::{self, Permissions},
@@ -6,10 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Sees to it that what the volume's `type` asks for is there, and answers its place.
+/// Checks the path against the volume's `type`, creates it for the `OrCreate` types, and returns
+/// it.
 ///
 /// # Errors
-/// When it is not, or is something else.
+/// The path is invalid, missing or of another type.
 pub(super) fn check(source: &HostPathVolumeSource) -> Result<PathBuf, String> {
     let path = Path::new(&source.path);
     if !path.is_absolute() || path.components().any(|c| c.as_os_str() == "..") {
@@ -19,28 +22,28 @@ pub(super) fn check(source: &HostPathVolumeSource) -> Result<PathBuf, String> {
         ));
     }
     let kind = source.type_.as_deref().unwrap_or_default();
-    let told = |e: io::Error| format!("hostPath {}: {e}", source.path);
+    let with_path = |e: io::Error| format!("hostPath {}: {e}", source.path);
     match kind {
-        "DirectoryOrCreate" if !path.exists() => create_directory(path).map_err(told)?,
+        "DirectoryOrCreate" if !path.exists() => create_directory(path).map_err(with_path)?,
         "FileOrCreate" if !path.exists() => {
-            let file = fs::File::create_new(path).map_err(told)?;
-            (file.set_permissions(Permissions::from_mode(0o644))).map_err(told)?;
+            let file = fs::File::create_new(path).map_err(with_path)?;
+            (file.set_permissions(Permissions::from_mode(0o644))).map_err(with_path)?;
         }
         _ => {}
     }
     if kind.is_empty() {
-        return Ok(path.to_owned()); // nothing is asked: what is missing now may come later
+        return Ok(path.to_owned()); // no type, no check: the path may appear later
     }
-    let is = fs::metadata(path).map_err(told)?.file_type();
-    let right = match kind {
-        "DirectoryOrCreate" | "Directory" => is.is_dir(),
-        "FileOrCreate" | "File" => is.is_file(),
-        "Socket" => is.is_socket(),
-        "CharDevice" => is.is_char_device(),
-        "BlockDevice" => is.is_block_device(),
-        _ => return Err(format!("hostPath type {kind:?} is not known")),
+    let file_type = fs::metadata(path).map_err(with_path)?.file_type();
+    let matches = match kind {
+        "DirectoryOrCreate" | "Directory" => file_type.is_dir(),
+        "FileOrCreate" | "File" => file_type.is_file(),
+        "Socket" => file_type.is_socket(),
+        "CharDevice" => file_type.is_char_device(),
+        "BlockDevice" => file_type.is_block_device(),
+        _ => return Err(format!("unknown hostPath type {kind:?}")),
     };
-    if right {
+    if matches {
         Ok(path.to_owned())
     } else {
         Err(format!("hostPath {} is not of type {kind}", source.path))
@@ -77,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn each_type_takes_what_it_names() {
+    fn host_path_is_checked_against_its_type() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "x").unwrap();

@@ -5,7 +5,7 @@ use crate::{
     agent::Agent,
     environment::{Budget, ConfigError},
     fetch::{is_projected, volumes},
-    members::Member,
+    pod_containers::PodContainer,
     tree,
 };
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
@@ -21,60 +21,60 @@ const HOSTS_PATH: &str = "/etc/hosts";
 /// The kernel's limit.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// The file in which a container may say why it ended.
-pub(crate) fn termination_file(pod_folder: &Path, container: &str, attempt: u32) -> PathBuf {
-    let folder = pod_folder.join("containers").join(container);
-    folder.join(format!("{attempt}.end"))
+/// Returns the host path of a container's termination message file.
+pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
+    let directory = pod_dir.join("containers").join(container);
+    directory.join(format!("{attempt}.end"))
 }
 
-/// Prepares what a container mounts, once its pod's volumes are set up. `hosts` is the content of
+/// Prepares a container's mounts, once its pod's volumes are set up. `hosts` is the content of
 /// `/etc/hosts`, unless the container mounts its own.
 ///
 /// # Errors
 /// A mount is invalid or cannot be prepared.
-pub(crate) async fn place(
+pub(crate) async fn prepare_mounts(
     agent: &Agent,
     pod: &Pod,
-    member: &Member<'_>,
+    pod_container: &PodContainer<'_>,
     attempt: u32,
     env: &[(String, String)],
     hosts: Option<String>,
 ) -> Result<Vec<Mount>, ConfigError> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let Some(folder) = agent.pod_folder(uid) else {
+    let Some(directory) = agent.pod_dir(uid) else {
         return Ok(Vec::new());
     };
-    let c = &member.container;
+    let c = &pod_container.container;
     let mounts = c.volume_mounts.iter().flatten();
-    let wanted = mounts.map(|mount| Wanted::of(pod, mount, env));
+    let wanted = mounts.map(|mount| MountSpec::of(pod, mount, env));
     let message = c.termination_message_path.as_deref();
     let image = c.image.as_deref().unwrap_or_default();
-    let work = Place {
+    let work = MountPlan {
         has_recursive_read_only: agent
             .runtime
             .capabilities()
             .supports(image, Feature::RecursiveReadOnly),
         wanted: wanted.collect::<Result<_, _>>().map_err(ConfigError)?,
-        end: termination_file(&folder, member.name(), attempt),
+        termination_file: termination_file(&directory, pod_container.name(), attempt),
         message: message.unwrap_or("/dev/termination-log").to_owned(),
-        container: member.name().to_owned(),
-        folder,
+        container: pod_container.name().to_owned(),
+        directory,
         hosts,
     };
     let guard = agent.pod_directory_locks.acquire(uid).await;
     let work = move || {
         let _guard = guard;
-        work.carry_out()
+        work.apply()
     };
     let done = agent.env.blocking(work).await;
     done.map_err(|e| ConfigError(e.to_string()))?
         .map_err(|e| ConfigError(format!("mounting volumes: {e}")))
 }
 
-/// One entry of `volumeMounts`, checked.
-pub(super) struct Wanted {
+/// A validated entry of `volumeMounts`.
+pub(super) struct MountSpec {
     volume: String,
-    /// Absolute.
+    /// The absolute path in the container.
     path: PathBuf,
     sub_path: Option<PathBuf>,
     /// Whether the agent writes the volume's files.
@@ -84,7 +84,7 @@ pub(super) struct Wanted {
     propagation: Propagation,
 }
 
-impl Wanted {
+impl MountSpec {
     pub(super) fn of(
         pod: &Pod,
         mount: &VolumeMount,
@@ -100,7 +100,8 @@ impl Wanted {
             path: Path::new("/").join(&mount.mount_path),
             sub_path: sub_path_of(mount, env).map_err(|e| format!("volume {name:?}: {e}"))?,
             projected,
-            // The agent writes projected files with its own rights, so no container may.
+            // The agent writes projected files with its own privileges, so containers must not
+            // modify them.
             read_only: projected
                 || mount.read_only == Some(true)
                 || claim.is_some_and(|claim| claim.read_only == Some(true)),
@@ -150,18 +151,19 @@ fn is_inside(path: &Path) -> bool {
     parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
-pub(super) struct Place {
-    pub(super) folder: PathBuf,
+/// The inputs from which the mounts of one container are prepared.
+pub(super) struct MountPlan {
+    pub(super) directory: PathBuf,
     pub(super) container: String,
-    pub(super) wanted: Vec<Wanted>,
-    pub(super) end: PathBuf,
+    pub(super) wanted: Vec<MountSpec>,
+    pub(super) termination_file: PathBuf,
     pub(super) message: String,
     pub(super) hosts: Option<String>,
     pub(super) has_recursive_read_only: bool,
 }
 
-impl Place {
-    pub(super) fn carry_out(&self) -> io::Result<Vec<Mount>> {
+impl MountPlan {
+    pub(super) fn apply(&self) -> io::Result<Vec<Mount>> {
         let mut mounts = Vec::new();
         for (index, wanted) in self.wanted.iter().enumerate() {
             let source = self.source(wanted, index).map_err(|e| {
@@ -180,15 +182,15 @@ impl Place {
         }
         let has_own_hosts = self.wanted.iter().any(|w| w.path == Path::new(HOSTS_PATH));
         if let Some(text) = self.hosts.as_ref().filter(|_| !has_own_hosts) {
-            let path = self.folder.join("hosts");
+            let path = self.directory.join("hosts");
             // Running containers have this file mounted, and would see it empty for a moment.
             if !tree::has_content(&path, text.as_bytes()) {
                 write(&path, text, 0o644)?;
             }
             mounts.push(Mount::new(path, HOSTS_PATH).with_generated(true));
         }
-        write(&self.end, "", 0o666)?;
-        mounts.push(Mount::new(&self.end, &self.message).with_generated(true));
+        write(&self.termination_file, "", 0o666)?;
+        mounts.push(Mount::new(&self.termination_file, &self.message).with_generated(true));
         for mount in &mounts {
             self.make_nested_mount_point(mount).map_err(|e| {
                 let path = mount.container_path.display();
@@ -202,16 +204,16 @@ impl Place {
         Ok(mounts)
     }
 
-    fn volume(&self, wanted: &Wanted) -> PathBuf {
-        self.folder.join("volumes").join(&wanted.volume)
+    fn volume(&self, wanted: &MountSpec) -> PathBuf {
+        self.directory.join("volumes").join(&wanted.volume)
     }
 
-    fn source(&self, wanted: &Wanted, index: usize) -> io::Result<PathBuf> {
+    fn source(&self, wanted: &MountSpec, index: usize) -> io::Result<PathBuf> {
         let volume = self.volume(wanted);
         if let Ok(target) = fs::read_link(&volume)
             && !target.exists()
         {
-            // A hostPath without a type. Like containerd, take what is missing for a directory.
+            // A hostPath without a type. Like containerd, create a missing path as a directory.
             host_path::create_directory(&target).map_err(|e| {
                 io::Error::new(e.kind(), format!("cannot create {}: {e}", target.display()))
             })?;
@@ -224,11 +226,12 @@ impl Place {
             true => atomic::resolve(&volume, path)?,
             false => (volume, path.as_path()),
         };
-        sub_path::bind(&self.folder, &base, path, &self.container, index)
+        sub_path::bind(&self.directory, &base, path, &self.container, index)
             .map_err(|e| io::Error::new(e.kind(), format!("subPath {path:?}: {e}")))
     }
 
-    /// A projected volume is mounted read-only, so the runtime cannot create mount points in it.
+    /// Creates the mount point of a mount that is nested in a projected volume. That volume is
+    /// mounted read-only, so the runtime cannot create it.
     fn make_nested_mount_point(&self, inner: &Mount) -> io::Result<()> {
         let around = self.wanted.iter().filter_map(|outer| {
             let path = inner.container_path.strip_prefix(&outer.path).ok()?;

@@ -17,7 +17,7 @@ use std::{
 
 const FILE_BITS: u32 = 0o660;
 const DIRECTORY_BITS: u32 = 0o2770;
-/// The deepest nesting of directories. Each level holds two file descriptors.
+/// The maximum directory depth. Each level holds two file descriptors.
 const MAX_DEPTH: usize = 256;
 
 /// A pod's `fsGroup` and `fsGroupChangePolicy`.

@@ -1,33 +1,35 @@
+//! Builds the files of ConfigMap, Secret, downward API and projected volumes.
+
 use crate::{
     environment::{References, field, resource},
     fetch::Fetched,
-    members::{Role, member, members},
+    pod_containers::{ContainerRole, pod_container, pod_containers},
 };
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use std::collections::BTreeMap;
 
-/// The most that the files of one pod's volumes may have, since they are built in memory. One key
-/// can be projected to any number of paths.
+/// The maximum total size of the files in one pod's volumes, since they are built in memory. One
+/// key can be projected to any number of paths.
 const MAX_POD_BYTES: usize = 128 << 20;
-/// The least that a file takes on disk or in a tmpfs.
+/// The minimum space that a file takes on disk or in a tmpfs.
 const MIN_FILE_BYTES: usize = 4096;
 
 /// A file of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct File {
-    /// Relative, without `..`.
+    /// The path relative to the volume, without `..`.
     pub(super) path: String,
     pub(super) data: Vec<u8>,
     pub(super) mode: u32,
-    /// `None` for the agent's user.
+    /// The owner's UID, or `None` for the agent's user.
     pub(super) owner: Option<u32>,
 }
 
-/// The files of a volume that the API fills; `None` for other kinds. Their size is added to
-/// `pod_bytes`.
+/// Returns the files of a volume whose content comes from the API, or `None` for other volume
+/// types. Their size is added to `pod_bytes`.
 ///
 /// # Errors
-/// When something that is not optional is missing, or `pod_bytes` exceeds [`MAX_POD_BYTES`].
+/// A required object or key is missing, or `pod_bytes` exceeds [`MAX_POD_BYTES`].
 pub(super) fn files(
     pod: &Pod,
     volume: &Volume,
@@ -35,7 +37,7 @@ pub(super) fn files(
     refs: &References,
     pod_bytes: &mut usize,
 ) -> Result<Option<Vec<File>>, String> {
-    let mut all = Collect {
+    let mut all = PayloadBuilder {
         pod,
         fetched,
         refs,
@@ -80,17 +82,17 @@ fn mode(given: Option<i32>, default: u32) -> u32 {
     given.map_or(default, |m| m as u32 & 0o777)
 }
 
-struct Collect<'a> {
+struct PayloadBuilder<'a> {
     pod: &'a Pod,
     fetched: &'a Fetched,
     refs: &'a References,
     pod_bytes: &'a mut usize,
-    /// Later ones take the place of earlier ones.
+    /// The files by path. A later file replaces an earlier one.
     files: BTreeMap<String, File>,
     mode: u32,
 }
 
-impl Collect<'_> {
+impl PayloadBuilder<'_> {
     fn config_map(
         &mut self,
         name: &str,
@@ -150,7 +152,7 @@ impl Collect<'_> {
                 field(self.pod, &at.field_path, self.refs).map_err(|e| e.to_string())?
             } else if let Some(at) = &item.resource_field_ref {
                 let name = at.container_name.as_deref().unwrap_or_default();
-                let of = member(self.pod, name);
+                let of = pod_container(self.pod, name);
                 let of = of.ok_or_else(|| format!("no container {name:?} in the pod"))?;
                 let allocatable = &self.refs.allocatable;
                 resource(
@@ -161,14 +163,17 @@ impl Collect<'_> {
                 )
                 .map_err(|e| e.to_string())?
             } else {
-                return Err(format!("{:?} says nothing to write", item.path));
+                return Err(format!(
+                    "downward API item {:?} needs a fieldRef or a resourceFieldRef",
+                    item.path
+                ));
             };
             self.put(&item.path, text.into_bytes(), item.mode)?;
         }
         Ok(())
     }
 
-    /// A token is private to the pod's user and `fsGroup`, if the spec names them.
+    /// Adds a token, which is private to the pod's user and `fsGroup` if the spec names them.
     fn token(&mut self, path: &str, text: &str) -> Result<(), String> {
         let security = self
             .pod
@@ -208,7 +213,10 @@ impl Collect<'_> {
         let path = parts.join("/");
         let escapes = file.path.starts_with('/') || parts.contains(&"..");
         if escapes || path.is_empty() || path.starts_with("..") || path.contains('\0') {
-            return Err(format!("{:?} cannot be a file of a volume", file.path));
+            return Err(format!(
+                "invalid file path {:?}: expected a relative path without '..'",
+                file.path
+            ));
         }
         file.path.clone_from(&path);
         self.files.insert(path, file);
@@ -219,10 +227,10 @@ impl Collect<'_> {
 /// Returns the `runAsUser` that all of the pod's containers have, if there is one.
 fn common_user(pod: &Pod) -> Option<u32> {
     let of_pod = pod.spec.as_ref()?.security_context.as_ref();
-    let members = members(pod);
-    let mut users = members
+    let pod_containers = pod_containers(pod);
+    let mut users = pod_containers
         .iter()
-        .filter(|m| m.role != Role::Ephemeral)
+        .filter(|m| m.role != ContainerRole::Ephemeral)
         .map(|m| {
             let own = m.container.security_context.as_ref();
             own.and_then(|s| s.run_as_user)
@@ -269,7 +277,7 @@ mod tests {
         .unwrap();
         let volume: Volume = from_value(volume).unwrap();
         let files = files(&pod, &volume, &fetched, &References::default(), &mut 0)?;
-        let told = files.unwrap().into_iter().map(|f| {
+        let summary = files.unwrap().into_iter().map(|f| {
             format!(
                 "{}={}:{:o}",
                 f.path,
@@ -277,7 +285,7 @@ mod tests {
                 f.mode
             )
         });
-        Ok(told.collect::<Vec<_>>().join(" "))
+        Ok(summary.collect::<Vec<_>>().join(" "))
     }
 
     #[test]
@@ -289,8 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn files_follow_from_their_sources() {
-        for (volume, then) in [
+    fn payload_is_built_from_each_source_type() {
+        for (volume, expected) in [
             (
                 json!({"configMap": {"name": "m"}}),
                 "a=1:644 b=2:644 c=\0\u{1}:644",
@@ -324,7 +332,7 @@ mod tests {
                 "ca.crt=1:644 pw=hi:644 token=T:644",
             ),
         ] {
-            assert_eq!(run(volume.clone()).as_deref(), Ok(then), "{volume}");
+            assert_eq!(run(volume.clone()).as_deref(), Ok(expected), "{volume}");
         }
         for bad in [
             json!({"configMap": {"name": "none"}}),

@@ -1,7 +1,8 @@
-//! A part of a volume, for one container, whatever links the volume's users put into it.
+//! `subPath` mounts that are safe against symlinks which containers create in the volume.
 //!
-//! The kernel itself resolves the path and refuses to leave the volume (`openat2` with `RESOLVE_BENEATH`); what was opened
-//! is then bound to a place that no container can write to. So there is no moment at which a link could be swapped in.
+//! The kernel resolves the path and refuses to leave the volume (`openat2` with `RESOLVE_BENEATH`).
+//! The opened file is then bind-mounted at a path that no container can write to, so a symlink can
+//! never be swapped in.
 
 use super::unmount;
 use nix::{
@@ -16,13 +17,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where bound parts lie in a pod's folder.
-const FOLDER: &str = "parts";
+/// The subdirectory of a pod's directory that holds the bind mounts.
+const MOUNTS_DIRECTORY: &str = "parts";
 
-/// Opens `part` of the folder `volume`; what is missing is made, as folders with the volume's mode.
+/// Opens the subPath `part` of `volume`. Missing components are created as directories with the
+/// volume's mode.
 ///
 /// # Errors
-/// When the path leads out of the volume.
+/// The path leads out of the volume.
 fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
     // Opening a FIFO or a device to read it could block.
     let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
@@ -54,50 +56,52 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
     Ok(at)
 }
 
-fn real_place(opened: &OwnedFd) -> io::Result<PathBuf> {
+fn resolved_path(opened: &OwnedFd) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))
 }
 
-/// Binds a part of a volume to a place in the pod's folder of its own, and answers that. An agent that may not mount
-/// answers the part's real place: its containers have no more rights than itself, so a link gains them nothing.
+/// Bind-mounts a subPath in the pod's directory, and returns the mount point.
+///
+/// An agent without the right to mount returns the resolved path instead. Its containers have no
+/// more privileges than it has, so a symlink gains them nothing.
 pub(super) fn bind(
-    pod_folder: &Path,
+    pod_dir: &Path,
     volume: &Path,
     part: &Path,
     container: &str,
     index: usize,
 ) -> io::Result<PathBuf> {
     let source = open(volume, part)?;
-    let folder = pod_folder.join(FOLDER).join(container);
-    fs::create_dir_all(&folder)?;
-    let place = folder.join(index.to_string());
-    take_away(&place)?; // that of the container's last attempt
+    let directory = pod_dir.join(MOUNTS_DIRECTORY).join(container);
+    fs::create_dir_all(&directory)?;
+    let mount_point = directory.join(index.to_string());
+    remove_mount_point(&mount_point)?; // left by the container's previous attempt
     let kind = SFlag::from_bits_truncate(fstat(&source)?.st_mode) & SFlag::S_IFMT;
     if kind == SFlag::S_IFDIR {
-        fs::create_dir(&place)?;
+        fs::create_dir(&mount_point)?;
     } else {
-        fs::File::create(&place)?;
+        fs::File::create(&mount_point)?;
     }
     let opened = format!("/proc/self/fd/{}", source.as_raw_fd());
     let (fs, data): (Option<&str>, Option<&str>) = (None, None);
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-    match mount(Some(opened.as_str()), &place, fs, flags, data) {
-        Ok(()) => Ok(place),
-        Err(Errno::EPERM) => real_place(&source),
+    match mount(Some(opened.as_str()), &mount_point, fs, flags, data) {
+        Ok(()) => Ok(mount_point),
+        Err(Errno::EPERM) => resolved_path(&source),
         Err(e) => Err(e.into()),
     }
 }
 
-fn take_away(place: &Path) -> io::Result<()> {
-    match unmount::detach(place) {
+fn remove_mount_point(mount_point: &Path) -> io::Result<()> {
+    match unmount::detach(mount_point) {
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Err(e),
         _ => {}
     }
-    // Neither of these removes anything that is still bound, nor a folder with content.
-    match fs::symlink_metadata(place) {
+    // Neither call removes a path that is still mounted, or a directory that is not empty.
+    match fs::symlink_metadata(mount_point) {
         Err(_) => Ok(()),
-        Ok(is) if is.is_dir() => fs::remove_dir(place),
-        Ok(_) => fs::remove_file(place),
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir(mount_point),
+        Ok(_) => fs::remove_file(mount_point),
     }
 }
 
@@ -116,7 +120,7 @@ mod tests {
         symlink("../secret", volume.join("climbing")).unwrap();
         symlink("in", volume.join("inner")).unwrap();
         let root = fs::canonicalize(&volume).unwrap();
-        for (part, then) in [
+        for (part, expected) in [
             ("in/side", Some("in/side")),
             ("inner/side", Some("in/side")),
             ("new/deep", Some("new/deep")),
@@ -127,9 +131,9 @@ mod tests {
             ("in/../../secret", None),
         ] {
             let got = open(&volume, Path::new(part))
-                .and_then(|at| real_place(&at))
+                .and_then(|at| resolved_path(&at))
                 .ok();
-            assert_eq!(got, then.map(|t| root.join(t)), "{part}");
+            assert_eq!(got, expected.map(|t| root.join(t)), "{part}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The setup of volumes and mounts in temporary directories.
 
 use super::{
-    mounts::{Place, Wanted},
+    mounts::{MountPlan, MountSpec},
     *,
 };
 use luthier_runtime::Mount;
@@ -55,18 +55,18 @@ impl Node {
         let container = &self.pod.spec.as_ref().unwrap().containers[0];
         let env = [("UP".to_owned(), "../x".to_owned())];
         let mounts = container.volume_mounts.iter().flatten();
-        let wanted = mounts.map(|mount| Wanted::of(&self.pod, mount, &env));
-        let folder = self.root.path().join("pods/uid");
-        let place = Place {
+        let wanted = mounts.map(|mount| MountSpec::of(&self.pod, mount, &env));
+        let directory = self.root.path().join("pods/uid");
+        let plan = MountPlan {
             wanted: wanted.collect::<Result<_, _>>()?,
-            end: termination_file(&folder, "c", 0),
+            termination_file: termination_file(&directory, "c", 0),
             container: "c".into(),
             message: "/dev/termination-log".into(),
             hosts: Some("managed".into()),
             has_recursive_read_only: true,
-            folder,
+            directory,
         };
-        place.carry_out().map_err(|e| e.to_string())
+        plan.apply().map_err(|e| e.to_string())
     }
 
     fn mount_count(&self) -> usize {

@@ -1,4 +1,4 @@
-//! Volumes in memory.
+//! Memory-backed (tmpfs) volumes.
 
 use nix::{
     errno::Errno,
@@ -10,8 +10,8 @@ use std::{
     path::Path,
 };
 
-/// The mode of the directory below a tmpfs. It tells a mount point whose tmpfs is gone, after a
-/// reboot, from a volume on disk that containers may be using.
+/// The mode of the directory below a tmpfs. It distinguishes a mount point whose tmpfs is gone,
+/// after a reboot, from a volume on disk that containers may be using.
 const MOUNT_POINT_MODE: u32 = 0o500;
 
 /// The attributes of a new tmpfs.
@@ -19,7 +19,7 @@ const MOUNT_POINT_MODE: u32 = 0o500;
 pub(super) struct Tmpfs {
     pub(super) mode: u32,
     pub(super) group: Option<u32>,
-    /// `None` is the kernel's default, half of the memory.
+    /// The size. `None` selects the kernel's default, half of the memory.
     pub(super) size_bytes: Option<u64>,
 }
 

@@ -12,12 +12,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The most mounts that are removed from one path.
+/// The maximum number of stacked mounts that are removed from one path.
 const MAX_STACKED_MOUNTS: usize = 16;
 
 /// Unmounts every volume and subPath below a kubelet's [root directory](crate::Builder::root_dir).
 ///
-/// Call it when the agent and its containers have ended, and before deleting the directory, whose
+/// Call it when the agent and its containers have stopped, and before deleting the directory, whose
 /// removal would otherwise reach into the volumes. The content of memory volumes is lost; files on
 /// disk stay. It blocks, is idempotent, and succeeds if the directory does not exist.
 ///
@@ -26,7 +26,7 @@ const MAX_STACKED_MOUNTS: usize = 16;
 pub fn unmount_volumes(root_dir: &Path) -> Result<()> {
     below(&root_dir.join("pods")).map_err(|e| {
         let subject = root_dir.display().to_string();
-        Error::new(ErrorKind::Disk, "unmount the volumes in", subject).because(e)
+        Error::new(ErrorKind::Disk, "unmount the volumes in", subject).with_source(e)
     })
 }
 

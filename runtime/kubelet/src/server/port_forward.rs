@@ -1,6 +1,6 @@
-//! port-forward: connections to ports of a pod, many in one.
+//! The port-forward endpoint, which multiplexes connections to a pod's ports.
 
-use super::{Answer, NodeApi, bad, mux, query::Query, refuse, websocket};
+use super::{HandlerResult, KubeletServer, bad_request, http_error, query::Query, spdy, websocket};
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use http::{Request, StatusCode};
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_runtime::{ContainerRuntime, Output, SandboxId, Session, StreamRequest};
 use luthier_streams::{
-    PORT_FORWARD, Protocol, TUNNEL,
+    PORT_FORWARD_PROTOCOL, PORT_FORWARD_TUNNEL_PROTOCOL, Protocol,
     spdy::{Event, Headers, StreamId},
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-/// Opens connections to one pod.
+/// The pod that connections are forwarded to.
 #[derive(Clone, Debug)]
 struct Target {
     env: Env,
@@ -37,67 +37,74 @@ impl Target {
     }
 }
 
-/// `kubectl port-forward`.
-pub(super) async fn answer(
-    api: &NodeApi,
+/// Handles `kubectl port-forward`.
+pub(super) async fn handle(
+    api: &KubeletServer,
     pod: &Pod,
     query: &Query,
     request: Request<Incoming>,
-) -> Answer {
+) -> HandlerResult {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let view = api.agent.runtime.view(uid).await;
-    let view = view.map_err(|e| refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+    let view = view.map_err(|e| http_error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
     let sandbox = view.sandbox().filter(|s| s.ready);
     let target = Target {
         env: api.agent.env.clone(),
         runtime: api.agent.runtime.clone(),
         sandbox: sandbox
-            .ok_or_else(|| bad("the pod is not running"))?
+            .ok_or_else(|| bad_request("the pod is not running"))?
             .id
             .clone(),
         pod: pod.metadata.name.clone().unwrap_or_default(),
     };
     let env = target.env.clone();
     if let Some(names) = websocket::offered(request.headers()) {
-        if names.iter().any(|n| n == TUNNEL) {
-            return websocket::accept(&env, request, TUNNEL, |socket| async move {
-                let (near, far) = tokio::io::duplex(64 << 10);
-                futures::join!(websocket::tunnel(socket, far), over_spdy(target, near));
-            });
+        if names.iter().any(|n| n == PORT_FORWARD_TUNNEL_PROTOCOL) {
+            return websocket::accept(
+                &env,
+                request,
+                PORT_FORWARD_TUNNEL_PROTOCOL,
+                |socket| async move {
+                    let (near, far) = tokio::io::duplex(64 << 10);
+                    futures::join!(websocket::tunnel(socket, far), over_spdy(target, near));
+                },
+            );
         }
         if Protocol::choose(names.iter().map(String::as_str)).is_none() {
-            return Err(bad(format!(
-                "no subprotocol that this node speaks among {names:?}"
+            return Err(bad_request(format!(
+                "no supported subprotocol among {names:?}"
             )));
         }
         let ports = query.all("ports").chain(query.all("port"));
         let ports = ports.flat_map(|list| list.split(',')).map(str::parse);
         let ports: Vec<u16> = ports
             .collect::<Result<_, _>>()
-            .map_err(|e| bad(format!("invalid port: {e}")))?;
+            .map_err(|e| bad_request(format!("invalid port: {e}")))?;
         if ports.is_empty() || ports.len() > 127 {
-            return Err(bad("query parameter \"ports\" is required"));
+            return Err(bad_request("query parameter \"ports\" is required"));
         }
         return websocket::accept(&env, request, Protocol::V4.name(), |socket| {
             over_channels(target, socket, ports)
         });
     }
-    let names = mux::offered(request.headers());
-    let names = names.ok_or_else(|| bad("you must ask for an upgrade to WebSocket or SPDY/3.1"))?;
-    if !names.iter().any(|n| n == PORT_FORWARD) {
-        return Err(refuse(
+    let names = spdy::offered(request.headers());
+    let names =
+        names.ok_or_else(|| bad_request("the request must upgrade to WebSocket or SPDY/3.1"))?;
+    if !names.iter().any(|n| n == PORT_FORWARD_PROTOCOL) {
+        return Err(http_error(
             StatusCode::FORBIDDEN,
             format!("unable to upgrade: {names:?}"),
         ));
     }
-    mux::accept(&env, request, PORT_FORWARD, |stream| {
+    spdy::accept(&env, request, PORT_FORWARD_PROTOCOL, |stream| {
         over_spdy(target, stream)
     })
 }
 
-/// Each connection is a pair of streams with one request id: its bytes, and what went wrong.
+/// Serves SPDY. Each forwarded connection is a data stream and an error stream with the same
+/// request ID.
 async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, stream: S) {
-    let mut events = mux::split(stream);
+    let mut events = spdy::split(stream);
     let writer = events.writer.clone();
     let mut errors: BTreeMap<String, StreamId> = BTreeMap::new();
     let mut inputs: BTreeMap<StreamId, mpsc::Sender<Bytes>> = BTreeMap::new();
@@ -114,7 +121,7 @@ async fn over_spdy<S: AsyncRead + AsyncWrite + Send + 'static>(target: Target, s
                         errors.insert(request(&headers), id);
                     }
                     (Some("data"), Some(port)) => {
-                        let (to, from) = mpsc::channel(Session::DEPTH);
+                        let (to, from) = mpsc::channel(Session::CHANNEL_CAPACITY);
                         inputs.insert(id, to);
                         let error = errors.remove(&request(&headers));
                         let (target, writer) = (target.clone(), writer.clone());
@@ -152,11 +159,11 @@ async fn forward<S: AsyncRead + AsyncWrite>(
     target: &Target,
     port: u16,
     mut from: mpsc::Receiver<Bytes>,
-    writer: &mux::Writer<S>,
+    writer: &spdy::Writer<S>,
     id: StreamId,
     error: Option<StreamId>,
 ) {
-    let told = match target.open(port).await {
+    let failure = match target.open(port).await {
         Err(e) => Some(e),
         Ok(Session { input, mut output }) => {
             let up = async {
@@ -168,8 +175,8 @@ async fn forward<S: AsyncRead + AsyncWrite>(
                 input.close().await;
             };
             let down = async {
-                while let Some(piece) = output.next().await {
-                    match piece {
+                while let Some(chunk) = output.next().await {
+                    match chunk {
                         Output::Stdout(data) if writer.send(id, &data).await.is_err() => break,
                         Output::End(Err(e)) => return Some(e.to_string()),
                         Output::End(_) => break,
@@ -178,15 +185,16 @@ async fn forward<S: AsyncRead + AsyncWrite>(
                 }
                 None
             };
-            // The pod's side decides when it is over; the client's end closes only its own half.
+            // The connection ends when the pod's side closes. The client's close is only a
+            // half-close.
             let down = std::pin::pin!(down);
             match futures::future::select(std::pin::pin!(up), down).await {
                 futures::future::Either::Left(((), down)) => down.await,
-                futures::future::Either::Right((told, _)) => told,
+                futures::future::Either::Right((failure, _)) => failure,
             }
         }
     };
-    if let (Some(text), Some(error)) = (told, error) {
+    if let (Some(text), Some(error)) = (failure, error) {
         let _ = writer.send(error, text.as_bytes()).await;
     }
     let _ = writer.finish(id).await;
@@ -195,10 +203,11 @@ async fn forward<S: AsyncRead + AsyncWrite>(
     }
 }
 
-/// The older form of clients in other languages: two channels a port, each beginning with the port's number.
+/// Serves the older WebSocket protocol of non-Go clients: a data and an error channel for each
+/// port, each starting with the port number.
 async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16>) {
     let (mut send, mut receive) = socket.split();
-    let (out, mut queue) = mpsc::channel::<Bytes>(Session::DEPTH);
+    let (out, mut queue) = mpsc::channel::<Bytes>(Session::CHANNEL_CAPACITY);
     let mut inputs = Vec::new();
     let mut sessions = Vec::new();
     for (i, port) in ports.into_iter().enumerate() {
@@ -238,8 +247,8 @@ async fn over_channels(target: Target, socket: websocket::Socket, ports: Vec<u16
     let pumps = sessions.into_iter().map(|(channel, mut output)| {
         let out = out.clone();
         async move {
-            while let Some(piece) = output.next().await {
-                let frame = match piece {
+            while let Some(chunk) = output.next().await {
+                let frame = match chunk {
                     Output::Stdout(data) => framed(channel, &data),
                     Output::End(Err(e)) => framed(channel + 1, e.to_string().as_bytes()),
                     _ => continue,

@@ -1,4 +1,5 @@
-//! A node in virtual time: the loop of pods over the simulated runtime, and as much of an API as it needs.
+//! A test node in virtual time: the pod workers over the simulated runtime, with a minimal fake
+//! API.
 
 use crate::{
     admission::{Policy, sysctls::AllowList},
@@ -6,7 +7,7 @@ use crate::{
     dns::{ClusterDns, ResolvConf},
     machine::Machine,
     network::{self, PodNetwork},
-    pods::Pods,
+    pods::PodWorkers,
 };
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -25,20 +26,20 @@ use std::{
     time::Duration,
 };
 
-/// What the API has, and the node's view of its pods.
+/// A simulated node, with its fake API and pod cache.
 #[derive(Debug)]
-pub(crate) struct World {
+pub(crate) struct TestNode {
     pub(crate) env: Env,
     pub(crate) runtime: Simulated,
     pub(crate) pods: Arc<Shared<ObjectKey, Pod>>,
-    pub(crate) api: Arc<Api>,
+    pub(crate) api: Arc<FakeApi>,
     pub(crate) agent: Arc<Agent>,
     plugin: Option<Arc<dyn NetworkPlugin>>,
     stop: Cancel,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Api {
+pub(crate) struct FakeApi {
     state: Mutex<State>,
 }
 
@@ -51,13 +52,13 @@ struct State {
     writes: usize,
 }
 
-impl World {
-    /// A node called `node` that runs.
+impl TestNode {
+    /// Starts a node named `node`.
     pub(crate) fn new(seed: u64, runtime: impl FnOnce(Simulated) -> Simulated) -> Self {
         Self::with_network(seed, runtime, |_| None)
     }
 
-    /// The same with a network plugin.
+    /// Starts a node with a network plugin.
     pub(crate) fn with_network(
         seed: u64,
         runtime: impl FnOnce(Simulated) -> Simulated,
@@ -68,7 +69,7 @@ impl World {
         let plugin = plugin(&env);
         let node = |p: &Pod| p.spec.iter().flat_map(|s| s.node_name.clone()).collect();
         let pods = Arc::new(Shared::synced().with_index("node", node));
-        let api = Arc::new(Api::default());
+        let api = Arc::new(FakeApi::default());
         let client = client(env.clone(), api.clone(), pods.clone());
         let services: Objects<Service> = Arc::new(Shared::synced());
         let agent = Arc::new(Agent {
@@ -91,13 +92,13 @@ impl World {
                 sysctls: AllowList::new("6.1", &["kernel.msg*".into()]).unwrap(),
                 selinux: false,
             },
-            ledger: Arc::default(),
+            tracker: Arc::default(),
             nodes: Arc::new(Shared::synced()),
             last_node: Arc::default(),
             dns: ClusterDns::default(),
             api_address: None,
         });
-        let mut world = Self {
+        let mut test_node = Self {
             env,
             runtime,
             pods,
@@ -106,18 +107,18 @@ impl World {
             plugin,
             stop: Cancel::new(),
         };
-        world.start();
-        world
+        test_node.start();
+        test_node
     }
 
-    /// Ends the agent where it stands, and begins another that remembers nothing.
+    /// Kills the agent, and starts a new one without its in-memory state.
     pub(crate) fn restart_agent(&mut self) {
         let old = self.agent.env.clone();
         old.kill();
         self.agent = Arc::new(Agent {
             env: self.env.node("again", None),
             events: None,
-            ledger: Arc::default(),
+            tracker: Arc::default(),
             network: Arc::new(PodNetwork::new(self.plugin.clone())),
             ..(*self.agent).clone()
         });
@@ -128,7 +129,7 @@ impl World {
         let env = self.agent.env.clone();
         let mut runner = Runner::new(env.clone());
         runner.add(
-            Pods::new(self.agent.clone(), self.pods.clone()),
+            PodWorkers::new(self.agent.clone(), self.pods.clone()),
             Options::default(),
         );
         let agent = self.agent.clone();
@@ -151,7 +152,8 @@ impl World {
         self.pods.get(&ObjectKey::new("ns", name))
     }
 
-    /// What `kubectl delete` does: the pod is marked, and goes when the node says so. With a grace of 0 it goes at once.
+    /// Deletes a pod as `kubectl delete` does: it is marked as terminating until the node removes
+    /// it. A grace period of 0 removes it immediately.
     pub(crate) fn delete(&self, name: &str, grace: i64) {
         let mut pod = (*self.get(name).unwrap()).clone();
         if grace == 0 {
@@ -182,8 +184,9 @@ impl World {
         self.env.sleep(Duration::from_secs_f64(seconds)).await;
     }
 
-    /// Phase, readiness, and what each container does, in one line; `gone` for a pod that the API does not have.
-    pub(crate) fn told(&self, name: &str) -> String {
+    /// Returns the phase, readiness and container states in one line, or `gone` if the pod is not
+    /// in the API.
+    pub(crate) fn summary(&self, name: &str) -> String {
         let Some(pod) = self.get(name) else {
             return "gone".into();
         };
@@ -198,10 +201,10 @@ impl World {
         }
         let all = [&s.init_container_statuses, &s.container_statuses];
         for c in all.into_iter().flatten().flatten() {
-            let is = c.state.clone().unwrap_or_default();
-            let what = if let Some(t) = is.terminated {
+            let current = c.state.clone().unwrap_or_default();
+            let what = if let Some(t) = current.terminated {
                 format!("{}({})", t.reason.unwrap_or_default(), t.exit_code)
-            } else if let Some(w) = is.waiting {
+            } else if let Some(w) = current.waiting {
                 w.reason.unwrap_or_default()
             } else {
                 "runs".into()
@@ -211,7 +214,7 @@ impl World {
         out
     }
 
-    /// Events so far, as `Reason: note`.
+    /// Returns the events so far, as `Reason: message`.
     pub(crate) fn events(&self) -> Vec<String> {
         self.api.state.lock().unwrap().events.clone()
     }
@@ -220,14 +223,18 @@ impl World {
         self.api.state.lock().unwrap().writes
     }
 
-    /// The container that runs or ran last under that name.
-    pub(crate) async fn container(&self, pod: &str, name: &str) -> luthier_runtime::ContainerView {
+    /// Returns the newest attempt of the named container.
+    pub(crate) async fn container(
+        &self,
+        pod: &str,
+        name: &str,
+    ) -> luthier_runtime::ContainerStatus {
         let view = self.runtime.view(&format!("uid-{pod}")).await.unwrap();
         view.container(name).unwrap().clone()
     }
 }
 
-impl Api {
+impl FakeApi {
     fn put(&self, pods: &Shared<ObjectKey, Pod>, mut pod: Pod) {
         let version = self.next();
         pod.metadata.resource_version = Some(version.to_string());
@@ -246,7 +253,7 @@ impl Api {
         state.version
     }
 
-    fn answer(
+    fn handle(
         &self,
         pods: &Shared<ObjectKey, Pod>,
         method: &Method,
@@ -293,7 +300,7 @@ impl Api {
     }
 }
 
-/// A strategic merge as far as a pod's status needs one.
+/// Applies the subset of strategic merge patch that a pod's status needs.
 fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
     for (key, value) in patch {
         match value {
@@ -323,7 +330,7 @@ fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
     }
 }
 
-fn client(env: Env, api: Arc<Api>, pods: Arc<Shared<ObjectKey, Pod>>) -> Client {
+fn client(env: Env, api: Arc<FakeApi>, pods: Arc<Shared<ObjectKey, Pod>>) -> Client {
     let serve = tower::service_fn(move |request: Request<Body>| {
         let (env, api, pods) = (env.clone(), api.clone(), pods.clone());
         async move {
@@ -331,16 +338,16 @@ fn client(env: Env, api: Arc<Api>, pods: Arc<Shared<ObjectKey, Pod>>) -> Client 
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             let body = serde_json::from_slice(&body).unwrap_or_default();
-            let (code, answer) = match api.answer(&pods, &head.method, head.uri.path(), &body) {
-                Ok(answer) => (200, answer),
+            let (code, response) = match api.handle(&pods, &head.method, head.uri.path(), &body) {
+                Ok(response) => (200, response),
                 Err(code) => (
                     code,
                     json!({"kind": "Status", "status": "Failure", "code": code, "reason": "NotFound", "message": ""}),
                 ),
             };
-            let answer = Full::new(bytes::Bytes::from(answer.to_string()));
-            let answer = Response::builder().status(code).body(answer).unwrap();
-            Ok::<_, Infallible>(answer)
+            let response = Full::new(bytes::Bytes::from(response.to_string()));
+            let response = Response::builder().status(code).body(response).unwrap();
+            Ok::<_, Infallible>(response)
         }
     });
     Client::new(serve, "default")

@@ -1,42 +1,44 @@
-//! Why a container ended, in its own words.
+//! Termination messages: read from `terminationMessagePath`, or from the tail of the log.
 
 use crate::{
     agent::Agent,
-    members::{member, members},
+    pod_containers::{pod_container, pod_containers},
     tree::read_end,
     volumes::termination_file,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_runtime::{ContainerId, PodView, State};
+use luthier_runtime::{ContainerId, PodStatus, State};
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// The most that is read of the file, of the log, and of its lines.
-const FILE: usize = 4096;
-/// The most that the files of all containers of a pod contribute to its status.
+/// The maximum size of one container's termination message.
+const MAX_MESSAGE_BYTES: usize = 4096;
+/// The maximum total size of the termination message files in a pod's status.
 const MAX_POD_BYTES: usize = 12 << 10;
-const LOG: usize = 2048;
-const LINES: usize = 80;
-/// The end of a log that is searched for those lines.
+/// The limits of a message that falls back to the log.
+const MAX_LOG_TAIL_BYTES: usize = 2048;
+const MAX_LOG_TAIL_LINES: usize = 80;
+/// The size of the log's tail that is searched for the fallback message.
 const LOG_WINDOW_BYTES: u64 = 64 << 10;
 
-/// Where one ended container may have said why.
-struct Place {
+/// The files that can hold the termination message of one exited container.
+struct MessageSource {
     id: ContainerId,
     file: PathBuf,
     log: Option<PathBuf>,
     max_bytes: usize,
 }
 
-/// Reads what newly ended containers said, remembers it in `read`, and puts it into the view.
-pub(crate) async fn add_messages(
+/// Reads the messages of newly exited containers, caches them in `read`, and adds them to the
+/// runtime status.
+pub(crate) async fn add_termination_messages(
     agent: &Agent,
     pod: &Pod,
-    view: &mut PodView,
+    view: &mut PodStatus,
     read: &mut BTreeMap<ContainerId, String>,
 ) {
-    let (Some(folder), Some(logs)) = (
-        agent.pod_folder(pod.metadata.uid.as_deref().unwrap_or_default()),
-        agent.logs_of(pod),
+    let (Some(directory), Some(logs)) = (
+        agent.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()),
+        agent.pod_log_dir(pod),
     ) else {
         return;
     };
@@ -44,23 +46,23 @@ pub(crate) async fn add_messages(
         .containers
         .iter()
         .filter_map(|c| Some((c, c.state.exit()?)));
-    let new: Vec<Place> = ended
+    let new: Vec<MessageSource> = ended
         .filter(|(c, _)| !read.contains_key(&c.id))
         .filter_map(|(c, exit)| {
-            let spec = member(pod, &c.name)?;
+            let spec = pod_container(pod, &c.name)?;
             let policy = spec.container.termination_message_policy.as_deref();
             let log = policy == Some("FallbackToLogsOnError") && exit.code != 0;
             let log = log.then(|| logs.join(&c.name).join(format!("{}.log", c.attempt)));
-            Some(Place {
+            Some(MessageSource {
                 id: c.id.clone(),
-                file: termination_file(&folder, &c.name, c.attempt),
+                file: termination_file(&directory, &c.name, c.attempt),
                 log,
-                max_bytes: FILE.min(MAX_POD_BYTES / members(pod).len()),
+                max_bytes: MAX_MESSAGE_BYTES.min(MAX_POD_BYTES / pod_containers(pod).len()),
             })
         })
         .collect();
     if !new.is_empty() {
-        let work = move || new.into_iter().map(said).collect::<Vec<_>>();
+        let work = move || new.into_iter().map(read_message).collect::<Vec<_>>();
         read.extend(agent.env.blocking(work).await.unwrap_or_default());
     }
     read.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
@@ -73,25 +75,25 @@ pub(crate) async fn add_messages(
     }
 }
 
-fn said(place: Place) -> (ContainerId, String) {
-    let mut text = read_end(&place.file, place.max_bytes as u64).unwrap_or_default();
+fn read_message(source: MessageSource) -> (ContainerId, String) {
+    let mut text = read_end(&source.file, source.max_bytes as u64).unwrap_or_default();
     if text.is_empty()
-        && let Some(log) = place.log
+        && let Some(log) = source.log
     {
         text = tail(&read_end(&log, LOG_WINDOW_BYTES).unwrap_or_default()).into_bytes();
     }
-    (place.id, String::from_utf8_lossy(&text).into_owned())
+    (source.id, String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The last lines of a log, without what each begins with.
+/// Returns the last lines of a log, without their CRI prefixes.
 fn tail(log: &[u8]) -> String {
     let text = String::from_utf8_lossy(log);
     let lines: Vec<&str> = text
         .lines()
         .filter_map(|l| l.splitn(4, ' ').nth(3))
         .collect();
-    let mut out = lines[lines.len().saturating_sub(LINES)..].join("\n");
-    let mut cut = out.len().saturating_sub(LOG);
+    let mut out = lines[lines.len().saturating_sub(MAX_LOG_TAIL_LINES)..].join("\n");
+    let mut cut = out.len().saturating_sub(MAX_LOG_TAIL_BYTES);
     while !out.is_char_boundary(cut) {
         cut += 1;
     }
@@ -101,7 +103,7 @@ fn tail(log: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_end_of_a_log_is_short() {
+    fn log_tail_is_limited_in_lines_and_bytes() {
         let line = |i: usize| format!("2026-01-01T00:00:00.000000000Z stderr F line {i} \u{e4}\n");
         let log: String = (0..200).map(line).collect();
         let tail = super::tail(log.as_bytes());

@@ -1,10 +1,12 @@
+//! The in-memory state of one pod's worker.
+
 use super::{admit::Admission, resize::Resize};
 pub(super) use crate::locks::lock;
 use crate::{
-    actions::{Memory, Waiting},
+    actions::{PodSyncState, StatusReason},
     agent::Agent,
     fetch::Fetched,
-    probe::{Asking, Question},
+    probe::{ProbeType, ProbeWorker},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use luthier_env::{Check, Impact, Mono};
@@ -17,39 +19,42 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// What is remembered of a pod between two looks. An agent that was restarted begins without it, and nothing is lost but
-/// back-offs of images and what probes were about to say.
+/// The state of a pod that is kept between syncs.
+///
+/// A restarted agent starts without it, and loses only image back-offs and the probes' counts of
+/// consecutive results.
 #[derive(Debug, Default)]
-pub(super) struct Known {
-    /// As the API last had it.
+pub(super) struct PodWorkerState {
+    /// The last version of the pod seen in the API.
     pub(super) pod: Option<Arc<Pod>>,
     pub(super) admission: Admission,
     /// The generation whose spec this agent admitted.
     pub(super) admitted_generation: Option<i64>,
-    /// Why this agent fails the pod: a rejection or an eviction.
-    pub(super) verdict: Option<Waiting>,
+    /// The reason for which this agent fails the pod: a rejection or an eviction.
+    pub(super) verdict: Option<StatusReason>,
     pub(super) resize: Resize,
-    pub(super) memory: Memory,
-    /// By container, how many of the runtime's notices became events.
+    pub(super) sync_state: PodSyncState,
+    /// The number of runtime notices already recorded as events, by container.
     pub(super) notices: BTreeMap<ContainerId, usize>,
     /// The health checks that the pod is failing, by name.
     failing: BTreeMap<&'static str, Check>,
-    /// Those of its last sandbox that had a network. They stay in the status after its end.
+    /// The addresses of the last sandbox that had a network. They stay in the status after it
+    /// stops.
     pub(super) addresses: Option<Vec<IpAddr>>,
-    /// When everything must have ended, for a pod that goes.
+    /// The time by which all containers of a terminating pod must have exited.
     pub(super) deadline: Option<Mono>,
-    /// Containers that were told to end, and by when.
+    /// The containers that are being stopped, with their deadlines.
     pub(super) stopping: BTreeMap<ContainerId, Mono>,
     /// By container name, the attempt whose postStart hook has not succeeded.
     pub(super) post_start_pending: BTreeMap<String, u32>,
-    pub(super) asking: BTreeMap<(ContainerId, Question), Asking>,
-    /// What ended containers said.
+    pub(super) probe_workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
+    /// The termination messages of exited containers.
     pub(super) messages: BTreeMap<ContainerId, String>,
-    /// Containers whose back-off was told as an event.
-    pub(super) told: BTreeSet<ContainerId>,
+    /// The containers whose back-off was recorded as an event.
+    pub(super) back_off_reported: BTreeSet<ContainerId>,
     /// The status that was last written.
     pub(super) sent: Option<PodStatus>,
-    /// Since when the API has an older status.
+    /// The time since which the status in the API has been out of date.
     pub(super) stale: Option<Mono>,
     /// The objects from which containers last got their environment.
     pub(super) environment: Option<Arc<Fetched>>,
@@ -59,11 +64,11 @@ pub(super) struct Known {
     pub(super) refreshed: Option<Refreshed>,
     /// Notified when mounted files may be out of date.
     pub(super) files_changed: Arc<Notify>,
-    /// Whether the event that refuses the pod was sent.
+    /// Whether the event for an unsupported pod was recorded.
     pub(super) refused: bool,
-    /// Sandbox, network or volumes failed: not again before this, and how long was waited.
-    pub(super) trouble: Option<(Mono, Duration)>,
-    /// Nothing of it is left on disk.
+    /// The retry time and the current back-off after a sandbox, network or volume failure.
+    pub(super) setup_back_off: Option<(Mono, Duration)>,
+    /// Whether the pod's files were removed from disk.
     pub(super) clean: bool,
 }
 
@@ -76,7 +81,7 @@ pub(super) struct Refreshed {
     pub(super) annotations: Option<BTreeMap<String, String>>,
 }
 
-impl Known {
+impl PodWorkerState {
     /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
     /// advisory health check `name`.
     pub(super) fn record(&mut self, agent: &Agent, name: &'static str, failure: Option<&str>) {
@@ -84,7 +89,7 @@ impl Known {
             return self.failing.remove(name).iter().for_each(Check::passed);
         };
         let check = self.failing.entry(name).or_insert_with(|| {
-            let subject = self.pod.as_deref().map(crate::actions::described);
+            let subject = self.pod.as_deref().map(crate::actions::format_pod);
             agent
                 .env
                 .check(name, subject.unwrap_or_default(), Impact::Advisory)
@@ -98,11 +103,13 @@ impl Known {
             .retain(|name, _| ["pod-status", "pod-teardown"].contains(name));
     }
 
-    /// Notes a failure that concerns the whole pod: 1 s, doubled up to 30 s.
+    /// Records a failed pod setup. The back-off starts at 1 s and doubles up to 30 s.
     pub(super) fn failed(&mut self, now: Mono) {
-        let wait = self.trouble.map_or(Duration::from_secs(1), |(_, w)| {
-            (w * 2).min(Duration::from_secs(30))
-        });
-        self.trouble = Some((now + wait, wait));
+        let wait = self
+            .setup_back_off
+            .map_or(Duration::from_secs(1), |(_, w)| {
+                (w * 2).min(Duration::from_secs(30))
+            });
+        self.setup_back_off = Some((now + wait, wait));
     }
 }

@@ -1,25 +1,26 @@
-//! Pods and views written in a few words, for the tables.
+//! A compact notation for the pods, runtime statuses and sync states of table-driven tests.
 
 use crate::{
-    actions::{Memory, Probed},
-    members::BACK_OFF,
+    actions::{PodSyncState, ProbeResults},
+    pod_containers::BACK_OFF_ANNOTATION,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Wall;
 use luthier_runtime::{
-    ContainerId, ContainerView, Exit, PodView, SandboxId, SandboxNetwork, SandboxView, State,
+    ContainerId, ContainerStatus, Exit, PodStatus, SandboxId, SandboxNetwork, SandboxStatus, State,
 };
 use serde_json::{Value, json};
 
-/// When "now" is, in seconds.
+/// The current time of the tests, in seconds.
 pub(crate) const NOW: u64 = 100_000;
 
 pub(crate) fn seconds(s: u64) -> Wall {
     Wall(s * 1_000_000_000)
 }
 
-/// A pod of namespace `ns`. `containers` are words such as `a`, `a:OnFailure`, `a+startup`, with `init/` or `sidecar/` or
-/// `debug/` before them.
+/// Builds a pod in the namespace `ns`. `containers` has words such as `a`, `a:OnFailure` (its
+/// restart policy) or `a+startup` (a probe), optionally prefixed with `init/`, `sidecar/` or
+/// `debug/`.
 pub(crate) fn pod(policy: &str, containers: &str) -> Pod {
     let (mut init, mut main, mut debug) = (vec![], vec![], vec![]);
     for word in containers.split_whitespace() {
@@ -52,16 +53,26 @@ pub(crate) fn pod(policy: &str, containers: &str) -> Pod {
     .unwrap()
 }
 
-/// What runs: `a` runs in sandbox 0, `a#1` is its second attempt, `a=3` ended with 3 just now, `a=3@50` 50 seconds ago,
-/// `a=0~700` after running for 700 seconds, `a!10` carries a back-off of 10 s, `a?` was created only, `a^1` is in sandbox 1.
-/// `box0` and `-box0` are sandboxes that are ready or not.
-pub(crate) fn view(words: &str) -> PodView {
-    let mut view = PodView::new("u");
+/// Builds a runtime status from these words:
+///
+/// | word | meaning |
+/// |---|---|
+/// | `a` | container `a` is running in sandbox 0 |
+/// | `a#1` | its second attempt |
+/// | `a=3` | it has just exited with code 3 |
+/// | `a=3@50` | it exited 50 s ago |
+/// | `a=0~700` | it exited after running for 700 s |
+/// | `a!10` | it is annotated with a back-off of 10 s |
+/// | `a?` | it was created but not started |
+/// | `a^1` | it is in sandbox 1 |
+/// | `box0`, `-box0` | sandbox 0 is ready, or not ready |
+pub(crate) fn view(words: &str) -> PodStatus {
+    let mut view = PodStatus::new("u");
     for word in words.split_whitespace() {
         if let Some(n) = word.strip_prefix("box").or(word.strip_prefix("-box")) {
             let n: u32 = n.parse().unwrap();
             let id = SandboxId(format!("box{n}"));
-            let mut sandbox = SandboxView::new(id, n, SandboxNetwork::Host, seconds(0));
+            let mut sandbox = SandboxStatus::new(id, n, SandboxNetwork::Host, seconds(0));
             sandbox.ready = !word.starts_with('-');
             view.sandboxes.push(sandbox);
             continue;
@@ -82,7 +93,7 @@ pub(crate) fn view(words: &str) -> PodView {
         let started = seconds(ended - number('~').unwrap_or(1));
         let sandbox = SandboxId(format!("box{}", number('^').unwrap_or(0)));
         let id = ContainerId(format!("{name}{attempt}"));
-        let mut c = ContainerView::new(id, sandbox, name, attempt, started);
+        let mut c = ContainerStatus::new(id, sandbox, name, attempt, started);
         c.image = "i".into();
         c.state = if let Some(code) = number('=') {
             State::Exited(Exit::new(code as i32, Some(started), seconds(ended)))
@@ -92,34 +103,37 @@ pub(crate) fn view(words: &str) -> PodView {
             State::Running { started }
         };
         if let Some(carried) = number('!') {
-            c.annotations.insert(BACK_OFF.into(), carried.to_string());
+            c.annotations
+                .insert(BACK_OFF_ANNOTATION.into(), carried.to_string());
         }
         view.containers.push(c);
     }
     view
 }
 
-/// What probes said: `a0:startup=false`.
-pub(crate) fn memory(words: &str) -> Memory {
-    let mut memory = Memory::default();
+/// Builds a sync state. `a0:startup=false` is a probe result of container `a`, attempt 0, and a
+/// bare `a0` marks that container as killed for a restart.
+pub(crate) fn sync_state(words: &str) -> PodSyncState {
+    let mut sync_state = PodSyncState::default();
     for word in words.split_whitespace() {
         let Some((id, probe)) = word.split_once(':') else {
-            memory.replaced.insert(ContainerId(word.into()));
+            sync_state.replaced.insert(ContainerId(word.into()));
             continue;
         };
         let (probe, result) = probe.split_once('=').unwrap();
         let result = Some(result == "true");
-        let probed: &mut Probed = memory.probes.entry(ContainerId(id.into())).or_default();
+        let results: &mut ProbeResults =
+            sync_state.probes.entry(ContainerId(id.into())).or_default();
         *match probe {
-            "startup" => &mut probed.startup,
-            "liveness" => &mut probed.liveness,
-            _ => &mut probed.readiness,
+            "startup" => &mut results.startup,
+            "liveness" => &mut results.liveness,
+            _ => &mut results.readiness,
         } = result;
     }
-    memory
+    sync_state
 }
 
-/// The pod with this status.
+/// Returns the pod with the given status.
 pub(crate) fn with_status(mut pod: Pod, status: Value) -> Pod {
     pod.status = Some(serde_json::from_value(status).unwrap());
     pod

@@ -1,20 +1,23 @@
+//! Table-driven tests of `pod_status`. `test_fixtures` documents the notation.
+
 use super::*;
 use crate::{
     actions::compute_pod_actions,
-    fixture::{NOW, memory, pod, seconds, view, with_status},
+    test_fixtures::{NOW, pod, seconds, sync_state, view, with_status},
 };
 use k8s_openapi::api::core::v1::ContainerStatus;
 use serde_json::json;
 
-fn status(pod: &Pod, is: &str, remembered: &str, around: &Surroundings) -> PodStatus {
-    let (view, memory) = (view(is), memory(remembered));
-    let actions = compute_pod_actions(pod, &view, &memory, seconds(NOW));
-    pod_status(pod, &view, &memory, &actions, around, seconds(NOW))
+fn status(pod: &Pod, current: &str, state_words: &str, context: &StatusContext) -> PodStatus {
+    let (view, sync_state) = (view(current), sync_state(state_words));
+    let actions = compute_pod_actions(pod, &view, &sync_state, seconds(NOW));
+    pod_status(pod, &view, &sync_state, &actions, context, seconds(NOW))
 }
 
-/// Phase, the conditions that are true by their first letters (Start containers, Initialized, Ready, Containers ready),
-/// and each container's state.
-fn told(s: &PodStatus) -> String {
+/// Formats a status as one line: the phase, a letter for each true condition (S for
+/// PodReadyToStartContainers, then Initialized, Ready and ContainersReady), and each container's
+/// state.
+fn summary(s: &PodStatus) -> String {
     let mut out = s.phase.clone().unwrap();
     out.push(' ');
     for (c, letter) in s.conditions.iter().flatten().zip(["S", "I", "R", "C", ""]) {
@@ -28,13 +31,13 @@ fn told(s: &PodStatus) -> String {
 }
 
 fn state(c: &ContainerStatus) -> String {
-    let is = c.state.as_ref().unwrap();
-    let what = if is.running.is_some() {
+    let current = c.state.as_ref().unwrap();
+    let what = if current.running.is_some() {
         if c.ready { "ready" } else { "running" }.to_owned()
-    } else if let Some(t) = &is.terminated {
+    } else if let Some(t) = &current.terminated {
         t.reason.clone().unwrap()
     } else {
-        is.waiting.as_ref().unwrap().reason.clone().unwrap()
+        current.waiting.as_ref().unwrap().reason.clone().unwrap()
     };
     match c.restart_count {
         0 => format!("{}:{what}", c.name),
@@ -43,7 +46,7 @@ fn state(c: &ContainerStatus) -> String {
 }
 
 #[test]
-fn the_status_follows_from_what_is() {
+fn pod_status_follows_from_runtime_status_and_probe_results() {
     let table = [
         ("Always", "a", "", "", "Pending -I-- a:ContainerCreating"),
         (
@@ -222,21 +225,21 @@ fn the_status_follows_from_what_is() {
             "Running SIRC a:ready",
         ),
     ];
-    for (policy, containers, is, remembered, then) in table {
+    for (policy, containers, current, state_words, expected) in table {
         let pod = pod(policy, containers);
-        let got = status(&pod, is, remembered, &Surroundings::default());
+        let got = status(&pod, current, state_words, &StatusContext::default());
         assert_eq!(
-            told(&got),
-            then,
-            "{policy}: {containers}; {is}; {remembered}"
+            summary(&got),
+            expected,
+            "{policy}: {containers}; {current}; {state_words}"
         );
     }
 }
 
 #[test]
-fn a_restarted_container_shows_how_the_last_one_ended() {
+fn restarted_container_reports_previous_exit_in_last_state() {
     let pod = pod("Always", "a");
-    let got = status(&pod, "box0 a=3 a#1", "", &Surroundings::default());
+    let got = status(&pod, "box0 a=3 a#1", "", &StatusContext::default());
     let c = &got.container_statuses.unwrap()[0];
     assert_eq!(c.restart_count, 1);
     let last = c.last_state.as_ref().unwrap().terminated.as_ref().unwrap();
@@ -244,58 +247,63 @@ fn a_restarted_container_shows_how_the_last_one_ended() {
 }
 
 #[test]
-fn nothing_flips_when_the_agent_restarts() {
+fn readiness_is_kept_when_probe_results_are_lost() {
     let pod = pod("Always", "a+startup+readiness");
-    let around = Surroundings::default();
-    let before = status(&pod, "box0 a", "a0:startup=true a0:readiness=true", &around);
-    assert_eq!(told(&before), "Running SIRC a:ready");
+    let context = StatusContext::default();
+    let before = status(
+        &pod,
+        "box0 a",
+        "a0:startup=true a0:readiness=true",
+        &context,
+    );
+    assert_eq!(summary(&before), "Running SIRC a:ready");
     let pod = with_status(pod, serde_json::to_value(&before).unwrap());
     assert_eq!(
-        told(&status(&pod, "box0 a", "", &around)),
+        summary(&status(&pod, "box0 a", "", &context)),
         "Running SIRC a:ready"
     );
 }
 
 #[test]
-fn a_container_that_vanished_counts_as_failed_and_the_pod_does_not_go_back_to_pending() {
+fn missing_container_counts_as_failed_and_pod_stays_running() {
     let pod = pod("Always", "a");
-    let around = Surroundings::default();
-    let before = status(&pod, "box0 a", "", &around);
+    let context = StatusContext::default();
+    let before = status(&pod, "box0 a", "", &context);
     let pod = with_status(pod, serde_json::to_value(&before).unwrap());
-    let after = status(&pod, "", "", &around);
-    assert_eq!(told(&after), "Running -I-- a#1:ContainerCreating");
+    let after = status(&pod, "", "", &context);
+    assert_eq!(summary(&after), "Running -I-- a#1:ContainerCreating");
 }
 
 #[test]
-fn a_terminal_phase_stays() {
+fn terminal_phase_never_changes() {
     let pod = with_status(
         pod("Always", "a"),
         json!({"phase": "Failed", "reason": "Evicted"}),
     );
-    let got = status(&pod, "box0 a", "", &Surroundings::default());
+    let got = status(&pod, "box0 a", "", &StatusContext::default());
     assert_eq!(got.phase.as_deref(), Some("Failed"));
     assert_eq!(got.reason.as_deref(), Some("Evicted"));
 }
 
 #[test]
-fn a_pod_that_ended_before_it_ran_has_failed() {
+fn pod_terminated_before_start_is_failed() {
     let pod = pod("Always", "a");
-    let around = Surroundings {
+    let context = StatusContext {
         ended: true,
-        ..Surroundings::default()
+        ..StatusContext::default()
     };
-    let got = status(&pod, "", "", &around);
-    assert_eq!(told(&got), "Failed -I-- a:ContainerStatusUnknown");
+    let got = status(&pod, "", "", &context);
+    assert_eq!(summary(&got), "Failed -I-- a:ContainerStatusUnknown");
 }
 
 #[test]
-fn conditions_keep_the_time_at_which_they_changed() {
+fn unchanged_conditions_keep_their_transition_time() {
     let mut pod = pod("Always", "a");
-    let mut first = status(&pod, "box0", "", &Surroundings::default());
-    with_transitions(&pod, &mut first, seconds(1));
+    let mut first = status(&pod, "box0", "", &StatusContext::default());
+    set_transition_times(&pod, &mut first, seconds(1));
     pod.status = Some(first);
-    let mut second = status(&pod, "box0 a", "", &Surroundings::default());
-    with_transitions(&pod, &mut second, seconds(2));
+    let mut second = status(&pod, "box0 a", "", &StatusContext::default());
+    set_transition_times(&pod, &mut second, seconds(2));
     let times: Vec<_> = second
         .conditions
         .iter()
@@ -306,19 +314,19 @@ fn conditions_keep_the_time_at_which_they_changed() {
 }
 
 #[test]
-fn readiness_gates_hold_back_ready_alone() {
+fn readiness_gates_affect_only_the_ready_condition() {
     let mut pod = pod("Always", "a");
     let gates = json!([{"conditionType": "example.com/in"}]);
     pod.spec.as_mut().unwrap().readiness_gates = serde_json::from_value(gates).unwrap();
-    let around = Surroundings::default();
+    let context = StatusContext::default();
     assert_eq!(
-        told(&status(&pod, "box0 a", "", &around)),
+        summary(&status(&pod, "box0 a", "", &context)),
         "Running SI-C a:ready"
     );
     let open = json!({"conditions": [{"type": "example.com/in", "status": "True"}]});
     let pod = with_status(pod, open);
     assert_eq!(
-        told(&status(&pod, "box0 a", "", &around)),
+        summary(&status(&pod, "box0 a", "", &context)),
         "Running SIRC a:ready"
     );
 }

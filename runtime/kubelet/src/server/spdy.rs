@@ -1,6 +1,6 @@
-//! SPDY over a connection that was upgraded.
+//! SPDY over an upgraded HTTP connection.
 
-use super::{Answer, bad, websocket::empty};
+use super::{HandlerResult, bad_request, websocket::empty};
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
-/// The protocols that a client offers to speak inside SPDY, if it asks for SPDY at all.
+/// Returns the stream protocols that the client offers, or `None` if it requests no SPDY upgrade.
 pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
     let upgrade = headers.get(header::UPGRADE)?.to_str().ok()?;
     if !upgrade.eq_ignore_ascii_case("SPDY/3.1") {
@@ -27,14 +27,14 @@ pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
     Some(names.map(|n| n.trim().to_owned()).collect())
 }
 
-/// Answers that the connection becomes SPDY, and runs `work` on it.
+/// Accepts the upgrade to SPDY, and spawns `work` on the upgraded connection.
 pub(super) fn accept<F: Future<Output = ()> + Send>(
     env: &Env,
     request: Request<Incoming>,
     protocol: &str,
     work: impl FnOnce(TokioIo<hyper::upgrade::Upgraded>) -> F + Send + 'static,
-) -> Answer {
-    let answer = Response::builder()
+) -> HandlerResult {
+    let response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "SPDY/3.1")
@@ -42,14 +42,16 @@ pub(super) fn accept<F: Future<Output = ()> + Send>(
     let task = async move {
         match hyper::upgrade::on(request).await {
             Ok(upgraded) => work(TokioIo::new(upgraded)).await,
-            Err(e) => tracing::debug!("no SPDY after all: {e}"),
+            Err(e) => tracing::debug!("the SPDY upgrade failed: {e}"),
         }
     };
     env.spawn("spdy", task).detach();
-    answer.body(empty()).map_err(|e| bad(e.to_string()))
+    response
+        .body(empty())
+        .map_err(|e| bad_request(e.to_string()))
 }
 
-/// The reading end of a SPDY connection.
+/// The read half of a SPDY connection.
 pub(super) struct Events<S> {
     read: ReadHalf<S>,
     buffer: Vec<u8>,
@@ -57,7 +59,7 @@ pub(super) struct Events<S> {
     pub(super) writer: Writer<S>,
 }
 
-/// The writing end; clones share it.
+/// The write half of a SPDY connection. Clones share it.
 pub(super) struct Writer<S> {
     connection: Arc<Mutex<Connection>>,
     write: Arc<tokio::sync::Mutex<WriteHalf<S>>>,
@@ -86,7 +88,7 @@ pub(super) fn split<S: AsyncRead + AsyncWrite>(stream: S) -> Events<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite> Events<S> {
-    /// What the peer did next; `None` once the connection has ended.
+    /// Returns the next event from the peer, or `None` once the connection is closed.
     pub(super) async fn next(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.waiting.pop_front() {
@@ -98,7 +100,7 @@ impl<S: AsyncRead + AsyncWrite> Events<S> {
             }
             let events = self.writer.lock().receive(&self.buffer[..n]);
             self.waiting.extend(events.ok()?);
-            self.writer.flush().await.ok()?; // answers to pings, windows
+            self.writer.flush().await.ok()?; // ping replies and window updates
         }
     }
 }
@@ -110,7 +112,8 @@ impl<S: AsyncRead + AsyncWrite> Writer<S> {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes what the connection has to say; whoever has the socket takes all of it, so order is kept.
+    /// Writes the pending output. The task that holds the socket's lock takes all of it, which
+    /// preserves the order.
     async fn flush(&self) -> io::Result<()> {
         let mut write = self.write.lock().await;
         let bytes = self.lock().take_output();

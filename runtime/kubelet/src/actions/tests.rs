@@ -1,14 +1,16 @@
+//! Table-driven tests of `compute_pod_actions`. `test_fixtures` documents the notation.
+
 use super::*;
-use crate::fixture::{NOW, memory, pod, seconds, view, with_status};
+use crate::test_fixtures::{NOW, pod, seconds, sync_state, view, with_status};
 use serde_json::json;
 
-/// Actions in one line.
-fn told(a: &Actions) -> String {
+/// Formats the actions as one line.
+fn summary(a: &PodActions) -> String {
     let mut words = Vec::new();
     words.extend(a.sandbox.map(|n| format!("box{n}")));
     words.extend(a.stop.iter().map(|s| {
-        let then = if s.replace { "replace" } else { "stop" };
-        format!("{then}:{}:{:?}", s.id, s.why)
+        let expected = if s.replace { "replace" } else { "stop" };
+        format!("{expected}:{}:{:?}", s.id, s.why)
     }));
     words.extend(a.start.iter().map(|s| match s.back_off.as_secs() {
         0 => format!("{}#{}", s.name, s.attempt),
@@ -22,10 +24,10 @@ fn told(a: &Actions) -> String {
 }
 
 #[test]
-fn what_is_done_follows_from_what_is() {
-    // policy, containers, what runs, what is remembered, what is to be done
+fn actions_follow_from_spec_runtime_status_and_probe_results() {
+    // Columns: restart policy, containers, runtime status, sync state, expected actions.
     let table = [
-        // the beginning
+        // first start
         ("Always", "a", "", "", "box0"),
         ("Always", "a b", "box0", "", "a#0 b#0"),
         ("Always", "a b", "box0 a", "", "b#0"),
@@ -72,7 +74,7 @@ fn what_is_done_follows_from_what_is() {
         ("Always", "init/i init/j a", "box0 i=1", "", "i#1!10"),
         ("Never", "init/i a", "box0 i=1", "", "finished"),
         ("Always", "init/i init/j a", "box0 i=0 j=0", "", "a#0"),
-        ("Always", "init/i init/j a", "box0 j=0", "", "a#0"), // i was forgotten
+        ("Always", "init/i init/j a", "box0 j=0", "", "a#0"), // i was removed
         ("Always", "init/i a", "box0 a", "", ""),
         ("Always", "init/i a", "box0 a=1", "", "a#1!10"),
         // sidecars
@@ -113,7 +115,7 @@ fn what_is_done_follows_from_what_is() {
             "a0:liveness=false",
             "stop:a0:Liveness",
         ),
-        ("OnFailure", "a+liveness", "box0 a=0", "a0", "a#1!10"), // ended by us: its code counts for nothing
+        ("OnFailure", "a+liveness", "box0 a=0", "a0", "a#1!10"), // killed by the kubelet: the exit code is ignored
         (
             "Always",
             "a+startup",
@@ -122,7 +124,7 @@ fn what_is_done_follows_from_what_is() {
             "replace:a0:Startup",
         ),
         ("Always", "a+readiness", "box0 a", "a0:readiness=false", ""),
-        // sandboxes that went away, for instance with the machine's restart
+        // lost sandboxes, for example after a reboot
         ("Always", "a", "-box0 a=137", "", "box1"),
         ("Always", "a", "-box0 box1 a=137", "", "a#1!10"),
         ("Always", "init/i a", "-box0 box1 i=0 a=137", "", "i#1!10"),
@@ -139,88 +141,108 @@ fn what_is_done_follows_from_what_is() {
         // ephemeral containers
         ("Always", "init/i a debug/d", "box0 i", "", "d#0"),
         ("Always", "a debug/d", "box0 a d=0", "", ""),
-        // what nobody asks for any more
+        // removal of old attempts
         ("Always", "a", "box0 a=1 a#1=1 a#2", "", "rm:a0"),
     ];
-    for (policy, containers, is, remembered, then) in table {
+    for (policy, containers, runtime_words, state_words, expected) in table {
         let pod = pod(policy, containers);
-        let got = compute_pod_actions(&pod, &view(is), &memory(remembered), seconds(NOW));
+        let got = compute_pod_actions(
+            &pod,
+            &view(runtime_words),
+            &sync_state(state_words),
+            seconds(NOW),
+        );
         assert_eq!(
-            told(&got),
-            then,
-            "{policy}: {containers}; {is}; {remembered}"
+            summary(&got),
+            expected,
+            "{policy}: {containers}; {runtime_words}; {state_words}"
         );
     }
 }
 
 #[test]
-fn a_changed_image_replaces_the_container_even_if_nothing_is_ever_restarted() {
+fn image_change_restarts_container_despite_restart_policy_never() {
     let mut pod = pod("Never", "a");
     pod.spec.as_mut().unwrap().containers[0].image = Some("other".into());
-    let got = compute_pod_actions(&pod, &view("box0 a"), &Memory::default(), seconds(NOW));
-    assert_eq!(told(&got), "replace:a0:Changed");
-    let got = compute_pod_actions(&pod, &view("box0 a=0"), &memory("a0"), seconds(NOW));
-    assert_eq!(told(&got), "a#1!10");
+    let got = compute_pod_actions(
+        &pod,
+        &view("box0 a"),
+        &PodSyncState::default(),
+        seconds(NOW),
+    );
+    assert_eq!(summary(&got), "replace:a0:Changed");
+    let got = compute_pod_actions(&pod, &view("box0 a=0"), &sync_state("a0"), seconds(NOW));
+    assert_eq!(summary(&got), "a#1!10");
 }
 
 #[test]
-fn a_failed_start_is_tried_again_after_its_wait_and_says_two_things_meanwhile() {
+fn failed_start_reports_error_then_back_off_and_is_retried() {
     let pod = pod("Always", "a");
-    let mut memory = Memory::default();
-    let failure = Failure {
-        first: Waiting::new("ErrImagePull", "no such image"),
-        then: Waiting::new("ImagePullBackOff", ""),
+    let mut sync_state = PodSyncState::default();
+    let failure = StartFailure {
+        first: StatusReason::new("ErrImagePull", "no such image"),
+        expected: StatusReason::new("ImagePullBackOff", ""),
         at: seconds(NOW),
         wait: Duration::from_secs(10),
     };
-    memory.failures.insert("a".into(), failure);
-    for (later, then) in [
+    sync_state.failures.insert("a".into(), failure);
+    for (later, expected) in [
         (0, "a:ErrImagePull in5"),
         (5, "a:ImagePullBackOff in5"),
         (10, "a#0"),
     ] {
-        let got = compute_pod_actions(&pod, &view("box0"), &memory, seconds(NOW + later));
-        assert_eq!(told(&got), then);
+        let got = compute_pod_actions(&pod, &view("box0"), &sync_state, seconds(NOW + later));
+        assert_eq!(summary(&got), expected);
     }
 }
 
 #[test]
-fn restart_counts_survive_a_runtime_that_forgot_everything() {
+fn restart_count_continues_from_api_when_runtime_lost_the_container() {
     let pod = with_status(
         pod("Always", "a"),
         json!({"containerStatuses": [{"name": "a", "image": "i", "imageID": "", "ready": true,
             "restartCount": 4, "containerID": "x://1", "state": {"running": {}}}]}),
     );
-    let got = compute_pod_actions(&pod, &view("box0"), &Memory::default(), seconds(NOW));
-    assert_eq!(told(&got), "a#5");
+    let got = compute_pod_actions(&pod, &view("box0"), &PodSyncState::default(), seconds(NOW));
+    assert_eq!(summary(&got), "a#5");
 }
 
 #[test]
-fn what_ended_for_good_is_not_run_again_by_a_runtime_that_forgot_it() {
+fn completed_container_is_not_rerun_when_runtime_lost_it() {
     let ended = |code: i32| {
         json!({"containerStatuses": [{"name": "a", "image": "i", "imageID": "", "ready": false,
             "restartCount": 0, "containerID": "x://1", "state": {"terminated": {"exitCode": code}}}]})
     };
-    for (code, is, then) in [
+    for (code, runtime_words, expected) in [
         (0, "", "finished"),
         (1, "", "box0"),
         (1, "box0", "a#1"),
         (0, "box0", "finished"),
     ] {
         let pod = with_status(pod("OnFailure", "a"), ended(code));
-        let got = compute_pod_actions(&pod, &view(is), &Memory::default(), seconds(NOW));
-        assert_eq!(told(&got), then, "{code} {is}");
+        let got = compute_pod_actions(
+            &pod,
+            &view(runtime_words),
+            &PodSyncState::default(),
+            seconds(NOW),
+        );
+        assert_eq!(summary(&got), expected, "{code} {runtime_words}");
     }
 }
 
 #[test]
-fn rules_for_exit_codes_come_before_the_policy_beside_them() {
+fn restart_policy_rules_take_precedence_over_restart_policy() {
     let mut pod = pod("Never", "a:Never");
     let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
     let c = &mut pod.spec.as_mut().unwrap().containers[0];
     c.restart_policy_rules = serde_json::from_value(rules).unwrap();
-    for (is, then) in [("box0 a=42", "a#1!10"), ("box0 a=1", "finished")] {
-        let got = compute_pod_actions(&pod, &view(is), &Memory::default(), seconds(NOW));
-        assert_eq!(told(&got), then);
+    for (runtime_words, expected) in [("box0 a=42", "a#1!10"), ("box0 a=1", "finished")] {
+        let got = compute_pod_actions(
+            &pod,
+            &view(runtime_words),
+            &PodSyncState::default(),
+            seconds(NOW),
+        );
+        assert_eq!(summary(&got), expected);
     }
 }

@@ -1,0 +1,202 @@
+//! A uniform view of a pod's containers in start order, with their restart policies and back-off.
+
+use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
+use luthier_runtime::{ContainerStatus, Exit};
+use std::{borrow::Cow, time::Duration};
+
+/// The role of a container in its pod.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum ContainerRole {
+    /// An init container, which runs to completion before the next container starts.
+    Init,
+    /// An init container with `restartPolicy: Always`, which keeps running beside the others. The
+    /// next container waits until it has started.
+    Sidecar,
+    /// A regular container from `spec.containers`.
+    Main,
+    /// An ephemeral container, as added by `kubectl debug`. It is never restarted.
+    Ephemeral,
+}
+
+/// A container of a pod's spec, with its role.
+#[derive(Clone, Debug)]
+pub struct PodContainer<'a> {
+    /// The container's role in the pod.
+    pub role: ContainerRole,
+    /// The container's spec. An ephemeral container is converted to a `Container`.
+    pub container: Cow<'a, Container>,
+}
+
+/// The restart policy of a pod or container.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum RestartPolicy {
+    Always,
+    OnFailure,
+    Never,
+}
+
+impl RestartPolicy {
+    fn parse(text: Option<&str>) -> Self {
+        match text {
+            Some("Never") => Self::Never,
+            Some("OnFailure") => Self::OnFailure,
+            _ => Self::Always,
+        }
+    }
+}
+
+/// Returns all containers of a pod: init containers and sidecars, then main containers, then
+/// ephemeral containers.
+///
+/// # Examples
+/// ```
+/// use luthier_kubelet::{ContainerRole, pod_containers};
+///
+/// let pod = serde_json::from_value(serde_json::json!({"spec": {
+///     "containers": [{"name": "web"}],
+///     "initContainers": [{"name": "proxy", "restartPolicy": "Always"}]
+/// }}))?;
+/// let roles: Vec<_> = pod_containers(&pod).iter().map(|c| c.role).collect();
+/// assert_eq!(roles, [ContainerRole::Sidecar, ContainerRole::Main]);
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+pub fn pod_containers(pod: &Pod) -> Vec<PodContainer<'_>> {
+    let Some(spec) = &pod.spec else {
+        return Vec::new();
+    };
+    let pod_container = |role, container| PodContainer {
+        role,
+        container: Cow::Borrowed(container),
+    };
+    let init = spec.init_containers.iter().flatten().map(|c| {
+        let sidecar = c.restart_policy.as_deref() == Some("Always");
+        pod_container(
+            if sidecar {
+                ContainerRole::Sidecar
+            } else {
+                ContainerRole::Init
+            },
+            c,
+        )
+    });
+    let main = spec
+        .containers
+        .iter()
+        .map(|c| pod_container(ContainerRole::Main, c));
+    let ephemeral = spec
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .map(|c| PodContainer {
+            role: ContainerRole::Ephemeral,
+            container: Cow::Owned(to_container(c)),
+        });
+    init.chain(main).chain(ephemeral).collect()
+}
+
+/// Returns the pod's container with the given name.
+pub fn pod_container<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
+    pod_containers(pod).into_iter().find(|m| m.name() == name)
+}
+
+impl PodContainer<'_> {
+    /// Returns the container's name.
+    pub fn name(&self) -> &str {
+        &self.container.name
+    }
+
+    /// Returns whether the container is restarted after it exits with `code`.
+    pub fn should_restart(&self, pod: &Pod, code: i32) -> bool {
+        let rules = self.container.restart_policy_rules.iter().flatten();
+        let matched = rules.into_iter().find(|rule| {
+            rule.exit_codes.as_ref().is_some_and(|on| {
+                let listed = on.values.iter().flatten().any(|v| *v == code);
+                listed == (on.operator == "In")
+            })
+        });
+        // Rules apply only if the container has its own restart policy (KEP-5307).
+        if matched.is_some() && self.container.restart_policy.is_some() {
+            return true;
+        }
+        match self.policy(pod) {
+            RestartPolicy::Always => self.role != ContainerRole::Init || code != 0,
+            RestartPolicy::OnFailure => code != 0,
+            RestartPolicy::Never => false,
+        }
+    }
+
+    /// Returns whether the container is restarted after the kubelet kills it, for example for a
+    /// failed probe. The exit code is ignored in that case.
+    pub fn restarts_after_kill(&self, pod: &Pod) -> bool {
+        self.policy(pod) != RestartPolicy::Never
+    }
+
+    fn policy(&self, pod: &Pod) -> RestartPolicy {
+        if self.role == ContainerRole::Ephemeral {
+            return RestartPolicy::Never;
+        }
+        let own = self.container.restart_policy.as_deref();
+        let of_pod = || pod.spec.as_ref()?.restart_policy.as_deref();
+        RestartPolicy::parse(own.or_else(of_pod))
+    }
+}
+
+/// The runtime annotation that holds the back-off, in seconds, that applies after a container
+/// exits.
+///
+/// The back-off survives a restart of the agent because it is stored in the runtime.
+pub const BACK_OFF_ANNOTATION: &str = "luthier/back-off";
+
+const INITIAL_BACK_OFF: Duration = Duration::from_secs(10);
+const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+const BACK_OFF_RESET_AFTER: Duration = Duration::from_secs(600);
+
+/// Returns the back-off after the exit of `last`, and the back-off to annotate the next attempt
+/// with.
+///
+/// The first restart is immediate. The back-off then starts at 10 s and doubles up to 300 s. A run
+/// of 600 s resets it.
+pub(crate) fn back_off(last: &ContainerStatus, exit: &Exit) -> (Duration, Duration) {
+    let annotated = last
+        .annotations
+        .get(BACK_OFF_ANNOTATION)
+        .and_then(|s| s.parse().ok());
+    let wait = Duration::from_secs(annotated.unwrap_or(0));
+    let ran = exit.finished.0.saturating_sub(last.created.0);
+    if Duration::from_nanos(ran) >= BACK_OFF_RESET_AFTER {
+        return (Duration::ZERO, INITIAL_BACK_OFF);
+    }
+    (wait, (wait * 2).clamp(INITIAL_BACK_OFF, MAX_BACK_OFF))
+}
+
+/// Converts an ephemeral container to a `Container`, dropping `targetContainerName`.
+fn to_container(c: &EphemeralContainer) -> Container {
+    let c = c.clone();
+    Container {
+        args: c.args,
+        command: c.command,
+        env: c.env,
+        env_from: c.env_from,
+        image: c.image,
+        image_pull_policy: c.image_pull_policy,
+        lifecycle: c.lifecycle,
+        liveness_probe: c.liveness_probe,
+        name: c.name,
+        ports: c.ports,
+        readiness_probe: c.readiness_probe,
+        resize_policy: c.resize_policy,
+        resources: c.resources,
+        restart_policy: c.restart_policy,
+        restart_policy_rules: c.restart_policy_rules,
+        security_context: c.security_context,
+        startup_probe: c.startup_probe,
+        stdin: c.stdin,
+        stdin_once: c.stdin_once,
+        termination_message_path: c.termination_message_path,
+        termination_message_policy: c.termination_message_policy,
+        tty: c.tty,
+        volume_devices: c.volume_devices,
+        volume_mounts: c.volume_mounts,
+        working_dir: c.working_dir,
+    }
+}
