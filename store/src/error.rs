@@ -1,10 +1,20 @@
 use crate::{MemberRefusal, Revision};
 use std::{error::Error as StdError, fmt, sync::Arc};
 
-/// What a store answers with.
+/// The result of a store operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a store did not do what it was asked. Cheap to clone: one failure is told to every watcher.
+/// An error from a store operation.
+///
+/// Cheap to clone, because one failure is delivered to every watcher.
+///
+/// ```
+/// use luthier_store::{Error, ErrorKind};
+///
+/// let error = Error::new(ErrorKind::KeyNotFound, "put").with_key(b"pods/a");
+/// assert_eq!(error.kind(), &ErrorKind::KeyNotFound);
+/// assert_eq!((error.op(), error.subject()), ("put", "pods/a"));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -13,48 +23,49 @@ pub struct Error {
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
-/// The reasons, by what the caller can do about them.
+/// The category of an [`Error`], which determines how the caller can react.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The history asked for is gone: list again at the current revision, and watch from there.
+    /// The requested revision has been compacted. List again at the current revision, and watch
+    /// from there.
     Compacted {
-        /// The oldest revision that can still be read and watched after.
+        /// The oldest revision that can still be read, or watched after.
         oldest: Revision,
     },
-    /// The revision asked for is not there yet.
+    /// The requested revision is greater than the current one.
     Future {
-        /// The newest revision.
+        /// The current revision.
         current: Revision,
     },
-    /// Nothing was attempted: the same request may be sent again.
+    /// The request was not attempted, and is safe to retry.
     Unavailable,
-    /// The write may or may not have happened: read before writing again.
+    /// The write may or may not have been applied. Read before retrying it.
     Indeterminate,
-    /// The store is full; compaction and deletion still work.
+    /// The store is full. Compaction and deletion still work.
     NoSpace,
-    /// The request is larger than the store takes.
+    /// The request exceeds a size limit.
     TooLarge,
-    /// The request contradicts itself, such as a key written twice in one transaction.
+    /// The request is invalid, for example a transaction that writes a key twice.
     Invalid,
-    /// A put that keeps the value or lease of its key found no such key.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     KeyNotFound,
-    /// There is no such lease, or it has expired.
+    /// The lease does not exist or has expired.
     LeaseNotFound,
-    /// A change of the members is refused.
+    /// A membership change was rejected.
     Member(MemberRefusal),
-    /// This store has no such function, or what it found was written by a newer version.
+    /// The store does not support the operation, or its data was written by a newer version.
     Unsupported,
-    /// Another process has it open.
+    /// Another process has the data directory open.
     InUse,
-    /// What was found belongs to another cluster.
+    /// The data belongs to another cluster.
     Foreign,
-    /// What was stored is damaged; the store does not go on.
+    /// The stored data is corrupt. The store does not continue.
     Corrupt,
 }
 
 impl Error {
-    /// An error of `kind`, met during `op` (`"range"`, `"open"`).
+    /// Creates an error of `kind` for the operation `op`, such as `"range"` or `"open"`.
     pub fn new(kind: ErrorKind, op: &'static str) -> Self {
         Self {
             kind,
@@ -64,34 +75,34 @@ impl Error {
         }
     }
 
-    /// Names what it is about: a key, a file, a lease.
+    /// Sets the subject, such as a key, file or lease.
     pub fn with_subject(mut self, subject: impl Into<String>) -> Self {
         self.subject = subject.into();
         self
     }
 
-    /// Names the key it is about.
+    /// Sets the subject to `key`, with non-printable bytes escaped.
     pub fn with_key(self, key: &[u8]) -> Self {
         self.with_subject(key.escape_ascii().to_string())
     }
 
-    /// Adds the cause.
+    /// Sets the underlying cause.
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
     }
 
-    /// The reason.
+    /// Returns the category of the error.
     pub fn kind(&self) -> &ErrorKind {
         &self.kind
     }
 
-    /// The operation that failed.
+    /// Returns the operation that failed.
     pub fn op(&self) -> &'static str {
         self.op
     }
 
-    /// The key, file or lease it is about; empty if there is none.
+    /// Returns the affected key, file or lease, or an empty string if there is none.
     pub fn subject(&self) -> &str {
         &self.subject
     }
@@ -119,23 +130,26 @@ impl fmt::Display for ErrorKind {
             Self::Compacted { oldest } => {
                 write!(
                     f,
-                    "the history was compacted, it begins at revision {oldest}"
+                    "the revision has been compacted; the oldest available is {oldest}"
                 )
             }
             Self::Future { current } => {
-                write!(f, "the revision is in the future, the newest is {current}")
+                write!(
+                    f,
+                    "the revision is in the future; the current revision is {current}"
+                )
             }
-            Self::Unavailable => f.write_str("the store cannot take requests now"),
+            Self::Unavailable => f.write_str("the store is unavailable"),
             Self::Indeterminate => f.write_str("the outcome is unknown"),
             Self::NoSpace => f.write_str("no space left"),
             Self::TooLarge => f.write_str("the request is too large"),
-            Self::Invalid => f.write_str("the request contradicts itself"),
+            Self::Invalid => f.write_str("invalid request"),
             Self::KeyNotFound => f.write_str("no such key"),
             Self::LeaseNotFound => f.write_str("no such lease"),
             Self::Unsupported => f.write_str("not supported by this store"),
-            Self::Member(why) => why.fmt(f),
-            Self::InUse => f.write_str("another process has it open"),
-            Self::Foreign => f.write_str("it belongs to another cluster"),
+            Self::Member(cause) => cause.fmt(f),
+            Self::InUse => f.write_str("in use by another process"),
+            Self::Foreign => f.write_str("the data belongs to another cluster"),
             Self::Corrupt => f.write_str("the stored data is damaged"),
         }
     }

@@ -1,90 +1,102 @@
-use crate::{LeaseId, state::Granted};
+use crate::{LeaseId, state::LeaseState};
 use imbl::OrdMap;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-/// Seconds that no process lives to see, and that a clock can still add: 300 years.
-const FOR_EVER: u64 = 10_000_000_000;
+/// Cap on a lease's TTL: about 300 years, which is effectively infinite but does not overflow the
+/// clock.
+const MAX_TTL_SECONDS: u64 = 10_000_000_000;
 
-/// When leases end, by the clock of whoever gives out commands. The state machine has no clock and knows only for how long.
+/// Lease deadlines, by the clock of the member that submits commands.
+///
+/// The state machine has no clock and stores only TTLs.
 #[derive(Debug, Default)]
-pub(crate) struct Expiry {
-    /// With the lease as it was when its time began.
-    ends: BTreeMap<LeaseId, (Mono, Granted)>,
-    order: BTreeSet<(Mono, LeaseId)>,
+pub(crate) struct LeaseExpiry {
+    /// The deadline of each lease, and the lease's state when its timer started.
+    deadlines: BTreeMap<LeaseId, (MonotonicTime, LeaseState)>,
+    order: BTreeSet<(MonotonicTime, LeaseId)>,
 }
 
-impl Expiry {
-    /// Whether the lease is known: then it has its whole time from `now`.
-    pub(crate) fn renew(&mut self, id: LeaseId, now: Mono) -> bool {
-        let lease = self.forget(id);
+impl LeaseExpiry {
+    /// Restarts the full TTL of a lease from `now`. Returns `false` if the lease is unknown.
+    pub(crate) fn renew(&mut self, id: LeaseId, now: MonotonicTime) -> bool {
+        let lease = self.remove(id);
         lease
-            .inspect(|lease| self.follow_one(id, *lease, now))
+            .inspect(|lease| self.sync_one(id, *lease, now))
             .is_some()
     }
 
-    /// A lease that was [taken](Self::take) ends at `end`, unless it was renewed or granted again meanwhile.
-    pub(crate) fn put_back(&mut self, id: LeaseId, end: Mono, lease: Granted) {
-        if self.ends.get(&id).is_none_or(|(_, known)| *known == lease) {
-            self.set(id, end, lease);
+    /// Gives a lease that was [taken](Self::take_expired) a new `deadline`, unless it has been
+    /// renewed or granted again since.
+    pub(crate) fn reschedule(&mut self, id: LeaseId, deadline: MonotonicTime, lease: LeaseState) {
+        if self
+            .deadlines
+            .get(&id)
+            .is_none_or(|(_, known)| *known == lease)
+        {
+            self.set(id, deadline, lease);
         }
     }
 
-    fn set(&mut self, id: LeaseId, end: Mono, lease: Granted) {
-        self.forget(id);
-        self.ends.insert(id, (end, lease));
-        self.order.insert((end, id));
+    fn set(&mut self, id: LeaseId, deadline: MonotonicTime, lease: LeaseState) {
+        self.remove(id);
+        self.deadlines.insert(id, (deadline, lease));
+        self.order.insert((deadline, id));
     }
 
-    /// Takes over what the state machine knows: leases that are new or were renewed have their whole time, those that it does not
-    /// know are none.
-    pub(crate) fn follow(&mut self, leases: &OrdMap<LeaseId, Granted>, now: Mono) {
+    /// Synchronizes with the state machine: new and renewed leases get their full TTL, and leases
+    /// that no longer exist are removed.
+    pub(crate) fn sync(&mut self, leases: &OrdMap<LeaseId, LeaseState>, now: MonotonicTime) {
         for (id, lease) in leases {
-            self.follow_one(*id, *lease, now);
+            self.sync_one(*id, *lease, now);
         }
-        if self.ends.len() > leases.len() {
-            let gone = self.ends.keys().filter(|id| !leases.contains_key(*id));
-            for id in gone.copied().collect::<Vec<_>>() {
-                self.forget(id);
+        if self.deadlines.len() > leases.len() {
+            let revoked = self.deadlines.keys().filter(|id| !leases.contains_key(*id));
+            for id in revoked.copied().collect::<Vec<_>>() {
+                self.remove(id);
             }
         }
     }
 
-    pub(crate) fn follow_one(&mut self, id: LeaseId, lease: Granted, now: Mono) {
-        if self.ends.get(&id).is_none_or(|(_, known)| *known != lease) {
+    pub(crate) fn sync_one(&mut self, id: LeaseId, lease: LeaseState, now: MonotonicTime) {
+        if self
+            .deadlines
+            .get(&id)
+            .is_none_or(|(_, known)| *known != lease)
+        {
             self.set(
                 id,
-                now + Duration::from_secs(lease.seconds.min(FOR_EVER)),
+                now + Duration::from_secs(lease.seconds.min(MAX_TTL_SECONDS)),
                 lease,
             );
         }
     }
 
-    pub(crate) fn forget(&mut self, id: LeaseId) -> Option<Granted> {
-        let (end, lease) = self.ends.remove(&id)?;
-        self.order.remove(&(end, id));
+    pub(crate) fn remove(&mut self, id: LeaseId) -> Option<LeaseState> {
+        let (deadline, lease) = self.deadlines.remove(&id)?;
+        self.order.remove(&(deadline, id));
         Some(lease)
     }
 
-    pub(crate) fn remaining(&self, id: LeaseId, now: Mono) -> Option<Duration> {
-        Some(self.ends.get(&id)?.0 - now)
+    pub(crate) fn remaining(&self, id: LeaseId, now: MonotonicTime) -> Option<Duration> {
+        Some(self.deadlines.get(&id)?.0 - now)
     }
 
-    /// Takes out those that have ended.
-    pub(crate) fn take(&mut self, now: Mono) -> Vec<(LeaseId, Granted)> {
+    /// Removes and returns the expired leases.
+    pub(crate) fn take_expired(&mut self, now: MonotonicTime) -> Vec<(LeaseId, LeaseState)> {
         let mut due = Vec::new();
-        while let Some((end, id)) = self.order.first().copied()
-            && end <= now
+        while let Some((deadline, id)) = self.order.first().copied()
+            && deadline <= now
         {
-            due.extend(self.forget(id).map(|lease| (id, lease)));
+            due.extend(self.remove(id).map(|lease| (id, lease)));
         }
         due
     }
 
-    pub(crate) fn next(&self) -> Option<Mono> {
+    pub(crate) fn next(&self) -> Option<MonotonicTime> {
         Some(self.order.first()?.0)
     }
 }

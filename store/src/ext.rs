@@ -2,16 +2,30 @@ use crate::{Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Result, Revi
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// Short ways to say what is often wanted, for every [`Store`].
+/// Convenience methods for common requests, implemented for every [`Store`].
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{MemoryStore, StoreExt};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::real());
+/// let written = store.put("pods/a", "pending").await?;
+/// let (revision, pods) = store.list("pods/").await?;
+/// assert_eq!((revision, pods.len()), (written, 1));
+/// assert!(store.delete("pods/a").await?);
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait StoreExt: Store {
-    /// The key, if it is there.
+    /// Returns the key-value pair of `key`, if it exists.
     async fn get(&self, key: impl Into<Bytes> + Send) -> Result<Option<KeyValue>> {
         let request = RangeRequest::new(KeyRange::one(key));
         Ok(self.range(request).await?.kvs.pop())
     }
 
-    /// All keys that begin with `prefix`, and the revision to watch after.
+    /// Returns the current revision, after which to watch, and all keys that start with `prefix`.
     async fn list(&self, prefix: impl Into<Bytes> + Send) -> Result<(Revision, Vec<KeyValue>)> {
         let found = self
             .range(RangeRequest::new(KeyRange::prefix(prefix)))
@@ -19,7 +33,7 @@ pub trait StoreExt: Store {
         Ok((found.revision, found.kvs))
     }
 
-    /// Writes whatever is there.
+    /// Writes `key` unconditionally and returns the new revision.
     async fn put(
         &self,
         key: impl Into<Bytes> + Send,
@@ -29,7 +43,7 @@ pub trait StoreExt: Store {
         Ok(self.txn(txn).await?.revision)
     }
 
-    /// Writes a new key; `None` if it is there already.
+    /// Creates `key` and returns the new revision, or `None` if the key already exists.
     async fn create(
         &self,
         key: impl Into<Bytes> + Send,
@@ -38,7 +52,8 @@ pub trait StoreExt: Store {
         self.update(key, Revision(0), value).await
     }
 
-    /// Writes a key that was last written at `seen`; `None` if somebody else wrote it since.
+    /// Writes `key` if its modification revision is `seen` (compare-and-swap). Returns the new
+    /// revision, or `None` on a conflict.
     async fn update(
         &self,
         key: impl Into<Bytes> + Send,
@@ -53,7 +68,7 @@ pub trait StoreExt: Store {
         Ok(done.succeeded.then_some(done.revision))
     }
 
-    /// Deletes a key; whether it was there.
+    /// Deletes `key` and returns whether it existed.
     async fn delete(&self, key: impl Into<Bytes> + Send) -> Result<bool> {
         let txn = Txn::new().then(Delete::new(KeyRange::one(key)).with_prev());
         Ok(self.txn(txn).await?.first_kv().is_some())

@@ -1,18 +1,18 @@
 use crate::{
     Event, KeyRange, Revision,
     index::Page,
-    record::{OVERHEAD, Record},
+    record::{OVERHEAD_BYTES, Record},
 };
 use std::{collections::VecDeque, slice, sync::Arc};
 
-/// One step of the history. A revision has one or more.
+/// An entry of the MVCC history. A revision consists of one or more.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
-    /// A new version, and the one that it replaced.
+    /// A put: the new version, and the version that it replaced.
     Put(Record, Option<Record>),
-    /// A key was deleted; this was its last version.
+    /// The deletion of one key, with its last version.
     Delete(Revision, Record),
-    /// A part of a large range was deleted.
+    /// The deletion of one page of a large range.
     DeletePage(Revision, Arc<Page>),
 }
 
@@ -24,8 +24,8 @@ impl Change {
         }
     }
 
-    /// The versions that it ended.
-    pub(crate) fn ended(&self) -> &[Record] {
+    /// Returns the versions that this change replaced or deleted.
+    pub(crate) fn superseded(&self) -> &[Record] {
         match self {
             Self::Put(_, old) => old.as_slice(),
             Self::Delete(_, old) => slice::from_ref(old),
@@ -33,15 +33,15 @@ impl Change {
         }
     }
 
-    /// The version that it wrote, or those that it deleted.
-    pub(crate) fn subjects(&self) -> &[Record] {
+    /// Returns the version that this change wrote, or the versions that it deleted.
+    pub(crate) fn affected(&self) -> &[Record] {
         match self {
             Self::Put(new, _) => slice::from_ref(new),
-            deletion => deletion.ended(),
+            deletion => deletion.superseded(),
         }
     }
 
-    /// The first and the last key that it changed.
+    /// Returns the first and last changed key.
     pub(crate) fn keys(&self) -> (&[u8], &[u8]) {
         match self {
             Self::Put(record, _) | Self::Delete(_, record) => (record.key(), record.key()),
@@ -49,14 +49,14 @@ impl Change {
         }
     }
 
-    /// What a watch of `keys` is told, with or without previous values.
+    /// Returns the events for a watch on `keys`, with previous values if `prev` is set.
     pub(crate) fn events<'a>(
         &'a self,
         keys: &'a KeyRange,
         prev: bool,
     ) -> impl Iterator<Item = Event> + 'a {
         let wanted = self
-            .subjects()
+            .affected()
             .iter()
             .filter(|record| keys.contains(record.key()));
         wanted.map(move |record| match self {
@@ -70,41 +70,44 @@ impl Change {
         })
     }
 
-    /// Bytes that are given back with it.
+    /// Returns the number of bytes that compacting this change frees.
     pub(crate) fn size(&self) -> u64 {
         match self {
-            Self::DeletePage(_, page) => page.bytes() + OVERHEAD * page.records().len() as u64,
-            one => OVERHEAD + one.ended().first().map_or(0, Record::size),
+            Self::DeletePage(_, page) => {
+                page.bytes() + OVERHEAD_BYTES * page.records().len() as u64
+            }
+            one => OVERHEAD_BYTES + one.superseded().first().map_or(0, Record::size),
         }
     }
 }
 
-/// Every change since the last compaction, in order. All watches read this one: a slow one holds up nobody.
+/// The ordered log of all changes since the last compaction.
 ///
-/// Changes are numbered by their position, from 1. They are kept in chunks, which clones share.
+/// All watches read this one log, so a slow watch blocks no other. Changes are numbered by
+/// position, starting at 1, and are stored in chunks that clones share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    /// Invariant: none is empty.
+    /// Invariant: no chunk is empty.
     chunks: VecDeque<Chunk>,
     pushed: u64,
     bytes: u64,
 }
 
-/// Changes that follow each other.
+/// A run of consecutive changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     changes: Arc<VecDeque<Change>>,
     /// The position of the first change.
     start: u64,
-    /// The revision of the last.
+    /// The revision of the last change.
     last: Revision,
     bytes: u64,
 }
 
-/// A chunk is closed when it has so many changes,
-const CHUNK: usize = if cfg!(test) { 8 } else { 512 };
-/// or so many bytes.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// Number of changes at which a new chunk is started.
+const MAX_CHUNK_CHANGES: usize = if cfg!(test) { 8 } else { 512 };
+/// Size at which a new chunk is started.
+const MAX_CHUNK_BYTES: u64 = 1 << 20;
 
 impl Chunk {
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
@@ -113,12 +116,12 @@ impl Chunk {
 }
 
 impl History {
-    /// The position that the next change gets.
+    /// Returns the position of the next change.
     pub(crate) fn end(&self) -> u64 {
         self.pushed + 1
     }
 
-    /// The sum of [`Change::size`].
+    /// Returns the sum of [`Change::size`] over all changes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -126,7 +129,9 @@ impl History {
     pub(crate) fn push(&mut self, change: Change) {
         let (last, bytes) = (change.revision(), change.size());
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.changes.len() < CHUNK && chunk.bytes < CHUNK_BYTES => {
+            Some(chunk)
+                if chunk.changes.len() < MAX_CHUNK_CHANGES && chunk.bytes < MAX_CHUNK_BYTES =>
+            {
                 Arc::make_mut(&mut chunk.changes).push_back(change);
                 chunk.last = last;
                 chunk.bytes += bytes;
@@ -142,7 +147,7 @@ impl History {
         self.bytes += bytes;
     }
 
-    /// The change at `position`, unless it is forgotten.
+    /// Returns the change at `position`, unless it has been pruned.
     pub(crate) fn get(&self, position: u64) -> Option<&Change> {
         let chunk = match self.chunks.back()? {
             newest if newest.start <= position => newest,
@@ -156,7 +161,7 @@ impl History {
         chunk.changes.get((position - chunk.start) as usize)
     }
 
-    /// The changes at `revision` and after.
+    /// Returns the changes at and after `revision`.
     pub(crate) fn since(&self, revision: Revision) -> impl Iterator<Item = &Change> {
         let mut chunks = self
             .chunks
@@ -177,8 +182,8 @@ impl History {
             .flat_map(|chunk| Arc::unwrap_or_clone(chunk.changes))
     }
 
-    /// Takes out the oldest change if it is not newer than `revision`.
-    pub(crate) fn forget(&mut self, revision: Revision) -> Option<Change> {
+    /// Removes the oldest change if it is not newer than `revision`.
+    pub(crate) fn pop_compacted(&mut self, revision: Revision) -> Option<Change> {
         self.oldest().filter(|oldest| *oldest <= revision)?;
         let chunk = self.chunks.front_mut()?;
         let change = Arc::make_mut(&mut chunk.changes).pop_front()?;
@@ -190,20 +195,20 @@ impl History {
         Some(change)
     }
 
-    /// Takes out the oldest chunk if nothing in it is newer than `revision`.
-    pub(crate) fn forget_chunk(&mut self, revision: Revision) -> Option<Chunk> {
+    /// Removes the oldest chunk if none of its changes is newer than `revision`.
+    pub(crate) fn pop_compacted_chunk(&mut self, revision: Revision) -> Option<Chunk> {
         let chunk = self.chunks.pop_front_if(|chunk| chunk.last <= revision)?;
         self.bytes -= chunk.bytes;
         Some(chunk)
     }
 
-    /// The revision of the oldest change that is kept.
+    /// Returns the revision of the oldest retained change.
     pub(crate) fn oldest(&self) -> Option<Revision> {
         Some(self.chunks.front()?.changes.front()?.revision())
     }
 
-    /// The revision up to which the changes take half of the bytes.
-    pub(crate) fn middle(&self) -> Option<Revision> {
+    /// Returns the revision that splits the history in half by size.
+    pub(crate) fn midpoint(&self) -> Option<Revision> {
         let mut left = self.bytes / 2;
         let mut reaches = |bytes| {
             let reached = bytes >= left;
@@ -233,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_by_revision_and_position_across_chunks_and_after_forgetting() {
+    fn lookup_by_revision_and_position_works_across_chunks_and_pruning() {
         let mut h = History::default();
-        extend(&mut h, (0..5000).map(|i| i / 2)); // two changes each
+        extend(&mut h, (0..5000).map(|i| i / 2)); // two changes per revision
         assert_eq!(since(&h, 0).len(), 5000);
         assert_eq!(since(&h, 512)[..3], [512, 512, 513]);
         assert_eq!(since(&h, 2500), [0; 0]);
-        while h.forget_chunk(Revision(700)).is_some() {}
-        while h.forget(Revision(700)).is_some() {}
+        while h.pop_compacted_chunk(Revision(700)).is_some() {}
+        while h.pop_compacted(Revision(700)).is_some() {}
         assert_eq!(since(&h, 0)[..3], [701, 701, 702]);
         let found = [1402, 1403, 5000, 5001].map(|at| h.get(at).map(|c| c.revision().0));
         assert_eq!(found, [None, Some(701), Some(2499), None]);
@@ -251,21 +256,21 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_is_found_within_a_chunk() {
+    fn midpoint_is_found_within_a_chunk() {
         for length in [2, 6, 14, 100] {
             let mut h = History::default();
             extend(&mut h, 1..=length);
-            assert_eq!(h.middle(), Some(Revision(length / 2)));
+            assert_eq!(h.midpoint(), Some(Revision(length / 2)));
         }
     }
 
     #[test]
-    fn a_clone_stays_as_it_was() {
+    fn clone_is_unaffected_by_later_changes() {
         let mut h = History::default();
         extend(&mut h, 0..3);
         let before = h.clone();
         extend(&mut h, 3..4);
-        h.forget(Revision(0));
+        h.pop_compacted(Revision(0));
         assert_eq!(since(&before, 0), [0, 1, 2]);
         assert_eq!(since(&h, 0), [1, 2, 3]);
     }

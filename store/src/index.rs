@@ -6,37 +6,41 @@ use std::{
     sync::Arc,
 };
 
-/// The keys that are there now, in order. A clone shares all pages, and a page is copied when it is next written to.
+/// The ordered index of live keys. Clones share pages, which are copied on write.
 ///
-/// Pages make a key cost one pointer, and let a range be counted or cut out without a look at each of its keys.
+/// With pages, a key costs one pointer, and a range can be counted or removed without visiting each
+/// key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
-    /// Invariant: no page is empty, and its keys lie between its bound and that of the next page.
+    /// Pages by lower bound. Invariant: no page is empty, and a page's keys lie between its bound
+    /// and the next page's.
     pages: OrdMap<Bytes, Arc<Page>>,
     keys: u64,
     bytes: u64,
 }
 
-/// Records in the order of their keys.
+/// A run of records in key order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Page {
     records: Vec<Record>,
-    /// The [`tag`] of each. A binary search would miss the processor's cache at every record that it looks at.
+    /// The [`tag`] of each record. A binary search would incur a CPU cache miss at every record
+    /// that it visits.
     tags: Vec<u8>,
     bytes: u64,
-    /// A record with a lease is here, or was.
+    /// Whether the page holds, or once held, a record with a lease.
     leased: bool,
 }
 
-/// Records of a page, at most. Few in unit tests, so that small states have many pages.
-pub(crate) const PAGE: usize = if cfg!(test) { 4 } else { 128 };
+/// Number of records at which a page is split. Small in unit tests, so that small states have many
+/// pages.
+pub(crate) const MAX_PAGE_RECORDS: usize = if cfg!(test) { 4 } else { 128 };
 
 impl Index {
     pub(crate) fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The sum of [`Record::size`].
+    /// Returns the sum of [`Record::size`] over all records.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -46,16 +50,16 @@ impl Index {
         page.records.get(page.find(key)?)
     }
 
-    /// The records among `keys` in their order, those of a page at a time.
+    /// Returns the records in `keys` in key order, one slice per page.
     pub(crate) fn slices<'a>(&'a self, keys: &'a KeyRange) -> impl Iterator<Item = &'a [Record]> {
-        // most requests name one key, and need no walk
+        // Most requests name a single key and need no scan.
         let (one, many) = match keys {
             KeyRange::One(key) => (self.get(key).map(std::slice::from_ref), None),
             keys => (None, Some(self.pages_of(keys))),
         };
         let many = many.into_iter().flatten();
         one.into_iter()
-            .chain(many.map(|(_, page)| page.among(keys)))
+            .chain(many.map(|(_, page)| page.in_range(keys)))
     }
 
     #[cfg(feature = "journal")]
@@ -63,7 +67,7 @@ impl Index {
         self.pages.into_iter().map(|(_, page)| page)
     }
 
-    /// Puts what `make` makes of the record of `key` in its place. Returns the new one and the old.
+    /// Replaces the record of `key` with the result of `make`. Returns the new and the old record.
     pub(crate) fn upsert(
         &mut self,
         key: &[u8],
@@ -79,15 +83,15 @@ impl Index {
         let old = page.put(found, new.clone());
         self.bytes += page.bytes;
         self.keys += u64::from(old.is_none());
-        if page.records.len() == PAGE {
-            let upper = page.cut(PAGE / 2..PAGE);
+        if page.records.len() == MAX_PAGE_RECORDS {
+            let upper = page.cut(MAX_PAGE_RECORDS / 2..MAX_PAGE_RECORDS);
             self.pages
                 .insert(Bytes::copy_from_slice(upper.first_key()), upper);
         }
         (new, old)
     }
 
-    /// Takes out the records among `keys`, as pages in order of which none is empty.
+    /// Removes the records in `keys`, and returns them as non-empty pages in key order.
     pub(crate) fn cut(&mut self, keys: &KeyRange) -> Vec<Arc<Page>> {
         let spans = self
             .pages_of(keys)
@@ -102,7 +106,7 @@ impl Index {
                     .get_mut(&bound)
                     .map(|page| Arc::make_mut(page).cut(span))
             };
-            let page = page.expect("it was just found");
+            let page = page.expect("the bound was just read from the map");
             self.keys -= page.records.len() as u64;
             self.bytes -= page.bytes;
             cut.push(page);
@@ -110,7 +114,7 @@ impl Index {
         cut
     }
 
-    /// The pages that may have some of `keys`.
+    /// Returns the pages that may overlap `keys`.
     fn pages_of<'a>(
         &'a self,
         keys: &'a KeyRange,
@@ -120,7 +124,7 @@ impl Index {
         let pages = self
             .pages
             .range::<_, Bytes>((Bound::Included(first), Bound::Unbounded));
-        pages.take_while(|(bound, _)| !keys.end_before(bound))
+        pages.take_while(|(bound, _)| !keys.ends_before(bound))
     }
 }
 
@@ -129,7 +133,7 @@ impl Page {
         &self.records
     }
 
-    /// The sum of [`Record::size`].
+    /// Returns the sum of [`Record::size`] over the page.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -146,7 +150,7 @@ impl Page {
         self.records[self.records.len() - 1].key()
     }
 
-    pub(crate) fn among(&self, keys: &KeyRange) -> &[Record] {
+    pub(crate) fn in_range(&self, keys: &KeyRange) -> &[Record] {
         &self.records[self.span(keys)]
     }
 
@@ -155,7 +159,7 @@ impl Page {
             return 0..self.records.len();
         }
         let start = self.records.partition_point(|r| r.key() < keys.start());
-        start..start + self.records[start..].partition_point(|r| !keys.end_before(r.key()))
+        start..start + self.records[start..].partition_point(|r| !keys.ends_before(r.key()))
     }
 
     fn find(&self, key: &[u8]) -> Option<usize> {
@@ -164,7 +168,7 @@ impl Page {
         all.position(|(tag, record)| *tag == wanted && record.key() == key)
     }
 
-    /// Adds a record, in place of the one that was `found` for its key.
+    /// Inserts a record, or replaces the one at position `found`.
     fn put(&mut self, found: Option<usize>, record: Record) -> Option<Record> {
         self.bytes += record.size();
         self.leased |= record.meta().lease != LeaseId::NONE;
@@ -188,7 +192,7 @@ impl Page {
         };
         self.bytes -= cut.bytes;
         if self.records.len() * 2 <= self.records.capacity() {
-            // `shrink_to_fit` may leave them where they are
+            // Reallocate, because `shrink_to_fit` may leave the allocation in place.
             self.records = self.records.drain(..).collect();
             self.tags = self.tags.drain(..).collect();
         }
@@ -196,7 +200,8 @@ impl Page {
     }
 }
 
-/// One byte that differs between most neighbours. Keys that are chosen to collide cost a look at one page.
+/// Returns a one-byte hash that differs between most neighbouring keys. Deliberate collisions cost
+/// at most a scan of one page.
 fn tag(key: &[u8]) -> u8 {
     key.iter()
         .fold(0, |tag, byte| tag.wrapping_mul(37).wrapping_add(*byte))

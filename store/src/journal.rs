@@ -1,4 +1,4 @@
-//! A durable [`Store`](crate::Store) over anything that can append bytes and read them back.
+//! A durable [`Store`](crate::Store) on any storage that can append records and read them back.
 
 use crate::{
     ApplyResult, Command, Error, ErrorKind, Limits, LocalStore, Result, Sequencer, State,
@@ -10,19 +10,59 @@ use luthier_env::Env;
 use std::fmt::Debug;
 use tokio::sync::{mpsc, oneshot};
 
-/// A list of records on something that lasts: a file, a database, a bucket. [`open`] makes a [`Store`](crate::Store) of it.
+/// A durable, append-only log of records, such as a file, database table or bucket.
 ///
-/// # Guarantees it has to give
-/// - What [`append`](Self::append) or [`replace`](Self::replace) returned from is there after a crash.
-/// - After a crash during `append`, some first records of the batch may be there, each whole or not at all.
-/// - After a crash during `replace`, the old list is there or the new one.
+/// [`open`] builds a [`Store`](crate::Store) on it.
+///
+/// # Requirements
+///
+/// - Once [`append`](Self::append) or [`replace`](Self::replace) returns, the records survive a
+///   crash.
+/// - A crash during `append` may leave a prefix of the batch, but no partial record.
+/// - A crash during `replace` leaves either the old or the new records.
+///
+/// # Examples
+///
+/// ```
+/// use bytes::Bytes;
+/// use luthier_env::Env;
+/// use luthier_store::{Limits, Result, StoreExt, journal};
+///
+/// /// A journal that is not durable, for brevity.
+/// #[derive(Debug, Default)]
+/// struct VecJournal(Vec<Bytes>);
+///
+/// #[async_trait::async_trait]
+/// impl journal::Journal for VecJournal {
+///     async fn read(&mut self, each: &mut (dyn FnMut(Bytes) -> Result<()> + Send)) -> Result<()> {
+///         self.0.iter().cloned().try_for_each(each)
+///     }
+///     async fn append(&mut self, records: &[Bytes]) -> Result<()> {
+///         self.0.extend_from_slice(records);
+///         Ok(())
+///     }
+///     async fn replace(&mut self, new: &mut (dyn Iterator<Item = Bytes> + Send)) -> Result<()> {
+///         self.0 = new.collect();
+///         Ok(())
+///     }
+/// }
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = journal::open(&Env::real(), VecJournal::default(), Limits::default()).await?;
+/// store.put("k", "v").await?;
+/// assert!(store.get("k").await?.is_some());
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Journal: Debug + Send + 'static {
-    /// Gives every record to `each`, in order, and stops at its first error. Called once, before anything else.
+    /// Passes every record to `each` in order, and stops at the first error. Called once, before
+    /// any other method.
     async fn read(&mut self, each: &mut (dyn FnMut(Bytes) -> Result<()> + Send)) -> Result<()>;
-    /// Adds records at the end.
+    /// Appends `records` to the journal.
     async fn append(&mut self, records: &[Bytes]) -> Result<()>;
-    /// Puts these records in place of all there are. The store does so when the list has grown long; writes wait meanwhile.
+    /// Replaces all records with `records`. The store calls this when the journal has grown too
+    /// long. Writes are blocked meanwhile.
     async fn replace(&mut self, records: &mut (dyn Iterator<Item = Bytes> + Send)) -> Result<()>;
 }
 
@@ -39,17 +79,21 @@ impl<J: Journal + ?Sized> Journal for Box<J> {
     }
 }
 
-/// A [`Store`](crate::Store) that keeps its commands in a [`Journal`]. Commands that come together are appended together.
+/// A [`Store`](crate::Store) that logs its commands to a [`Journal`]. Concurrent commands are
+/// appended as one batch.
 pub type JournalStore = LocalStore<Journaled>;
 
-/// Opens the store that `journal` has, or a new one. Call it inside a tokio runtime: the journal belongs to a task of `env`.
+/// Opens the store in `journal`, or a new store if the journal is empty.
+///
+/// Must be called inside a tokio runtime, because a task of `env` owns the journal.
 ///
 /// # Errors
-/// [`ErrorKind::Corrupt`] if the records are not those of a store, and those of the journal.
+///
+/// [`ErrorKind::Corrupt`] if the records were not written by a store, and any error of the journal.
 pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Result<JournalStore> {
     let (state, length) = read(&mut journal).await?;
     let machine = StateMachine::new(state);
-    let (queue, waiting) = mpsc::channel(QUEUE);
+    let (queue, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let writer = Writer {
         journal,
         machine: machine.clone(),
@@ -64,49 +108,49 @@ pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Resul
     ))
 }
 
-/// Has commands appended to the journal, then applied.
+/// A [`Sequencer`] that appends commands to a [`Journal`] before it applies them.
 #[derive(Debug)]
 pub struct Journaled {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedCommand>,
     machine: StateMachine,
 }
 
-type Waiting = (Command, oneshot::Sender<Result<ApplyResult>>);
+type QueuedCommand = (Command, oneshot::Sender<Result<ApplyResult>>);
 
-/// Commands that wait for the journal; whoever brings more waits too.
-const QUEUE: usize = 1024;
-/// Records are replaced by the state when they take so many bytes more than it.
-const LONG: u64 = 16 << 20;
+/// Maximum number of commands queued for the journal. Further submitters wait.
+const MAX_QUEUED_COMMANDS: usize = 1024;
+/// The journal is replaced with a snapshot when it exceeds the state's size by this much.
+const REWRITE_THRESHOLD_BYTES: u64 = 16 << 20;
 
-/// A record's first byte.
-const STATE: u8 = 1;
-const COMMAND: u8 = 2;
+/// The first byte of a record, which identifies its type.
+const STATE_TAG: u8 = 1;
+const COMMAND_TAG: u8 = 2;
 
 fn record(kind: u8, body: &[u8]) -> Bytes {
     [&[kind], body].concat().into()
 }
 
 async fn read(journal: &mut impl Journal) -> Result<(State, u64)> {
-    let (mut pieces, mut state, mut length) = (vec![], None, 0);
+    let (mut chunks, mut state, mut length) = (vec![], None, 0);
     let mut each = |mut r: Bytes| {
         let whole = r.clone();
         length += whole.len() as u64;
         let kind = (!r.is_empty()).then(|| r.split_to(1)[0]);
         match kind {
-            Some(STATE) if state.is_none() => pieces.push(Ok(r)),
-            Some(COMMAND) => {
+            Some(STATE_TAG) if state.is_none() => chunks.push(Ok(r)),
+            Some(COMMAND_TAG) => {
                 if state.is_none() {
-                    state = Some(first(&mut pieces)?);
+                    state = Some(initial_state(&mut chunks)?);
                 }
                 let command = Command::decode(r)?;
                 if let Some(state) = &mut state {
-                    let _ = state.apply(&command); // it failed then as it fails now
+                    let _ = state.apply(&command); // an error repeats the original result
                     state.prune(16);
                 }
             }
             _ => {
                 let e = Error::new(ErrorKind::Corrupt, "open");
-                return Err(e.with_subject("a record that is none of a store's"));
+                return Err(e.with_subject("a journal record of unexpected type"));
             }
         }
         Ok(())
@@ -114,32 +158,33 @@ async fn read(journal: &mut impl Journal) -> Result<(State, u64)> {
     journal.read(&mut each).await?;
     let state = match state {
         Some(state) => state,
-        None => first(&mut pieces)?,
+        None => initial_state(&mut chunks)?,
     };
     Ok((state, length))
 }
 
-fn first(pieces: &mut Vec<Result<Bytes>>) -> Result<State> {
-    if pieces.is_empty() {
+fn initial_state(chunks: &mut Vec<Result<Bytes>>) -> Result<State> {
+    if chunks.is_empty() {
         return Ok(State::new());
     }
-    State::load(pieces.drain(..))
+    State::load(chunks.drain(..))
 }
 
 #[async_trait]
 impl Sequencer for Journaled {
     async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if matches!(&command, Command::Txn(t) if !t.writes()) {
-            return self.machine.apply(&command); // nothing to keep
+            return self.machine.apply(&command); // read-only: nothing to log
         }
-        let (answer, told) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         let closed =
             || Error::new(ErrorKind::Unavailable, "write").with_subject("the journal has failed");
         self.queue
-            .send((command, answer))
+            .send((command, response))
             .await
             .map_err(|_| closed())?;
-        told.await
+        receiver
+            .await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Indeterminate, "write")))
     }
 }
@@ -152,33 +197,33 @@ struct Writer<J> {
 }
 
 impl<J: Journal> Writer<J> {
-    async fn run(mut self, mut waiting: mpsc::Receiver<Waiting>) {
+    async fn run(mut self, mut waiting: mpsc::Receiver<QueuedCommand>) {
         let mut batch = Vec::new();
-        while waiting.recv_many(&mut batch, QUEUE).await > 0 {
+        while waiting.recv_many(&mut batch, MAX_QUEUED_COMMANDS).await > 0 {
             let records: Vec<_> = batch
                 .iter()
-                .map(|(c, _)| record(COMMAND, &c.encode()))
+                .map(|(c, _)| record(COMMAND_TAG, &c.encode()))
                 .collect();
             if let Err(e) = self.journal.append(&records).await {
                 return self.fail(batch, e);
             }
             self.length += records.iter().map(|r| r.len() as u64).sum::<u64>();
-            for (command, answer) in batch.drain(..) {
-                let _ = answer.send(self.machine.apply(&command)); // nobody may wait any more
+            for (command, response) in batch.drain(..) {
+                let _ = response.send(self.machine.apply(&command)); // the caller may be gone
             }
-            if self.length > self.machine.status().bytes + LONG
-                && let Err(e) = self.shorten().await
+            if self.length > self.machine.status().bytes + REWRITE_THRESHOLD_BYTES
+                && let Err(e) = self.rewrite().await
             {
                 return self.fail(batch, e);
             }
         }
     }
 
-    async fn shorten(&mut self) -> Result<()> {
+    async fn rewrite(&mut self) -> Result<()> {
         let (state, mut length) = (self.machine.state(), 0);
-        let mut records = state.save().map(|piece| {
-            length += piece.len() as u64;
-            record(STATE, &piece)
+        let mut records = state.save().map(|chunk| {
+            length += chunk.len() as u64;
+            record(STATE_TAG, &chunk)
         });
         self.journal.replace(&mut records).await?;
         drop(records);
@@ -186,16 +231,17 @@ impl<J: Journal> Writer<J> {
         Ok(())
     }
 
-    /// What the journal has now is not known, so nothing may follow it. Opened again, it tells.
-    fn fail(self, batch: Vec<Waiting>, why: Error) {
-        tracing::error!(error = %why, "the journal failed, the store takes no more writes");
-        for (_, answer) in batch {
-            let _ = answer.send(Err(
-                Error::new(ErrorKind::Indeterminate, "write").with_source(why.clone())
+    /// Stops all writes after a journal error. The journal's content is unknown until it is
+    /// reopened, so nothing may be appended.
+    fn fail(self, batch: Vec<QueuedCommand>, cause: Error) {
+        tracing::error!(error = %cause, "the journal failed; the store rejects all further writes");
+        for (_, response) in batch {
+            let _ = response.send(Err(
+                Error::new(ErrorKind::Indeterminate, "write").with_source(cause.clone())
             ));
         }
         self.machine
-            .end(Error::new(ErrorKind::Unavailable, "watch").with_source(why));
+            .end(Error::new(ErrorKind::Unavailable, "watch").with_source(cause));
     }
 }
 

@@ -2,12 +2,14 @@ use crate::LeaseId;
 use bytes::Bytes;
 use std::fmt;
 
-/// A point in the store's history. Each write transaction that changes something makes the next one; 0 is before all.
+/// A logical time in the store's MVCC history.
+///
+/// Each transaction that changes a key increments the revision. 0 precedes all revisions.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// The one after this.
+    /// Returns the following revision.
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
@@ -19,26 +21,29 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A key with its value and history in numbers.
+/// A key with its value and MVCC metadata, as in etcd's `KeyValue`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyValue {
-    /// The key.
+    /// The key, as arbitrary bytes.
     pub key: Bytes,
-    /// The value; empty where only keys were asked for, and in a deletion.
+    /// The value. Empty in keys-only responses and in delete events.
     pub value: Bytes,
-    /// When the key was last created.
+    /// The revision at which the key was last created (etcd's `create_revision`).
+    #[doc(alias = "create_revision")]
     pub created: Revision,
-    /// When it was last written; in a deletion, when it was deleted.
+    /// The revision of the last write, or of the deletion in a delete event (etcd's
+    /// `mod_revision`).
+    #[doc(alias = "mod_revision")]
     pub modified: Revision,
-    /// How many writes since its creation, that one included; 0 in a deletion.
+    /// The number of writes since the key was created, starting at 1. 0 in a delete event.
     pub version: u64,
-    /// The lease it ends with, or [`LeaseId::NONE`].
+    /// The attached lease, or [`LeaseId::NONE`].
     pub lease: LeaseId,
 }
 
 impl KeyValue {
-    /// A key as its first write at `revision` leaves it.
+    /// Creates the first version of a key, written at `revision`.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>, revision: Revision) -> Self {
         Self {
             key: key.into(),
@@ -50,7 +55,7 @@ impl KeyValue {
         }
     }
 
-    /// Sets when it was created, and how many writes there were since, that one included.
+    /// Sets the create revision and the version.
     pub fn with_history(mut self, created: Revision, version: u64) -> Self {
         self.created = created;
         self.version = version;
@@ -64,24 +69,32 @@ impl KeyValue {
     }
 }
 
-/// Which keys are meant. Keys are ordered by their bytes.
+/// A single key or a range of keys, in lexicographic byte order.
+///
+/// ```
+/// use luthier_store::KeyRange;
+///
+/// let pods = KeyRange::prefix("pods/");
+/// assert_eq!(pods, KeyRange::Between("pods/".into(), "pods0".into()));
+/// assert!(pods.contains(b"pods/a") && !pods.contains(b"nodes/a"));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRange {
-    /// One key.
+    /// A single key.
     One(Bytes),
-    /// From the first, which is in it, to the second, which is not.
+    /// The half-open range `[start, end)`.
     Between(Bytes, Bytes),
-    /// This key and all after it.
+    /// All keys greater than or equal to this one.
     From(Bytes),
 }
 
 impl KeyRange {
-    /// One key.
+    /// Returns the range that contains only `key`.
     pub fn one(key: impl Into<Bytes>) -> Self {
         Self::One(key.into())
     }
 
-    /// All keys that begin with `prefix`.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let prefix = prefix.into();
         match prefix.iter().rposition(|b| *b != 0xff) {
@@ -94,19 +107,26 @@ impl KeyRange {
         }
     }
 
-    /// Every key.
+    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self::From(Bytes::new())
     }
 
-    /// The first key that can be in it.
+    /// Returns the inclusive lower bound.
     pub fn start(&self) -> &Bytes {
         match self {
             Self::One(k) | Self::Between(k, _) | Self::From(k) => k,
         }
     }
 
-    /// Those of these keys that come after `last`: where the next page of a range begins.
+    /// Returns the part of this range that follows `last`, for reading the next page.
+    ///
+    /// ```
+    /// use luthier_store::KeyRange;
+    ///
+    /// let rest = KeyRange::prefix("pods/").after(b"pods/a");
+    /// assert!(!rest.contains(b"pods/a") && rest.contains(b"pods/b"));
+    /// ```
     pub fn after(&self, last: &[u8]) -> Self {
         if self.start() > last {
             return self.clone();
@@ -119,18 +139,18 @@ impl KeyRange {
         }
     }
 
-    /// What all of them begin with.
+    /// Returns a prefix that all keys in the range share.
     pub(crate) fn common_prefix(&self) -> Bytes {
         match self {
             Self::One(key) => key.clone(),
             keys if *keys == Self::prefix(keys.start().clone()) => keys.start().clone(),
-            Self::Between(from, to) => from.slice(..shared_length(from, to)),
+            Self::Between(from, to) => from.slice(..common_prefix_len(from, to)),
             Self::From(_) => Bytes::new(),
         }
     }
 
-    /// Whether `key` and all after it come too late to be meant.
-    pub(crate) fn end_before(&self, key: &[u8]) -> bool {
+    /// Returns whether the range ends before `key`.
+    pub(crate) fn ends_before(&self, key: &[u8]) -> bool {
         match self {
             Self::One(k) => k < key,
             Self::Between(_, to) => to <= key,
@@ -138,12 +158,12 @@ impl KeyRange {
         }
     }
 
-    /// Whether a key from the first to the last of these may be meant.
-    pub(crate) fn overlap(&self, (first, last): (&[u8], &[u8])) -> bool {
-        self.start() <= last && !self.end_before(first)
+    /// Returns whether the range may contain a key in `first..=last`.
+    pub(crate) fn overlaps(&self, (first, last): (&[u8], &[u8])) -> bool {
+        self.start() <= last && !self.ends_before(first)
     }
 
-    /// Whether `key` is meant.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(k) => k == key,
@@ -153,13 +173,13 @@ impl KeyRange {
     }
 }
 
-/// How many bytes at their beginning two keys have in common.
-pub(crate) fn shared_length(a: &[u8], b: &[u8]) -> usize {
+/// Returns the length of the common prefix of `a` and `b`.
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl<T: Into<Bytes>> From<T> for KeyRange {
-    /// One key.
+    /// Returns the range that contains only `key`.
     fn from(key: T) -> Self {
         Self::One(key.into())
     }
@@ -170,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_page_has_exactly_the_later_keys() {
+    fn after_contains_exactly_the_later_keys() {
         let samples: [&[u8]; 6] = [b"", b"a", b"b", b"b\0", b"bb", b"c"];
         for keys in [KeyRange::one("b"), KeyRange::prefix("b"), KeyRange::all()] {
             for last in samples {
@@ -187,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_holds_what_begins_with_it_and_nothing_else() {
+    fn prefix_range_contains_only_keys_with_the_prefix() {
         for (prefix, inside, outside) in [
             (&b"a/"[..], &b"a/\xff\xff"[..], &b"a0"[..]),
             (b"a\xff", b"a\xff\x00", b"b"),

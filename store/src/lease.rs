@@ -3,12 +3,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::{fmt, time::Duration};
 
-/// Names a lease.
+/// The ID of a lease.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
 impl LeaseId {
-    /// No lease.
+    /// The ID that stands for "no lease".
     pub const NONE: Self = Self(0);
 }
 
@@ -18,22 +18,22 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// A lease as it stands.
+/// The status of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lease {
-    /// Its name.
+    /// The lease ID.
     pub id: LeaseId,
-    /// What it was granted for, and gets again when kept alive.
+    /// The granted time to live (TTL), which each keep-alive restores.
     pub ttl: Duration,
-    /// What is left of it.
+    /// The time until the lease expires.
     pub remaining: Duration,
-    /// The keys that end with it.
+    /// The attached keys, which are deleted when the lease expires.
     pub keys: Vec<Bytes>,
 }
 
 impl Lease {
-    /// A lease.
+    /// Creates a lease status from its fields.
     pub fn new(id: LeaseId, ttl: Duration, remaining: Duration, keys: Vec<Bytes>) -> Self {
         Self {
             id,
@@ -44,32 +44,56 @@ impl Lease {
     }
 }
 
-/// The part of a store that lets keys end by themselves. Keys are deleted some time after their lease has run out, never before.
+/// The optional lease API of a store, which deletes keys after a time to live (TTL).
+///
+/// Keys are deleted some time after their lease expires, never before.
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{Leases, MemoryStore, Put, Store, StoreExt, Txn};
+/// use std::time::Duration;
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::real());
+/// let lease = store.grant(Duration::from_secs(600), None).await?;
+/// store.txn(Txn::new().then(Put::new("lock", "a").with_lease(lease.id))).await?;
+/// store.revoke(lease.id).await?;
+/// assert_eq!(store.get("lock").await?, None);
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Leases: fmt::Debug + Send + Sync {
-    /// A new lease, called `id` if one is given. `ttl` is rounded up to whole seconds, and is at least 1 s.
+    /// Grants a lease, with the ID `id` if one is given. `ttl` is rounded up to whole seconds, and
+    /// is at least 1 s.
     ///
     /// # Errors
-    /// [`Invalid`](crate::ErrorKind::Invalid) if there is one of that name.
+    ///
+    /// [`Invalid`](crate::ErrorKind::Invalid) if a lease with that ID exists.
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease>;
-    /// Begins its time anew. The answer need not have its keys.
+    /// Restarts the lease's TTL. The response may omit the attached keys.
     ///
     /// # Errors
-    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound)
+    ///
+    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease does not exist.
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease>;
-    /// Ends it at once, and deletes its keys in one revision.
+    /// Revokes the lease and deletes its keys in one revision.
     ///
     /// # Errors
-    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound)
+    ///
+    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease does not exist.
     async fn revoke(&self, id: LeaseId) -> Result<()>;
-    /// What is left of it, and its keys.
+    /// Returns the lease's remaining TTL and its keys.
     ///
     /// # Errors
-    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound)
+    ///
+    /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease does not exist.
+    #[doc(alias = "time_to_live")]
     async fn lease(&self, id: LeaseId) -> Result<Lease>;
-    /// All leases.
+    /// Returns the IDs of all leases.
     ///
     /// # Errors
-    /// [`Unavailable`](crate::ErrorKind::Unavailable)
+    ///
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) if the store cannot serve the request.
     async fn list(&self) -> Result<Vec<LeaseId>>;
 }

@@ -1,48 +1,53 @@
-//! Where an orchestrator keeps what it knows: an ordered map from bytes to bytes, with revisions, transactions and watches.
+//! An ordered key-value store with MVCC revisions, transactions and watches.
 //!
-//! [`Store`] is what the Kubernetes API asks of etcd, as a trait. Whoever has one has a control plane's memory: the API server
-//! runs on any. [`MemoryStore`] is here; `luthier-store-raft` keeps one on disks.
+//! The [`Store`] trait covers what the Kubernetes API needs from etcd, and the API server runs on
+//! any implementation. This crate provides [`MemoryStore`]. `luthier-store-raft` provides a
+//! durable, replicated store.
 //!
 //! ```
 //! use futures::StreamExt;
 //! use luthier_env::Env;
 //! use luthier_store::{KeyRange, MemoryStore, Store, StoreExt, WatchRequest};
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
+//! # let mut builder = tokio::runtime::Builder::new_current_thread();
+//! # builder.enable_all().build().unwrap().block_on(async {
 //! let store = MemoryStore::new(&Env::real());
-//! let made = store.create("pods/a", "pending").await?.expect("it was not there");
+//! let created = store.create("pods/a", "pending").await?.expect("the key already exists");
 //!
-//! // whoever saw revision `made` may replace it; nobody else wrote since
-//! assert!(store.update("pods/a", made, "running").await?.is_some());
-//! assert!(store.update("pods/a", made, "late").await?.is_none());
+//! // Compare-and-swap: only the first update from revision `created` succeeds.
+//! assert!(store.update("pods/a", created, "running").await?.is_some());
+//! assert!(store.update("pods/a", created, "stale").await?.is_none());
 //!
-//! // every change after a revision, in order, one item for each revision
-//! let mut changes = store.watch(WatchRequest::new(KeyRange::prefix("pods/")).with_after(made)).await?;
-//! let next = changes.next().await.expect("a watch goes on")?;
+//! // A watch yields every change after a revision, in order, one item per revision.
+//! let request = WatchRequest::new(KeyRange::prefix("pods/")).with_after(created);
+//! let next = store.watch(request).await?.next().await.expect("the watch ended")?;
 //! assert_eq!(next.events[0].kv.value, "running");
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
 //! ```
 //!
-//! A store offers those of the optional parts that it has: [`Leases`], [`Backup`], [`Quota`], [`Membership`].
+//! A store may also offer the optional APIs [`Leases`], [`Backup`], [`Quota`] and [`Membership`].
 //!
-//! # A store of your own
-//! - With storage that orders writes and keeps revisions, as etcd does: implement [`Store`].
-//! - With a disk or a database that can append: the [`State`] machine does the rest. Put [`Command`]s in order, keep them, apply
-//!   them to a [`StateMachine`], and let [`LocalStore`] make a [`Store`] of it. Feature `journal` has that ready for anything that can
-//!   append bytes and read them back; `examples/redb-journal` does so over redb.
+//! # Implementing a store
 //!
-//! Feature `testing` has the contract as test functions, for any [`Store`].
+//! - If the backend orders writes and keeps revisions, as etcd does, implement [`Store`].
+//! - If the backend can only append, reuse the MVCC [`State`]. Order and persist [`Command`]s,
+//!   apply them to a [`StateMachine`], and wrap it in a [`LocalStore`]. The `journal` feature does
+//!   this for any backend that can append records and read them back. `examples/redb-journal` uses
+//!   it with redb.
 //!
-//! The decoders of this crate and of those below it are fuzzed in their unit tests. For ten minutes each:
+//! With the `testing` feature, `testing::verify` runs the contract tests against any [`Store`].
+//!
+//! The unit tests of the store crates fuzz their decoders. To fuzz each for ten minutes, run
 //! `LUTHIER_FUZZ_SECONDS=600 cargo test -p 'luthier-store*' --lib fuzz`.
 //!
 //! # Bounds
-//! | what | bound | when it is reached |
+//!
+//! | Resource | Bound | At the bound |
 //! |---|---|---|
-//! | a transaction | [`Limits::txn`] | `TooLarge` |
-//! | the whole state | [`Limits::quota`] | `NoSpace`, until the alarm is disarmed: see [`Quota`] |
-//! | history | [`Limits::history`] | the older half is compacted |
-//! | a watch that is not read | its place in the history | `Compacted`, when history goes beyond it |
+//! | Transaction size | [`Limits::txn`] | `TooLarge` |
+//! | State size | [`Limits::quota`] | `NoSpace` until the alarm is disarmed; see [`Quota`] |
+//! | History size | [`Limits::history`] | The older half is compacted |
+//! | Unread watch | One cursor into the history | `Compacted` once compaction passes the cursor |
 
 mod compat;
 mod error;

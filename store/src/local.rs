@@ -1,10 +1,10 @@
 use crate::{
     ApplyResult, Command, Error, ErrorKind, Lease, LeaseId, Leases, Quota, RangeRequest,
     RangeResponse, Result, Revision, StateMachine, Store, StoreStatus, Txn, TxnResponse,
-    WatchRequest, WatchStream, expiry::Expiry, state::no_lease,
+    WatchRequest, WatchStream, expiry::LeaseExpiry, state::lease_not_found,
 };
 use async_trait::async_trait;
-use luthier_env::{Env, Mono, Rng, Task};
+use luthier_env::{Env, MonotonicTime, Rng, Task};
 use std::{
     fmt::Debug,
     sync::{
@@ -15,36 +15,67 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Puts commands in order, keeps them, and applies them to a [`StateMachine`] of this process. That is all in which the stores that
-/// hold their state in memory differ: [`MemoryStore`] applies at once, a journal writes first, raft asks the others.
+/// The component that orders commands, persists them, and applies them to a local [`StateMachine`].
+///
+/// Stores that hold their state in memory differ only in their sequencer: [`MemoryStore`] applies a
+/// command immediately, a journal writes it first, and Raft replicates it first.
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{
+///     ApplyResult, Command, Limits, LocalStore, Result, Sequencer, StateMachine, StoreExt,
+/// };
+///
+/// #[derive(Debug)]
+/// struct Immediate(StateMachine);
+///
+/// #[async_trait::async_trait]
+/// impl Sequencer for Immediate {
+///     async fn submit(&self, command: Command) -> Result<ApplyResult> {
+///         self.0.apply(&command)
+///     }
+/// }
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let machine = StateMachine::default();
+/// let sequencer = Immediate(machine.clone());
+/// let store = LocalStore::with(&Env::real(), machine, sequencer, Limits::default());
+/// store.put("k", "v").await?;
+/// assert_eq!(store.machine().status().keys, 1);
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Sequencer: Debug + Send + Sync + 'static {
-    /// Applies `command` in its turn and returns what the machine answered.
+    /// Orders and applies `command`, and returns the state machine's result.
     async fn submit(&self, command: Command) -> Result<ApplyResult>;
 
-    /// Returns when the machine has everything that anybody was told is written.
+    /// Waits until the state machine has applied every write that was acknowledged to any client.
+    #[doc(alias = "read_index")]
     async fn barrier(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Whether this one leads others that order commands too, such as the members of a cluster; `None`: there is no other.
+    /// Returns whether this member is the leader, or `None` if it is the only source of commands.
     ///
-    /// Where there are others, leases are kept alive by commands, and whoever leads ends them. It may change from `None` to `Some`: see
-    /// [`LocalStore::expect_others`].
+    /// With several members, keep-alives are replicated as commands, and the leader expires leases.
+    /// The result may change from `None` to `Some`; see [`LocalStore::expect_others`].
+    #[doc(alias = "is_leader")]
     fn leads(&self) -> Option<bool> {
         None
     }
 
-    /// Changes with each election. Whoever [leads](Self::leads) in another term than before may have been without a majority meanwhile.
+    /// Returns the election term. A [leader](Self::leads) whose term has changed may have been
+    /// without a quorum in between.
     fn term(&self) -> u64 {
         0
     }
 }
 
-/// A [`Store`] from a [`StateMachine`] and a [`Sequencer`].
+/// A [`Store`] built from a [`StateMachine`] and a [`Sequencer`].
 ///
-/// Leases run by the clock of its [`Env`]; a lease found in the state at the start, or by a new leader, has its whole time again. History beyond
-/// [`Limits::history`] is compacted by itself.
+/// Leases expire by the clock of its [`Env`]. Every lease gets its full TTL again on startup and on
+/// a change of leader. History that exceeds [`Limits::history`] is compacted automatically.
 #[derive(Debug)]
 pub struct LocalStore<S>(Arc<Inner<S>>);
 
@@ -54,24 +85,32 @@ struct Inner<S> {
     sequencer: S,
     env: Env,
     limits: Limits,
-    expiry: Mutex<Expiry>,
-    /// Something changed for the task that ends leases. Shared, so that the task need not hold the store.
+    expiry: Mutex<LeaseExpiry>,
+    /// Wakes the lease expiry task. Shared, so that the task need not keep the store alive.
     changed: Arc<Notify>,
     ids: Mutex<Rng>,
-    /// History is being compacted because it was full.
+    /// Whether an automatic compaction is in progress.
     compacting: AtomicBool,
     reclaimer: Task<()>,
 }
 
-/// What a store takes at most.
+/// The size limits of a store.
+///
+/// ```
+/// use luthier_store::Limits;
+///
+/// let limits = Limits::default().with_quota(2 << 30);
+/// assert_eq!((limits.txn, limits.quota), (4 << 20, Some(2 << 30)));
+/// ```
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Bytes of keys and values in one transaction; more is [`TooLarge`](ErrorKind::TooLarge). 4 MiB unless changed.
+    /// Maximum bytes of keys and values in a transaction. A larger one fails with
+    /// [`TooLarge`](ErrorKind::TooLarge). Defaults to 4 MiB.
     pub txn: usize,
-    /// Bytes of history; beyond it the older half is compacted. 64 MiB unless changed.
+    /// Maximum bytes of history, above which the older half is compacted. Defaults to 64 MiB.
     pub history: u64,
-    /// Bytes of the whole state, history included: see [`Quota`]. None unless set.
+    /// Maximum bytes of the whole state, including history; see [`Quota`]. Unlimited by default.
     pub quota: Option<u64>,
 }
 
@@ -86,36 +125,37 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Bounds transactions, in bytes.
+    /// Sets the maximum size of a transaction, in bytes.
     pub fn with_txn(mut self, bytes: usize) -> Self {
         self.txn = bytes;
         self
     }
-    /// Bounds the whole state, in bytes.
+    /// Sets the maximum size of the whole state, in bytes.
     pub fn with_quota(mut self, bytes: u64) -> Self {
         self.quota = Some(bytes);
         self
     }
-    /// Bounds history, in bytes.
+    /// Sets the maximum size of the history, in bytes.
     pub fn with_history(mut self, bytes: u64) -> Self {
         self.history = bytes;
         self
     }
 }
 
-/// When to look again for leases that others changed, or that could not be ended.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Interval for picking up leases that other members changed, and for retrying a failed expiry.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<S: Sequencer> LocalStore<S> {
-    /// A store over `machine`, to which `sequencer` applies.
+    /// Creates a store that reads from `machine`. `sequencer` must apply commands to the same
+    /// machine.
     pub fn with(env: &Env, machine: StateMachine, sequencer: S, limits: Limits) -> Self {
-        let mut expiry = Expiry::default();
-        expiry.follow(&machine.read(|state| state.leases.clone()), env.now());
+        let mut expiry = LeaseExpiry::default();
+        expiry.sync(&machine.read(|state| state.leases.clone()), env.now());
         let changed = Arc::new(Notify::new());
         let inner = Arc::new(Inner {
             reclaimer: env.spawn(
                 "store reclaimer",
-                machine.clone().keep_reclaiming(env.clone()),
+                machine.clone().run_reclaimer(env.clone()),
             ),
             machine,
             sequencer,
@@ -127,10 +167,10 @@ impl<S: Sequencer> LocalStore<S> {
             compacting: AtomicBool::new(false),
         });
         let (env, weak) = (env.clone(), Arc::downgrade(&inner));
-        let ends = async move {
-            let mut followed = None;
+        let expiry_task = async move {
+            let mut last_sync = None;
             while let Some(inner) = weak.upgrade() {
-                let next = inner.end_leases(&mut followed).await;
+                let next = inner.expire_leases(&mut last_sync).await;
                 drop(inner);
                 match next {
                     None => changed.notified().await,
@@ -141,21 +181,22 @@ impl<S: Sequencer> LocalStore<S> {
                 }
             }
         };
-        inner.env.spawn("store leases", ends).detach();
+        inner.env.spawn("store leases", expiry_task).detach();
         Self(inner)
     }
 
-    /// What applies commands.
+    /// Returns the sequencer.
     pub fn sequencer(&self) -> &S {
         &self.0.sequencer
     }
 
-    /// To be called when [`Sequencer::leads`] has ceased to be `None`, so that leases which others grant are ended too.
+    /// Starts expiring leases that other members grant. Call it when [`Sequencer::leads`] changes
+    /// from `None` to `Some`.
     pub fn expect_others(&self) {
         self.0.changed.notify_one();
     }
 
-    /// What holds the state.
+    /// Returns the state machine.
     pub fn machine(&self) -> &StateMachine {
         &self.0.machine
     }
@@ -164,21 +205,21 @@ impl<S: Sequencer> LocalStore<S> {
 impl<S> Drop for LocalStore<S> {
     fn drop(&mut self) {
         self.0.reclaimer.abort();
-        self.0.changed.notify_one(); // the task finds the store gone
+        self.0.changed.notify_one(); // lets the expiry task exit
     }
 }
 
 impl<S: Sequencer> Inner<S> {
-    fn expiry(&self) -> MutexGuard<'_, Expiry> {
+    fn expiry(&self) -> MutexGuard<'_, LeaseExpiry> {
         self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Raises the alarm unless the quota has room for so many more bytes.
+    /// Raises the NOSPACE alarm and fails if `growth` more bytes would exceed the quota.
     async fn check_quota(&self, growth: u64) -> Result<()> {
         if let Some(quota) = self.limits.quota {
             let exceeds = || growth > 0 && self.machine.status().bytes + growth > quota;
             if exceeds() {
-                // room may have been made through another member
+                // Space may have been freed through another member.
                 self.sequencer.barrier().await?;
                 Box::pin(self.machine.reclaim(&self.env)).await;
             }
@@ -190,60 +231,66 @@ impl<S: Sequencer> Inner<S> {
                     );
                     self.sequencer.submit(Command::Alarm(true)).await?;
                 }
-                let subject = format!("beyond the quota of {quota} bytes");
+                let subject = format!("exceeding the quota of {quota} bytes");
                 return Err(Error::new(ErrorKind::NoSpace, "write").with_subject(subject));
             }
         }
         Ok(())
     }
 
-    /// Ends the leases whose time is over; when to look again. `followed`: in which term it led, if it did, when it last looked at all leases for what others
-    /// have changed, and when the next such look is due.
-    async fn end_leases(&self, followed: &mut Option<(Option<u64>, Mono)>) -> Option<Mono> {
+    /// Revokes the expired leases, and returns when to run again.
+    ///
+    /// `last_sync` describes the last scan for leases that other members changed: the term, if this
+    /// member was the leader then, and the time at which the next scan is due.
+    async fn expire_leases(
+        &self,
+        last_sync: &mut Option<(Option<u64>, MonotonicTime)>,
+    ) -> Option<MonotonicTime> {
         let now = self.env.now();
         let leads = self.sequencer.leads();
         if let Some(term) = leads.map(|leads| leads.then(|| self.sequencer.term()))
-            && followed.is_none_or(|(led, due)| led != term || now >= due)
+            && last_sync.is_none_or(|(led_term, due)| led_term != term || now >= due)
         {
             let leases = self.machine.read(|state| state.leases.clone());
             let mut expiry = self.expiry();
-            let before = followed.replace((term, now + AGAIN));
-            if term.is_some() && before.is_none_or(|(led, _)| led != term) {
-                *expiry = Expiry::default(); // without a leader nobody could keep a lease alive
+            let before = last_sync.replace((term, now + LEASE_POLL_INTERVAL));
+            if term.is_some() && before.is_none_or(|(led_term, _)| led_term != term) {
+                *expiry = LeaseExpiry::default(); // no keep-alive worked without a leader
             }
-            expiry.follow(&leases, now);
+            expiry.sync(&leases, now);
         }
-        let look_again = followed.map(|(_, due)| due);
+        let next_sync = last_sync.map(|(_, due)| due);
         if leads == Some(false) {
-            return look_again;
+            return next_sync;
         }
-        let due = self.expiry().take(now);
+        let due = self.expiry().take_expired(now);
         let expire = Command::Expire(due.iter().map(|(id, l)| (*id, l.renewed)).collect());
         if !due.is_empty()
             && let Err(e) = self.sequencer.submit(expire).await
         {
-            tracing::warn!(error = %e, "leases could not be ended, trying again in a second");
+            tracing::warn!(error = %e, "failed to expire leases; retrying in a second");
             for (id, lease) in due {
-                self.expiry().put_back(id, now + AGAIN, lease);
+                self.expiry()
+                    .reschedule(id, now + LEASE_POLL_INTERVAL, lease);
             }
         }
-        self.expiry().next().into_iter().chain(look_again).min()
+        self.expiry().next().into_iter().chain(next_sync).min()
     }
 
-    /// Begins or ends the time of a lease, as the state has it now.
-    fn follow(&self, id: LeaseId) {
+    /// Starts or stops the timer of a lease to match the state machine.
+    fn sync(&self, id: LeaseId) {
         let mut expiry = self.expiry();
         match self.machine.read(|state| state.leases.get(&id).copied()) {
             Some(lease) => {
-                expiry.follow_one(id, lease, self.env.now());
+                expiry.sync_one(id, lease, self.env.now());
                 self.changed.notify_one();
             }
-            None => drop(expiry.forget(id)),
+            None => drop(expiry.remove(id)),
         }
     }
 
-    /// A name that no lease has. A member that starts again may draw the same names as before.
-    fn new_lease(&self) -> LeaseId {
+    /// Returns an unused lease ID. A restarted member may draw the same random IDs as before.
+    fn new_lease_id(&self) -> LeaseId {
         let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let id = LeaseId((ids.next_u64() >> 1).max(1) as i64);
@@ -253,47 +300,48 @@ impl<S: Sequencer> Inner<S> {
         }
     }
 
-    /// See [`Command::Grant`]. With the time, since a member that starts again may draw the same numbers as before.
-    fn first_count(&self) -> u32 {
+    /// Returns the initial renewal count for [`Command::Grant`]. The time is mixed in, because a
+    /// restarted member may draw the same random numbers as before.
+    fn initial_renewal_count(&self) -> u32 {
         let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
         (ids.next_u64() ^ self.env.wall().0) as u32
     }
 
-    /// Has the older half of the history compacted, beside, when it is beyond its limit.
-    fn bound_history(self: &Arc<Self>) {
-        let Some(half) = self.machine.compaction_target(self.limits.history) else {
+    /// Compacts the older half of the history in the background if the history exceeds its limit.
+    fn compact_if_over_limit(self: &Arc<Self>) {
+        let Some(midpoint) = self.machine.compaction_target(self.limits.history) else {
             return;
         };
         if self.compacting.swap(true, Ordering::AcqRel) {
             return;
         }
-        tracing::debug!(revision = %half, "history is full, its older half goes");
+        tracing::debug!(revision = %midpoint, "history exceeds its limit; compacting");
         let inner = self.clone();
         let compact = async move {
-            // if it fails, a later transaction tries again
-            let _ = inner.sequencer.submit(Command::Compact(half)).await;
+            // On failure, a later transaction retries.
+            let _ = inner.sequencer.submit(Command::Compact(midpoint)).await;
             inner.compacting.store(false, Ordering::Release);
         };
         self.env.spawn("store compaction", compact).detach();
     }
 
-    /// Without its keys.
-    fn of(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
-        let there = self.machine.read(|state| state.leases.get(&id).copied());
+    /// Returns the status of a lease, without its keys.
+    fn lease_status(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
+        let stored = self.machine.read(|state| state.leases.get(&id).copied());
         let (mut expiry, now) = (self.expiry(), self.env.now());
-        if let Some(lease) = &there
+        if let Some(lease) = &stored
             && self.sequencer.leads().is_some()
         {
-            expiry.follow_one(id, *lease, now); // it may have been granted or renewed through another member
+            expiry.sync_one(id, *lease, now); // another member may have granted or renewed it
         }
-        match (there, expiry.remaining(id, now)) {
+        match (stored, expiry.remaining(id, now)) {
             (Some(lease), Some(remaining)) => Ok(Lease::new(
                 id,
                 Duration::from_secs(lease.seconds),
                 remaining,
                 vec![],
             )),
-            _ => Err(no_lease(id, op)),
+            _ => Err(lease_not_found(id, op)),
         }
     }
 }
@@ -315,13 +363,12 @@ impl<S: Sequencer> Store for LocalStore<S> {
         }
         let command = Command::Txn(txn);
         self.0.check_quota(command.growth()).await?;
-        let ApplyResult::Txn(answer) = self.0.sequencer.submit(command).await? else {
-            return Err(
-                Error::new(ErrorKind::Corrupt, "txn").with_subject("another command's answer")
-            );
+        let ApplyResult::Txn(response) = self.0.sequencer.submit(command).await? else {
+            return Err(Error::new(ErrorKind::Corrupt, "txn")
+                .with_subject("returned the result of another command"));
         };
-        self.0.bound_history();
-        Ok(answer)
+        self.0.compact_if_over_limit();
+        Ok(response)
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
@@ -333,7 +380,7 @@ impl<S: Sequencer> Store for LocalStore<S> {
 
     async fn compact(&self, revision: Revision) -> Result<()> {
         self.0.sequencer.submit(Command::Compact(revision)).await?;
-        self.0.machine.reclaim(&self.0.env).await; // so that the caller finds the room made
+        self.0.machine.reclaim(&self.0.env).await; // free the space before returning
         Ok(())
     }
 
@@ -377,7 +424,7 @@ impl<S: Sequencer> Quota for LocalStore<S> {
     }
 }
 
-/// In the pieces of [`State::save`](crate::State::save).
+/// Streams the chunks of [`State::save`](crate::State::save).
 #[cfg(feature = "journal")]
 #[async_trait]
 impl<S: Sequencer> crate::Backup for LocalStore<S> {
@@ -390,22 +437,22 @@ impl<S: Sequencer> crate::Backup for LocalStore<S> {
 #[async_trait]
 impl<S: Sequencer> Leases for LocalStore<S> {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
-        let id = id.unwrap_or_else(|| self.0.new_lease());
+        let id = id.unwrap_or_else(|| self.0.new_lease_id());
         let seconds = ttl
             .as_secs()
             .saturating_add((ttl.subsec_nanos() > 0).into())
             .max(1);
-        let command = Command::Grant(id, seconds, self.0.first_count());
+        let command = Command::Grant(id, seconds, self.0.initial_renewal_count());
         self.0.check_quota(command.growth()).await?;
-        // on a task of its own: a caller who leaves must not leave a lease without an end
+        // Use a separate task, so that a cancelled call cannot leave a lease without a timer.
         let inner = self.0.clone();
         let granted = self.0.env.spawn("store grant", async move {
             let granted = inner.sequencer.submit(command).await;
-            inner.follow(id);
+            inner.sync(id);
             granted
         });
-        let gone = |e| Error::new(ErrorKind::Indeterminate, "grant").with_source(e);
-        granted.await.map_err(gone)??;
+        let task_lost = |e| Error::new(ErrorKind::Indeterminate, "grant").with_source(e);
+        granted.await.map_err(task_lost)??;
         let ttl = Duration::from_secs(seconds);
         Ok(Lease::new(id, ttl, ttl, vec![]))
     }
@@ -413,16 +460,16 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease> {
         if self.0.sequencer.leads().is_some() {
             self.0.sequencer.submit(Command::Renew(id)).await?;
-            let lease = self.0.of(id, "keep_alive")?;
+            let lease = self.0.lease_status(id, "keep_alive")?;
             return Ok(Lease {
                 remaining: lease.ttl,
                 ..lease
             });
         }
-        // one that is being ended has no time remaining, and cannot be kept
-        let lease = self.0.of(id, "keep_alive")?;
+        // A lease that is being expired has no remaining TTL and cannot be renewed.
+        let lease = self.0.lease_status(id, "keep_alive")?;
         if !self.0.expiry().renew(id, self.0.env.now()) {
-            return Err(no_lease(id, "keep_alive"));
+            return Err(lease_not_found(id, "keep_alive"));
         }
         Ok(Lease {
             remaining: lease.ttl,
@@ -432,14 +479,14 @@ impl<S: Sequencer> Leases for LocalStore<S> {
 
     async fn revoke(&self, id: LeaseId) -> Result<()> {
         self.0.sequencer.submit(Command::Revoke(id)).await?;
-        self.0.follow(id); // it may have been granted again
+        self.0.sync(id); // the ID may have been granted again
         Ok(())
     }
 
     async fn lease(&self, id: LeaseId) -> Result<Lease> {
         self.0.sequencer.barrier().await?;
-        let lease = self.0.of(id, "lease")?;
-        let keys = self.0.machine.state().leased_keys(id); // of a clone: writers go on
+        let lease = self.0.lease_status(id, "lease")?;
+        let keys = self.0.machine.state().leased_keys(id); // a clone, so writers are not blocked
         Ok(Lease { keys, ..lease })
     }
 
@@ -452,7 +499,7 @@ impl<S: Sequencer> Leases for LocalStore<S> {
     }
 }
 
-/// Applies at once, and keeps nothing beyond the process.
+/// A [`Sequencer`] that applies commands immediately and persists nothing.
 #[derive(Clone, Debug)]
 pub struct InMemory(StateMachine);
 
@@ -463,11 +510,13 @@ impl Sequencer for InMemory {
     }
 }
 
-/// A store in memory: complete, and gone with the process. For tests, and for clusters that need not last.
+/// A full-featured [`Store`] that loses its data when the process exits. For tests and ephemeral
+/// clusters.
 pub type MemoryStore = LocalStore<InMemory>;
 
 impl MemoryStore {
-    /// An empty store. Call it inside a tokio runtime: a task of `env` ends its leases.
+    /// Creates an empty store. Must be called inside a tokio runtime, because a task of `env`
+    /// expires leases.
     pub fn new(env: &Env) -> Self {
         let machine = StateMachine::default();
         Self::with(env, machine.clone(), InMemory(machine), Limits::default())
@@ -479,26 +528,26 @@ mod tests {
     use super::*;
     use crate::StoreExt;
 
-    /// Applies at once, and answers a second later.
+    /// A sequencer that applies immediately and responds a second later.
     #[derive(Debug)]
-    struct Late(StateMachine, Env);
+    struct SlowResponder(StateMachine, Env);
 
     #[async_trait]
-    impl Sequencer for Late {
+    impl Sequencer for SlowResponder {
         async fn submit(&self, command: Command) -> Result<ApplyResult> {
-            let answer = self.0.apply(&command);
+            let response = self.0.apply(&command);
             self.1.sleep(SECOND).await;
-            answer
+            response
         }
     }
 
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_ends_though_whoever_asked_for_it_has_left() {
+    async fn lease_expires_even_if_the_grant_call_was_cancelled() {
         let (env, machine) = (Env::simulated(1), StateMachine::default());
-        let late = Late(machine.clone(), env.clone());
-        let store = LocalStore::with(&env, machine, late, Limits::default());
+        let sequencer = SlowResponder(machine.clone(), env.clone());
+        let store = LocalStore::with(&env, machine, sequencer, Limits::default());
         let grant = store.grant(SECOND * 5, None);
         assert!(env.timeout(SECOND / 2, grant).await.is_err());
         assert_eq!(Leases::list(&store).await.unwrap().len(), 1);
@@ -506,12 +555,12 @@ mod tests {
         assert_eq!(Leases::list(&store).await.unwrap(), []);
     }
 
-    /// Holds up the end of leases for a second, and then fails once if the flag is set.
+    /// A sequencer that delays lease expiry by a second, and then fails once if the flag is set.
     #[derive(Debug)]
-    struct LateToExpire(StateMachine, Env, AtomicBool);
+    struct SlowExpirer(StateMachine, Env, AtomicBool);
 
     #[async_trait]
-    impl Sequencer for LateToExpire {
+    impl Sequencer for SlowExpirer {
         async fn submit(&self, command: Command) -> Result<ApplyResult> {
             if matches!(command, Command::Expire(_)) {
                 self.1.sleep(SECOND).await;
@@ -524,11 +573,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_lease_of_a_name_has_its_own_time_whatever_comes_of_the_end_of_the_last() {
+    async fn regranted_lease_id_is_unaffected_by_late_expiry_of_the_old_lease() {
         for fails in [false, true] {
             let (env, machine, id) = (Env::simulated(1), StateMachine::default(), LeaseId(7));
-            let late = LateToExpire(machine.clone(), env.clone(), fails.into());
-            let store = LocalStore::with(&env, machine, late, Limits::default());
+            let sequencer = SlowExpirer(machine.clone(), env.clone(), fails.into());
+            let store = LocalStore::with(&env, machine, sequencer, Limits::default());
             store.grant(SECOND, Some(id)).await.unwrap();
             env.sleep(SECOND * 3 / 2).await;
             store.revoke(id).await.unwrap();
@@ -541,26 +590,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn history_beyond_its_limit_loses_its_older_half_and_no_more() {
+    async fn history_over_its_limit_loses_only_its_older_half() {
         let env = Env::simulated(1);
         let machine = StateMachine::default();
         let limits = Limits::default().with_history(4 << 20);
         let store = LocalStore::with(&env, machine.clone(), InMemory(machine), limits);
-        let mut halves = std::collections::BTreeSet::new();
+        let mut compactions = std::collections::BTreeSet::new();
         for i in 0..20_000u64 {
             let now = store
                 .put(format!("k{}", i % 100), vec![0; 600])
                 .await
-                .expect("writes");
-            let status = store.status().await.expect("answers");
+                .expect("write failed");
+            let status = store.status().await.expect("request failed");
             assert!(status.bytes < 6 << 20, "{status:?}");
             assert!(
                 i < 10_000 || now.0 - status.compacted.0 > 1000,
                 "{status:?}"
             );
-            halves.insert(status.compacted);
+            compactions.insert(status.compacted);
             tokio::task::yield_now().await;
         }
-        assert!((3..20).contains(&halves.len()), "{halves:?}");
+        assert!((3..20).contains(&compactions.len()), "{compactions:?}");
     }
 }

@@ -14,16 +14,26 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// A [`State`] that many use at once, and its watches. Clones are the same machine.
+/// A shared, thread-safe [`State`] with its watches. Clones refer to the same state machine.
 ///
-/// Whoever puts commands in order applies them here: at once in memory, after an fsync with a journal, when committed with
-/// raft. Watches hold a place in the one history and copy from it when they are read. A watch that is read too slowly loses its
-/// place to a compaction and is told [`Compacted`](ErrorKind::Compacted); it costs the others nothing.
+/// A [`Sequencer`](crate::Sequencer) applies commands here: immediately in memory, after an fsync
+/// with a journal, or after commit with Raft. Each watch is a cursor into the shared history, and
+/// copies changes when it is polled. A watch that falls behind a compaction fails with
+/// [`Compacted`](ErrorKind::Compacted) and does not slow down the others.
+///
+/// ```
+/// use luthier_store::{Command, Put, RangeRequest, StateMachine, Txn};
+///
+/// let machine = StateMachine::default();
+/// machine.apply(&Command::Txn(Txn::new().then(Put::new("k", "v"))))?;
+/// assert_eq!(machine.range(&RangeRequest::new("k"))?.kvs[0].value, "v");
+/// # Ok::<_, luthier_store::Error>(())
+/// ```
 #[derive(Clone, Default)]
 pub struct StateMachine(Arc<Mutex<Core>>);
 
 impl fmt::Debug for StateMachine {
-    /// How it stands, not all that is in it.
+    /// Formats only the status, not the content.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = self.0.try_lock().ok().map(|core| core.state.status());
         f.debug_tuple("StateMachine").field(&status).finish()
@@ -34,23 +44,26 @@ impl fmt::Debug for StateMachine {
 struct Core {
     state: State,
     watchers: Watchers,
-    /// Told of each compaction.
+    /// Notified after each compaction.
     compacted: Arc<Notify>,
-    /// Why no more will come.
-    ended: Option<Error>,
+    /// The error that ended all watches, if any.
+    closed: Option<Error>,
 }
 
-/// Up to so many keys of the present are read while writers wait; for more, a clone of the state is read while they go on.
-const READ_IN_PLACE: usize = 100;
-/// So many compacted changes are given back for each that a command adds, so that writers cannot outrun [`StateMachine::reclaim`].
-const PRUNE: u64 = 2;
-/// Chunks of history that are freed in one slice. Few: Linux may let a slice run to its end while a writer waits for that processor.
-const RECLAIM: usize = 2;
-/// What a watch copies at a time: so many changes looked at, or so many bytes of values taken.
-const COPY: (usize, u64) = (1024, 256 << 10);
+/// Maximum number of current keys that are read under the lock. Larger reads use a clone of the
+/// state, so that writers are not blocked.
+const MAX_KEYS_READ_UNDER_LOCK: usize = 100;
+/// Number of compacted changes pruned for each change that a command adds, so that writers cannot
+/// outrun [`StateMachine::reclaim`].
+const PRUNED_PER_ADDED_CHANGE: u64 = 2;
+/// Number of history chunks freed in one background job. Small, because Linux may run the job to
+/// completion while a writer waits for that CPU.
+const RECLAIM_BATCH_CHUNKS: usize = 2;
+/// Limits on one batch that a watch copies: changes examined, and bytes copied.
+const WATCH_BATCH_LIMITS: (usize, u64) = (1024, 256 << 10);
 
 impl StateMachine {
-    /// Begins with `state`.
+    /// Creates a state machine that starts from `state`.
     pub fn new(state: State) -> Self {
         Self(Arc::new(Mutex::new(Core {
             state,
@@ -59,30 +72,30 @@ impl StateMachine {
     }
 
     fn lock(&self) -> MutexGuard<'_, Core> {
-        // after a panic half-way through a write nothing that is here can be trusted
-        self.0.lock().expect("the state machine did not panic")
+        // The state cannot be trusted after a panic in the middle of a write.
+        self.0.lock().expect("the state machine panicked earlier")
     }
 
-    /// Applies one command, and wakes whoever watches what it changed.
+    /// Applies one command and wakes the affected watches.
     pub fn apply(&self, command: &Command) -> Result<ApplyResult> {
         if matches!(command, Command::Txn(txn) if !txn.writes() && !is_short_txn(txn)) {
             return self.state().apply(command);
         }
         let mut core = self.lock();
         let (before, end) = (core.state.revision, core.state.versions.history().end());
-        let answer = core.state.apply(command);
+        let response = core.state.apply(command);
         let wake = core.publish(before);
         let added = core.state.versions.history().end() - end;
-        core.state.prune((PRUNE * added) as usize);
+        core.state.prune((PRUNED_PER_ADDED_CHANGE * added) as usize);
         if matches!(command, Command::Compact(_)) {
             core.compacted.notify_one();
         }
         drop(core);
         wake.into_iter().for_each(Waker::wake);
-        answer
+        response
     }
 
-    /// Reads keys.
+    /// Reads a range of keys.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let core = self.lock();
         if is_short(request) {
@@ -93,10 +106,10 @@ impl StateMachine {
         state.range(request)
     }
 
-    /// Watches keys, from here on or from a revision in the history.
+    /// Starts a watch at the current revision or at one in the history.
     pub fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
         let mut core = self.lock();
-        if let Some(e) = &core.ended {
+        if let Some(e) = &core.closed {
             return Err(e.clone());
         }
         let (now, oldest) = (core.state.revision, core.oldest_for(&request));
@@ -105,71 +118,73 @@ impl StateMachine {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
             return Err(e.with_key(request.keys.start()));
         }
-        let place = (after < now).then(|| after.next());
+        let cursor = (after < now).then(|| after.next());
         let id = core
             .watchers
-            .add(request.keys.clone(), after, place, request.progress);
+            .add(request.keys.clone(), after, cursor, request.progress);
         drop(core);
         Ok(Box::pin(Watch {
             machine: self.clone(),
             id,
             request,
             ready: VecDeque::new(),
-            bare: Revision(0),
+            revision_without_prev: Revision(0),
             progress: None,
-            ended: false,
+            closed: false,
         }))
     }
 
-    /// See [`Store::progress`](crate::Store::progress).
+    /// Requests progress notifications. See [`Store::progress`](crate::Store::progress).
     pub fn progress(&self) {
         let mut core = self.lock();
-        let wake = core.watchers.ask_progress();
+        let wake = core.watchers.request_progress();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
     }
 
-    /// How it stands.
+    /// Returns the current revisions and size.
     pub fn status(&self) -> StoreStatus {
         self.lock().state.status()
     }
 
-    /// The state as it is now, to write a checkpoint from or to look at.
+    /// Returns a snapshot of the current state, for a checkpoint or for inspection.
     pub fn state(&self) -> State {
         self.lock().state.clone()
     }
 
-    /// Looks at the state while writers wait.
+    /// Runs `look` on the state under the lock, which blocks writers.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.lock().state)
     }
 
-    /// Gives back memory of compacted history; whether there is more. See [`State::prune`].
+    /// Frees compacted history and returns whether more remains. See [`State::prune`].
     pub fn prune(&self, limit: usize) -> bool {
         self.lock().state.prune(limit)
     }
 
-    /// Gives back the memory of all history that is compacted. Writers wait only while it is unlinked, a little at a time; it is freed
-    /// in the [background](Env::background).
+    /// Frees all compacted history. Writers are blocked only while a small batch is unlinked. The
+    /// memory is freed in the [background](Env::background).
     pub async fn reclaim(&self, env: &Env) {
         loop {
             let unlink = || {
                 let state = &mut self.lock().state;
-                state.versions.forget_chunk(state.compacted)
+                state.versions.pop_compacted_chunk(state.compacted)
             };
-            let chunks: Vec<_> = std::iter::from_fn(unlink).take(RECLAIM).collect();
+            let chunks: Vec<_> = std::iter::from_fn(unlink)
+                .take(RECLAIM_BATCH_CHUNKS)
+                .collect();
             if chunks.is_empty() {
                 break;
             }
-            let _ = env.background(move || drop(chunks)).await; // without that thread they are freed here
+            let _ = env.background(move || drop(chunks)).await; // on failure they are freed here
         }
         while self.prune(256) {
             tokio::task::yield_now().await;
         }
     }
 
-    /// [Reclaims](Self::reclaim) after each compaction, whoever has asked for it.
-    pub(crate) async fn keep_reclaiming(self, env: Env) {
+    /// Calls [`reclaim`](Self::reclaim) after each compaction, whichever member requested it.
+    pub(crate) async fn run_reclaimer(self, env: Env) {
         let compacted = self.lock().compacted.clone();
         loop {
             compacted.notified().await;
@@ -177,40 +192,41 @@ impl StateMachine {
         }
     }
 
-    /// Where to compact to if the history takes more than `limit` bytes.
+    /// Returns the revision to compact to if the history exceeds `limit` bytes.
     pub fn compaction_target(&self, limit: u64) -> Option<Revision> {
         let core = self.lock();
         (core.state.history_bytes() > limit).then(|| core.state.history_midpoint())?
     }
 
-    /// Puts another state in place of this one. Watches go on if its history reaches back to where they stand; the others are told
-    /// [`Compacted`](ErrorKind::Compacted).
+    /// Replaces the state. A watch continues if the new history reaches back to its cursor, and
+    /// otherwise fails with [`Compacted`](ErrorKind::Compacted).
     ///
-    /// Returns the former state: freeing a large one takes time.
+    /// Returns the old state, because dropping a large one is slow.
     pub fn replace(&self, state: State) -> State {
         let mut core = self.lock();
         let (before, oldest) = (core.state.revision, state.compacted);
         let former = std::mem::replace(&mut core.state, state);
-        let mut wake = core.watchers.left_behind(before, oldest);
+        let mut wake = core.watchers.mark_unsynced(before, oldest);
         wake.extend(core.publish(before.max(oldest)));
         drop(core);
         wake.into_iter().for_each(Waker::wake);
         former
     }
 
-    /// Tells every watch, now and later, that there will be no more changes.
-    pub fn end(&self, why: Error) {
+    /// Ends all current and future watches with the error `cause`.
+    pub fn end(&self, cause: Error) {
         let mut core = self.lock();
-        core.ended.get_or_insert(why);
-        let wake = core.watchers.all();
+        core.closed.get_or_insert(cause);
+        let wake = core.watchers.take_wakers();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
     }
 }
 
-/// Whether writers can wait for it.
+/// Returns whether the read is cheap enough to run under the lock.
 fn is_short(read: &RangeRequest) -> bool {
-    let few = (1..=READ_IN_PLACE).contains(&read.limit) && !read.total && !read.count_only;
+    let few =
+        (1..=MAX_KEYS_READ_UNDER_LOCK).contains(&read.limit) && !read.total && !read.count_only;
     read.at.is_none() && (few || matches!(read.keys, KeyRange::One(_)))
 }
 
@@ -223,7 +239,7 @@ fn is_short_txn(txn: &Txn) -> bool {
 }
 
 impl Core {
-    /// The oldest revision after which it can have all changes.
+    /// Returns the oldest revision after which `request` can be served without a gap.
     fn oldest_for(&self, request: &WatchRequest) -> Revision {
         let one_more = request.at_compaction && self.state.at_compaction.is_some();
         Revision(self.state.compacted.0.saturating_sub(one_more.into()))
@@ -246,17 +262,17 @@ struct Watch {
     machine: StateMachine,
     id: u64,
     request: WatchRequest,
-    /// Copied from the history and not yet asked for.
+    /// Changes that were copied from the history but not yet yielded.
     ready: VecDeque<Change>,
-    /// The revision among those that was compacted, and has no previous values.
-    bare: Revision,
-    /// To be reported after those.
+    /// The compacted revision in `ready`, whose changes have no previous values.
+    revision_without_prev: Revision,
+    /// The progress notification to yield after `ready`.
     progress: Option<Revision>,
-    ended: bool,
+    closed: bool,
 }
 
 impl Watch {
-    /// Copies what comes next; whether it came to the end of the history.
+    /// Copies the next batch of changes, and returns whether it reached the end of the history.
     fn copy(&mut self, core: &mut Core, mut from: Revision) -> Result<bool> {
         let oldest = core.oldest_for(&self.request);
         if from <= oldest {
@@ -266,17 +282,17 @@ impl Watch {
         if from == core.state.compacted {
             let kept = core.state.at_compaction.as_deref().unwrap_or_default();
             self.ready.extend(kept.iter().cloned());
-            (self.bare, from) = (from, from.next());
+            (self.revision_without_prev, from) = (from, from.next());
         }
         let (mut seen, mut bytes, mut last) = (0, 0, Revision(0));
         for change in core.state.versions.history().since(from) {
             let at = change.revision();
-            if at != last && (seen >= COPY.0 || bytes >= COPY.1) {
-                core.watchers.place(self.id, Some(at));
+            if at != last && (seen >= WATCH_BATCH_LIMITS.0 || bytes >= WATCH_BATCH_LIMITS.1) {
+                core.watchers.set_cursor(self.id, Some(at));
                 return Ok(false);
             }
             (seen, last) = (seen + 1, at);
-            if self.request.keys.overlap(change.keys()) {
+            if self.request.keys.overlaps(change.keys()) {
                 bytes += match change {
                     Change::Put(new, _) => new.size(),
                     deletion => deletion.size(),
@@ -284,24 +300,25 @@ impl Watch {
                 self.ready.push_back(change.clone());
             }
         }
-        core.watchers.place(self.id, None);
+        core.watchers.set_cursor(self.id, None);
         Ok(true)
     }
 
-    /// Takes more from the machine, or has `waker` woken when there is more.
+    /// Copies more changes, or registers `waker` to be woken when there are some.
     fn refill(&mut self, waker: &Waker) -> Result<()> {
         let machine = self.machine.clone();
         let mut core = machine.lock();
-        let all = match (core.watchers.place_of(self.id), &core.ended) {
+        let caught_up = match (core.watchers.cursor_of(self.id), &core.closed) {
             (Some(from), _) => self.copy(&mut core, from)?,
-            (None, Some(why)) => return Err(why.clone()),
+            (None, Some(cause)) => return Err(cause.clone()),
             (None, None) => true,
         };
-        if !all || core.ended.is_some() {
-            waker.wake_by_ref(); // it may be a stretch without any of its keys: others go first
+        if !caught_up || core.closed.is_some() {
+            waker.wake_by_ref(); // yield, as the batch may have had no matching key
             return Ok(());
         }
-        // resumed at a member that is behind: progress would lead its reader back
+        // If the watch resumed on a lagging member, a progress notification would move the client
+        // backwards.
         let begun = self.request.after <= Some(core.state.revision);
         if begun && core.watchers.take_progress(self.id) {
             self.progress = Some(core.state.revision);
@@ -310,10 +327,13 @@ impl Watch {
         Ok(())
     }
 
-    /// The next revision of what was copied. Events are made here, while nobody waits for the machine.
+    /// Returns the next buffered revision. Events are built here, outside the lock.
     fn take(&mut self) -> Option<Changes> {
         while let Some(at) = self.ready.front().map(Change::revision) {
-            let (mut events, prev) = (Vec::with_capacity(1), self.request.prev && at != self.bare);
+            let (mut events, prev) = (
+                Vec::with_capacity(1),
+                self.request.prev && at != self.revision_without_prev,
+            );
             while let Some(change) = self.ready.pop_front_if(|c| c.revision() == at) {
                 events.extend(change.events(&self.request.keys, prev));
             }
@@ -332,11 +352,11 @@ impl Stream for Watch {
         if let Some(changes) = self.take() {
             return Poll::Ready(Some(Ok(changes)));
         }
-        if self.ended {
+        if self.closed {
             return Poll::Ready(None);
         }
         if let Err(e) = self.refill(cx.waker()) {
-            self.ended = true;
+            self.closed = true;
             return Poll::Ready(Some(Err(e)));
         }
         self.take()

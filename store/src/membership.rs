@@ -2,95 +2,110 @@ use crate::{Result, StoreStatus};
 use async_trait::async_trait;
 use std::{fmt, time::Duration};
 
-/// The part of a replicated store that shows and changes its members.
+/// The optional API of a replicated store for listing and changing its members.
 ///
 /// # Errors
-/// A change fails as a write does, or with [`Member`](crate::ErrorKind::Member); then nothing has changed.
+///
+/// A change fails like a write, or with [`Member`](crate::ErrorKind::Member), in which case nothing
+/// has changed.
 #[async_trait]
 pub trait Membership: fmt::Debug + Send + Sync {
-    /// The election term that this member is in.
+    /// Returns this member's current election term.
     fn term(&self) -> u64;
-    /// What this member knows. It asks nobody: it answers without a majority, and may be behind.
+    /// Returns this member's local view of the cluster. It needs no quorum, and may be stale.
     async fn cluster_status(&self) -> Result<ClusterStatus>;
-    /// Announces a member that will start at `address`, and returns its id. It votes once it has started and caught up, or, as a
-    /// `learner`, once it is promoted.
+    /// Adds a member that will start at `address`, and returns its ID. The member becomes a voter
+    /// once it has started and caught up or, if `learner` is set, once it is promoted.
     async fn add_member(&self, address: &str, learner: bool) -> Result<u64>;
-    /// Removes a member for good. It stops when it hears of it.
+    /// Removes a member permanently. The member stops when it learns of the removal.
     async fn remove_member(&self, id: u64) -> Result<()>;
-    /// Changes where the others reach a member.
+    /// Changes the peer address of a member.
     async fn update_member(&self, id: u64, address: &str) -> Result<()>;
-    /// Lets a learner vote that has caught up.
+    /// Promotes a learner that has caught up to a voter.
     async fn promote_member(&self, id: u64) -> Result<()>;
-    /// Hands the leadership from this member to another one, and returns when that one leads.
+    /// Transfers leadership from this member to `id`, and waits until `id` is the leader.
     async fn move_leader(&self, id: u64) -> Result<()>;
 }
 
-/// A cluster as one member sees it. Implementations begin with the default and set what they know.
+/// One member's view of the cluster. Implementations start from the default and set the fields that
+/// they support.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterStatus {
-    /// The id of the member that answers.
+    /// The ID of the responding member.
     pub member: u64,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<MemberStatus>,
-    /// This member's copy of the state.
+    /// The status of this member's replica.
     pub store: StoreStatus,
-    /// The index of the last entry of the log that is known to be committed.
+    /// The index of the last log entry known to be committed.
     pub committed: u64,
-    /// The index of the last entry that is applied here.
+    /// The index of the last log entry applied on this member.
     pub applied: u64,
-    /// Writes taken here that wait for their answer.
+    /// The number of this member's proposals that await a result.
     pub proposals_pending: u64,
-    /// Writes taken here that no majority answered in time, since the start.
+    /// The number of this member's proposals that timed out without a quorum, since startup.
     pub proposals_failed: u64,
-    /// Leaders seen since the start.
+    /// The number of leader changes seen since startup.
     pub leader_changes: u64,
-    /// How long it took to write and sync records of the log, since the start.
+    /// The latencies of writing and syncing WAL records, since startup.
     pub log_syncs: Latencies,
 }
 
 impl ClusterStatus {
-    /// The member with this id.
+    /// Returns the member with this ID.
     pub fn get(&self, id: u64) -> Option<&MemberStatus> {
         self.members.iter().find(|m| m.id == id)
     }
 
-    /// The id of the leader, if one is known.
+    /// Returns the ID of the leader, if one is known.
     pub fn leader(&self) -> Option<u64> {
         self.members.iter().find(|m| m.leads).map(|m| m.id)
     }
 }
 
-/// How one member stands.
+/// The status of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Its name; empty if it has none, or has not started yet.
+    /// The member's name. Empty if it has none or has not started yet.
     pub name: String,
-    /// Where clients reach it.
+    /// The URLs at which clients reach the member.
     pub client_urls: Vec<String>,
-    /// Where the others reach it; empty if it never said.
+    /// The peer address. Empty if the member never advertised one.
     pub address: String,
-    /// Whether it counts for majorities. One that is new does so once it has caught up.
+    /// Whether the member is a voter. A new member becomes one once it has caught up.
+    #[doc(alias = "is_voter")]
     pub votes: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
+    #[doc(alias = "is_leader")]
     pub leads: bool,
 }
 
-/// A histogram of durations, with the buckets that etcd has for its disk.
+/// A latency histogram with the buckets of etcd's disk metrics.
+///
+/// ```
+/// use luthier_store::Latencies;
+/// use std::time::Duration;
+///
+/// let mut latencies = Latencies::default();
+/// latencies.record(Duration::from_millis(3));
+/// assert_eq!(latencies.buckets[..3], [0, 0, 1]);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Latencies {
-    /// At `i`, how many took at most 2<sup>i</sup> ms and are in no earlier bucket. The last one has all longer ones too.
+    /// Non-cumulative counts: bucket `i` has an upper bound of 2<sup>i</sup> ms. The last bucket
+    /// also counts all longer samples.
     pub buckets: [u64; 15],
-    /// All of them together.
+    /// The sum of all samples.
     pub sum: Duration,
 }
 
 impl Latencies {
-    /// Counts one.
+    /// Records one sample.
     pub fn record(&mut self, took: Duration) {
         let last = self.buckets.len() - 1;
         let bucket = (0..last).find(|i| took <= Duration::from_millis(1 << i));
@@ -99,25 +114,25 @@ impl Latencies {
     }
 }
 
-/// Why a change of the members is refused.
+/// The reason why a membership change was rejected.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MemberRefusal {
-    /// No member has this id.
+    /// No member has this ID.
     NotFound,
     /// Another member has this address.
     AddressTaken,
-    /// The member to be promoted votes already.
+    /// The member to promote is already a voter.
     NotLearner,
-    /// The learner does not run, or has not caught up.
+    /// The learner is not running or has not caught up.
     LearnerBehind,
-    /// Without this member, the voters that answer would be no majority.
+    /// Without this member, the active voters would not form a quorum.
     QuorumAtRisk,
-    /// Only the leader can hand over.
+    /// Only the leader can transfer leadership.
     NotLeader,
-    /// The member that is to lead is no voter.
+    /// The target of the leadership transfer is not a voter.
     NotVoter,
-    /// Why a member stops, or does not start: the others have removed it.
+    /// This member has been removed from the cluster, so it stops or does not start.
     Removed,
 }
 
@@ -126,12 +141,12 @@ impl fmt::Display for MemberRefusal {
         f.write_str(match self {
             Self::NotFound => "no such member",
             Self::AddressTaken => "another member has this address",
-            Self::NotLearner => "it votes already",
-            Self::LearnerBehind => "it does not run, or has not caught up",
-            Self::QuorumAtRisk => "without it, the voters that answer would be no majority",
-            Self::NotLeader => "only the leader can hand over",
-            Self::NotVoter => "it is no voter",
-            Self::Removed => "the others have removed this member",
+            Self::NotLearner => "the member is already a voter",
+            Self::LearnerBehind => "the learner is not running or has not caught up",
+            Self::QuorumAtRisk => "the remaining active voters would not form a quorum",
+            Self::NotLeader => "only the leader can transfer leadership",
+            Self::NotVoter => "the member is not a voter",
+            Self::Removed => "the cluster has removed this member",
         })
     }
 }

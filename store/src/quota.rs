@@ -2,26 +2,49 @@ use crate::Result;
 use async_trait::async_trait;
 use std::fmt::Debug;
 
-/// The part of a store that bounds its size, as etcd does with its NOSPACE alarm.
+/// The optional API of a store for its size limit, modelled on etcd's NOSPACE alarm.
 ///
 /// # Expected flow
-/// A write that would take the store beyond its limit is refused, and raises the alarm. Delete keys, compact, then disarm it.
+///
+/// A write that would exceed the limit is rejected and raises the alarm. To recover, delete keys,
+/// compact, and then disarm the alarm.
 ///
 /// # Guarantees
-/// While the alarm is raised ([`StoreStatus::no_space`](crate::StoreStatus::no_space)), every member answers
-/// [`NoSpace`](crate::ErrorKind::NoSpace) to new leases and to transactions with a put on either side. All else goes on. The alarm
-/// is part of the state: it survives restarts and backups, and does not end by itself.
+///
+/// While the alarm is raised ([`StoreStatus::no_space`](crate::StoreStatus::no_space)), every
+/// member rejects lease grants, and transactions with a put in either branch, with
+/// [`NoSpace`](crate::ErrorKind::NoSpace). All other requests work. The alarm is part of the state:
+/// it survives restarts and backups, and never clears itself.
 ///
 /// # Caveats
-/// The member that takes a write checks it against its own limit, before the write is ordered. Concurrent writes can together
-/// exceed the limit.
+///
+/// The member that receives a write checks it against its own limit, before the write is ordered.
+/// Concurrent writes can therefore exceed the limit together.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{ErrorKind, MemoryStore, Quota, StoreExt};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::real());
+/// store.set_alarm(true).await?;
+/// assert_eq!(store.put("k", "v").await.unwrap_err().kind(), &ErrorKind::NoSpace);
+/// store.set_alarm(false).await?;
+/// store.put("k", "v").await?;
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Quota: Debug + Send + Sync {
-    /// This member's bound on [`StoreStatus::bytes`](crate::StoreStatus::bytes); `None`: it has none.
+    /// Returns this member's limit on [`StoreStatus::bytes`](crate::StoreStatus::bytes), or `None`
+    /// if it has none.
     fn limit(&self) -> Option<u64>;
     /// Raises or disarms the alarm.
     ///
     /// # Errors
-    /// Those of a write.
+    ///
+    /// The same as for a write.
     async fn set_alarm(&self, raised: bool) -> Result<()>;
 }

@@ -1,27 +1,47 @@
 use crate::{KeyRange, KeyValue, Revision};
 
-/// Asks for keys and values.
+/// A request to read a range of keys, as in etcd's `RangeRequest`.
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{KeyRange, MemoryStore, RangeRequest, Store, StoreExt};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::real());
+/// for key in ["pods/a", "pods/b", "pods/c"] {
+///     store.put(key, "").await?;
+/// }
+/// let request = RangeRequest::new(KeyRange::prefix("pods/")).with_limit(2).with_total();
+/// let page = store.range(request).await?;
+/// assert_eq!((page.kvs.len(), page.more, page.count), (2, true, 3));
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangeRequest {
-    /// Which keys.
+    /// The keys to read.
     pub keys: KeyRange,
-    /// As they were at this revision; `None` is now.
+    /// The revision to read at, or `None` for the current one.
+    #[doc(alias = "revision")]
     pub at: Option<Revision>,
-    /// At most so many, the first in key order; 0 is no limit.
+    /// The maximum number of keys to return, in key order. 0 means no limit.
     pub limit: usize,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// Return nothing but [`RangeResponse::count`].
+    /// Whether to return only [`RangeResponse::count`].
     pub count_only: bool,
-    /// Count all keys meant even if `limit` cuts the answer short. That costs time in proportion to their number.
+    /// Whether to count all keys in the range even if `limit` truncates the response. The cost is
+    /// proportional to their number.
     pub total: bool,
-    /// Take what the member asked has at hand, which may be old, rather than make sure that it is the latest.
+    /// Whether to read the member's local, possibly stale state instead of doing a linearizable
+    /// read (etcd's `serializable`).
+    #[doc(alias = "serializable")]
     pub stale: bool,
 }
 
 impl RangeRequest {
-    /// All of `keys`, as they are now.
+    /// Creates a request for all of `keys` at the current revision.
     pub fn new(keys: impl Into<KeyRange>) -> Self {
         Self {
             keys: keys.into(),
@@ -33,55 +53,57 @@ impl RangeRequest {
             stale: false,
         }
     }
-    /// As they were at `revision`.
+    /// Reads at `revision`.
     pub fn with_revision(mut self, revision: Revision) -> Self {
         self.at = Some(revision);
         self
     }
-    /// At most `n`; 0 is no limit.
+    /// Returns at most `n` keys. 0 means no limit.
     pub fn with_limit(mut self, n: usize) -> Self {
         self.limit = n;
         self
     }
-    /// Without values.
+    /// Omits the values.
     pub fn with_keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
-    /// Only their number.
+    /// Returns only the number of keys.
     pub fn with_count_only(mut self) -> Self {
         self.count_only = true;
         self
     }
-    /// With their number, whatever the limit.
+    /// Counts all keys in the range, regardless of the limit.
     pub fn with_total(mut self) -> Self {
         self.total = true;
         self
     }
-    /// From whatever the member asked has at hand.
+    /// Allows a stale read from the member's local state.
+    #[doc(alias = "serializable")]
     pub fn with_stale(mut self) -> Self {
         self.stale = true;
         self
     }
 }
 
-/// Keys and values, in key order.
+/// The response to a [`RangeRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangeResponse {
-    /// The store's newest revision when it answered (not the one asked for): a watch after it misses nothing.
+    /// The store's current revision at the time of the response, not the requested revision. A
+    /// watch after it misses no later change.
     pub revision: Revision,
-    /// What was found.
+    /// The key-value pairs, in key order.
     pub kvs: Vec<KeyValue>,
-    /// How many keys there are in all. Where a limit cut the answer short and [`RangeRequest::total`] was not asked for,
-    /// only a lower bound.
+    /// The number of keys in the range. Only a lower bound if the limit truncated the response and
+    /// [`RangeRequest::total`] was not set.
     pub count: u64,
-    /// Whether a limit cut the answer short.
+    /// Whether the limit truncated the response.
     pub more: bool,
 }
 
 impl RangeResponse {
-    /// A complete answer.
+    /// Creates a response that is not truncated.
     pub fn new(revision: Revision, kvs: Vec<KeyValue>) -> Self {
         Self {
             revision,
@@ -90,7 +112,7 @@ impl RangeResponse {
             more: false,
         }
     }
-    /// Sets the number of keys, and whether some of them were left out because of the limit.
+    /// Sets the number of keys in the range, and whether the limit truncated the response.
     pub fn with_count(mut self, count: u64, more: bool) -> Self {
         self.count = count;
         self.more = more;

@@ -6,90 +6,113 @@ use crate::{
     Compare, CompareTarget, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Op, OpResponse,
     Put, Result, Revision, StoreStatus, Txn, TxnResponse,
     history::Change,
-    record::{Meta, OVERHEAD, Record},
+    record::{Meta, OVERHEAD_BYTES, Record},
     versions::Versions,
 };
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
 
-/// The store as a pure state machine: the same commands in the same order give the same answers and the same state.
+/// The MVCC state of a store, as a deterministic state machine.
 ///
-/// It knows no disk, clock or network. A clone is cheap, shares what it can, and stays as it is; that is how a checkpoint is
-/// written while the store goes on. Costs: a write, a few steps down a tree; a read of the present, what it returns; a read of
-/// the past, that and the keys that were created or deleted among them since; deleting a range, a step for each hundred keys and for each key with a
-/// lease; a compaction, nothing at first: memory comes back with
-/// [`prune`](Self::prune), in slices.
+/// The same commands in the same order produce the same results and the same state. It uses no
+/// disk, clock or network. A clone is a cheap, structurally shared snapshot, so a checkpoint can be
+/// written while the store keeps serving.
+///
+/// # Costs
+///
+/// - A write is one tree lookup.
+/// - A read at the current revision is proportional to its result.
+/// - A read at an older revision also visits the keys in its range that were created or deleted
+///   since.
+/// - A range deletion takes one step per hundred keys, and one per key with a lease.
+/// - A compaction is nearly free. [`prune`](Self::prune) frees the memory incrementally.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_store::{Command, Put, Revision, State, Txn};
+///
+/// let mut state = State::new();
+/// let snapshot = state.clone();
+/// state.apply(&Command::Txn(Txn::new().then(Put::new("k", "v"))))?;
+/// assert_eq!(state.status().revision, Revision(2));
+/// assert_eq!(snapshot.status().revision, Revision(1));
+/// # Ok::<_, luthier_store::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct State {
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
-    /// The changes of that revision without what they replaced, if they are kept.
+    /// The changes of the compacted revision without their previous values, if they are retained.
     pub(crate) at_compaction: Option<Arc<[Change]>>,
     pub(crate) versions: Versions,
-    pub(crate) leases: OrdMap<LeaseId, Granted>,
+    pub(crate) leases: OrdMap<LeaseId, LeaseState>,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
     pub(crate) no_space: bool,
 }
 
-/// What is known of a lease without a clock.
+/// The replicated state of a lease, which does not depend on a clock.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Granted {
+pub(crate) struct LeaseState {
     pub(crate) seconds: u64,
-    /// Counts the commands that have renewed it, from the number that it was granted with.
+    /// The number of renewals, added to the initial count from the grant.
     pub(crate) renewed: u64,
 }
 
-/// Everything that changes a [`State`].
+/// A command that changes a [`State`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Command {
-    /// [`Store::txn`](crate::Store::txn)
+    /// Runs a transaction. See [`Store::txn`](crate::Store::txn).
     Txn(Txn),
-    /// [`Store::compact`](crate::Store::compact)
+    /// Compacts the history. See [`Store::compact`](crate::Store::compact).
     Compact(Revision),
-    /// A new lease of so many seconds, and the number from which its renewals are counted. That is drawn at random, so that a late
-    /// [`Expire`](Self::Expire) for an earlier lease of the same name does not end this one.
+    /// Grants a lease, given its ID, its TTL in seconds and its initial renewal count.
+    ///
+    /// The count is random, so that a late [`Expire`](Self::Expire) for an earlier lease with the
+    /// same ID does not revoke this one.
     Grant(LeaseId, u64, u32),
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke(LeaseId),
-    /// Begins the time of a lease anew, for whoever keeps the clock.
+    /// Renews a lease, so that the member that tracks deadlines restarts its TTL.
     Renew(LeaseId),
-    /// Ends those of these leases that there still are and whose count of renewals is just this: their time is over. Whoever keeps the
-    /// clock says so.
+    /// Revokes each listed lease that still exists and has exactly the given renewal count.
+    /// Submitted by the member that tracks deadlines.
     Expire(Vec<(LeaseId, u64)>),
-    /// [`Quota::set_alarm`](crate::Quota::set_alarm)
+    /// Raises or disarms the NOSPACE alarm. See [`Quota::set_alarm`](crate::Quota::set_alarm).
     Alarm(bool),
 }
 
 impl Command {
-    /// About how many bytes it may add to the state. 0: a store that is full still takes it.
+    /// Estimates how many bytes the command may add to the state. A full store still accepts
+    /// commands that return 0.
     pub fn growth(&self) -> u64 {
         fn of_txn(txn: &Txn) -> u64 {
             let of_op = |op: &Op| match op {
-                // the key, and its change in the history
-                Op::Put(p) => (p.key.len() + p.value.len()) as u64 + 2 * OVERHEAD,
+                // One overhead for the key, and one for its change in the history.
+                Op::Put(p) => (p.key.len() + p.value.len()) as u64 + 2 * OVERHEAD_BYTES,
                 Op::Txn(inner) => of_txn(inner),
                 Op::Range(_) | Op::Delete(_) => 0,
             };
-            let of_side = |ops: &[Op]| ops.iter().map(of_op).sum::<u64>();
-            of_side(&txn.then).max(of_side(&txn.otherwise))
+            let of_branch = |ops: &[Op]| ops.iter().map(of_op).sum::<u64>();
+            of_branch(&txn.then).max(of_branch(&txn.otherwise))
         }
         match self {
             Self::Txn(txn) => of_txn(txn),
-            Self::Grant(..) => OVERHEAD,
+            Self::Grant(..) => OVERHEAD_BYTES,
             _ => 0,
         }
     }
 }
 
-/// What a [`Command`] answers.
+/// The result of applying a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ApplyResult {
-    /// To [`Command::Txn`].
+    /// The response to [`Command::Txn`].
     Txn(TxnResponse),
-    /// To all others: the revision after it.
+    /// The revision after any other command.
     Done(Revision),
 }
 
@@ -100,7 +123,8 @@ impl Default for State {
 }
 
 impl State {
-    /// An empty store. It stands at revision 1, as etcd does: clients take 0 for "no revision".
+    /// Creates an empty state at revision 1, as etcd does, because clients treat 0 as "no
+    /// revision".
     pub fn new() -> Self {
         Self {
             revision: Revision(1),
@@ -113,7 +137,7 @@ impl State {
         }
     }
 
-    /// Does one command. After an error nothing has changed.
+    /// Applies one command. On error, the state is unchanged.
     pub fn apply(&mut self, command: &Command) -> Result<ApplyResult> {
         if self.no_space && command.growth() > 0 {
             return Err(Error::new(ErrorKind::NoSpace, "write")
@@ -127,24 +151,28 @@ impl State {
             Command::Txn(txn) => self.txn(txn).map(ApplyResult::Txn),
             Command::Compact(revision) => self.compact(*revision),
             Command::Grant(id, seconds, first) => self.grant(*id, *seconds, *first),
-            Command::Revoke(id) if !self.leases.contains_key(id) => Err(no_lease(*id, "revoke")),
-            Command::Revoke(id) => Ok(self.end(&[*id])),
+            Command::Revoke(id) if !self.leases.contains_key(id) => {
+                Err(lease_not_found(*id, "revoke"))
+            }
+            Command::Revoke(id) => Ok(self.revoke(&[*id])),
             Command::Renew(id) => {
                 let lease = self.leases.get_mut(id);
-                lease.ok_or_else(|| no_lease(*id, "keep_alive"))?.renewed += 1;
+                lease
+                    .ok_or_else(|| lease_not_found(*id, "keep_alive"))?
+                    .renewed += 1;
                 Ok(ApplyResult::Done(self.revision))
             }
             Command::Expire(due) => {
-                let over = |(id, renewed): &&(LeaseId, u64)| {
+                let expired = |(id, renewed): &&(LeaseId, u64)| {
                     self.leases.get(id).is_some_and(|l| l.renewed == *renewed)
                 };
-                let ids: Vec<_> = due.iter().filter(over).map(|(id, _)| *id).collect();
-                Ok(self.end(&ids))
+                let ids: Vec<_> = due.iter().filter(expired).map(|(id, _)| *id).collect();
+                Ok(self.revoke(&ids))
             }
         }
     }
 
-    /// How it stands.
+    /// Returns the current revisions and size.
     pub fn status(&self) -> StoreStatus {
         let live = self.versions.live();
         StoreStatus::new(self.revision, self.compacted)
@@ -152,36 +180,42 @@ impl State {
             .with_size(live.keys(), live.bytes() + self.history_bytes())
     }
 
-    /// Bytes that history takes: what a compaction can give back.
+    /// Returns the size of the history in bytes, which is the most that a compaction can free.
     pub fn history_bytes(&self) -> u64 {
         self.versions.history().bytes()
     }
 
-    /// Where to compact to so that about half of the history goes, but never the newest revision. `None` while [`prune`](Self::prune) still has something to
-    /// give back: it may be enough.
+    /// Returns the revision to compact to in order to drop about half of the history, but never the
+    /// current revision.
+    ///
+    /// Returns `None` while [`prune`](Self::prune) has work left, because that may free enough.
     pub fn history_midpoint(&self) -> Option<Revision> {
         let history = self.versions.history();
         history
             .oldest()
             .filter(|oldest| (self.compacted.next()..self.revision).contains(oldest))?;
-        Some(history.middle()?.min(Revision(self.revision.0 - 1)))
+        Some(history.midpoint()?.min(Revision(self.revision.0 - 1)))
     }
 
-    /// Gives back memory of compacted history, about `limit` changes of it; whether there is more. Nothing that can be
-    /// seen changes, so it may be called at any time and differently on each member.
+    /// Frees about `limit` compacted changes, and returns whether more may remain.
+    ///
+    /// This changes no readable key or revision, so each member may call it at any time.
     pub fn prune(&mut self, limit: usize) -> bool {
         let mut pruned = 0;
         while pruned < limit {
-            let Some(change) = self.versions.forget(self.compacted) else {
+            let Some(change) = self.versions.pop_compacted(self.compacted) else {
                 return false;
             };
-            pruned += change.ended().len().max(1);
+            pruned += change.superseded().len().max(1);
         }
         true
     }
 
-    /// Leaves out so many revisions, and compacts all before: for a state that goes on in place of a later one which is lost, so that
-    /// whoever saw that one is told [`Compacted`](ErrorKind::Compacted) and lists again.
+    /// Advances the revision by `revisions` and compacts all earlier history.
+    ///
+    /// Use it when this state replaces a newer one that was lost. Clients that saw the lost state
+    /// get [`Compacted`](ErrorKind::Compacted) and list again.
+    #[doc(alias = "bump_revision")]
     pub fn skip(&mut self, revisions: u64) {
         self.revision.0 += revisions;
         self.compacted = self.revision;
@@ -190,23 +224,23 @@ impl State {
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
         txn.check()?;
-        self.within_budget(txn)?;
+        self.check_read_budget(txn)?;
         let mut plan = Vec::new();
-        self.decide(txn, &mut plan);
-        self.possible(txn, &mut plan.iter().copied())?;
+        self.evaluate_compares(txn, &mut plan);
+        self.validate(txn, &mut plan.iter().copied())?;
         let before = self.revision;
-        let mut answer = self.run(txn, before.next(), &mut plan.into_iter());
-        stamp(&mut answer, self.revision);
-        Ok(answer)
+        let mut response = self.run(txn, before.next(), &mut plan.into_iter());
+        set_revision(&mut response, self.revision);
+        Ok(response)
     }
 
-    /// Makes all compares, in the order in which [`run`](Self::run) meets the transactions.
-    fn decide(&self, txn: &Txn, plan: &mut Vec<bool>) {
+    /// Evaluates all compares, in the order in which [`run`](Self::run) visits the transactions.
+    fn evaluate_compares(&self, txn: &Txn, plan: &mut Vec<bool>) {
         let holds = txn.when.iter().all(|c| self.holds(c));
         plan.push(holds);
-        for op in side(txn, holds) {
+        for op in branch(txn, holds) {
             if let Op::Txn(inner) = op {
-                self.decide(inner, plan);
+                self.evaluate_compares(inner, plan);
             }
         }
     }
@@ -229,11 +263,11 @@ impl State {
         })
     }
 
-    /// Refuses what would fail half-way.
-    fn possible(&self, txn: &Txn, plan: &mut impl Iterator<Item = bool>) -> Result<()> {
-        for op in side(txn, plan.next() == Some(true)) {
+    /// Rejects a transaction that would fail partway through.
+    fn validate(&self, txn: &Txn, plan: &mut impl Iterator<Item = bool>) -> Result<()> {
+        for op in branch(txn, plan.next() == Some(true)) {
             match op {
-                Op::Range(r) => self.readable(r, "txn")?,
+                Op::Range(r) => self.check_readable(r, "txn")?,
                 Op::Put(p) => {
                     if (p.ignore_value || p.ignore_lease)
                         && self.versions.live().get(&p.key).is_none()
@@ -244,11 +278,11 @@ impl State {
                         && p.lease != LeaseId::NONE
                         && !self.leases.contains_key(&p.lease)
                     {
-                        return Err(no_lease(p.lease, "put"));
+                        return Err(lease_not_found(p.lease, "put"));
                     }
                 }
                 Op::Delete(_) => {}
-                Op::Txn(inner) => self.possible(inner, plan)?,
+                Op::Txn(inner) => self.validate(inner, plan)?,
             }
         }
         Ok(())
@@ -261,10 +295,12 @@ impl State {
         plan: &mut impl Iterator<Item = bool>,
     ) -> TxnResponse {
         let succeeded = plan.next() == Some(true);
-        let mut responses = Vec::with_capacity(side(txn, succeeded).len());
-        for op in side(txn, succeeded) {
+        let mut responses = Vec::with_capacity(branch(txn, succeeded).len());
+        for op in branch(txn, succeeded) {
             responses.push(match op {
-                Op::Range(r) => OpResponse::Range(self.range(r).expect("its revision was checked")),
+                Op::Range(r) => {
+                    OpResponse::Range(self.range(r).expect("the revision was validated"))
+                }
                 Op::Put(p) => OpResponse::Put(self.put(p, next)),
                 Op::Delete(d) => self.delete(d, next),
                 Op::Txn(inner) => OpResponse::Txn(self.run(inner, next, plan)),
@@ -273,7 +309,7 @@ impl State {
         TxnResponse::new(succeeded, next, responses)
     }
 
-    /// Returns what was there, if that is asked for.
+    /// Writes a key, and returns its previous value if requested.
     fn put(&mut self, put: &Put, at: Revision) -> Option<KeyValue> {
         let value = (!put.ignore_value).then_some(&put.value[..]);
         let old = self.versions.put(&put.key, value, |old| Meta {
@@ -326,11 +362,11 @@ impl State {
             return Err(Error::new(ErrorKind::Invalid, "grant").with_subject(format!("lease {id}")));
         }
         let renewed = first.into();
-        self.leases.insert(id, Granted { seconds, renewed });
+        self.leases.insert(id, LeaseState { seconds, renewed });
         Ok(ApplyResult::Done(self.revision))
     }
 
-    fn end(&mut self, leases: &[LeaseId]) -> ApplyResult {
+    fn revoke(&mut self, leases: &[LeaseId]) -> ApplyResult {
         let at = self.revision.next();
         for id in leases {
             self.leases.remove(id);
@@ -342,29 +378,29 @@ impl State {
     }
 
     pub(crate) fn leased_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        let of_it = self.leased.range((id, Bytes::new())..);
-        of_it
+        let attached = self.leased.range((id, Bytes::new())..);
+        attached
             .take_while(|(l, _)| *l == id)
             .map(|(_, key)| key.clone())
             .collect()
     }
 }
 
-fn side(txn: &Txn, holds: bool) -> &[Op] {
+fn branch(txn: &Txn, holds: bool) -> &[Op] {
     if holds { &txn.then } else { &txn.otherwise }
 }
 
-pub(crate) fn no_lease(id: LeaseId, op: &'static str) -> Error {
+pub(crate) fn lease_not_found(id: LeaseId, op: &'static str) -> Error {
     Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))
 }
 
-/// Every part of an answer names the revision at which the whole stands.
-fn stamp(answer: &mut TxnResponse, revision: Revision) {
-    answer.revision = revision;
-    for r in &mut answer.responses {
+/// Sets the final revision in a response and in all nested responses.
+fn set_revision(response: &mut TxnResponse, revision: Revision) {
+    response.revision = revision;
+    for r in &mut response.responses {
         match r {
             OpResponse::Range(r) => r.revision = revision,
-            OpResponse::Txn(t) => stamp(t, revision),
+            OpResponse::Txn(t) => set_revision(t, revision),
             OpResponse::Put(_) | OpResponse::Delete(..) => {}
         }
     }

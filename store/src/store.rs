@@ -7,70 +7,99 @@ use bytes::Bytes;
 use futures::{Stream, future::BoxFuture};
 use std::{fmt::Debug, pin::Pin, sync::Arc};
 
-/// An ordered map from bytes to bytes with revisions, transactions and watches: what the Kubernetes API needs of etcd.
+/// An ordered key-value store with revisions, transactions and watches.
+///
+/// This is the subset of etcd that the Kubernetes API needs.
 ///
 /// # Guarantees
-/// - Transactions and ranges are strictly serialisable, unless a range asks for [`stale`](RangeRequest::stale) data.
-/// - A write that was acknowledged stays. Dropping the future of [`txn`](Self::txn) leaves its outcome unknown, never half done.
-/// - A watch gives every change after its revision once, in order, one item for all changes of one revision.
-/// - A reader of a watch that is too slow gets [`Compacted`](ErrorKind::Compacted); it slows nobody.
+///
+/// - Transactions and ranges are strictly serializable, unless a range allows
+///   [`stale`](RangeRequest::stale) data.
+/// - An acknowledged write is never undone. Dropping the future of [`txn`](Self::txn) leaves the
+///   outcome unknown, but never partial.
+/// - A watch yields every change after its start revision exactly once and in order, with one item
+///   per revision.
+/// - A watch that is read too slowly fails with [`Compacted`](ErrorKind::Compacted). It does not
+///   slow down other clients.
 ///
 /// # Errors
-/// [`Indeterminate`](ErrorKind::Indeterminate) is the only one after which a write may have happened.
+///
+/// [`Indeterminate`](ErrorKind::Indeterminate) is the only error after which a write may have been
+/// applied.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store::{MemoryStore, Put, RangeRequest, Store, Txn};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_all().build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::real());
+/// let first = store.txn(Txn::new().then(Put::new("k", "old"))).await?.revision;
+/// store.txn(Txn::new().then(Put::new("k", "new"))).await?;
+/// let past = store.range(RangeRequest::new("k").with_revision(first)).await?;
+/// assert_eq!(past.kvs[0].value, "old");
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Store: Debug + Send + Sync + 'static {
-    /// Reads keys.
+    /// Reads a range of keys.
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse>;
-    /// Compares, then writes and reads, in one step.
+    /// Evaluates the compares and runs the chosen branch, atomically.
     async fn txn(&self, txn: Txn) -> Result<TxnResponse>;
-    /// Watches keys. It is registered when this returns: no later write is missed.
+    /// Starts a watch. It is registered when this returns, so no later write is missed.
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream>;
-    /// Forgets what was overwritten or deleted up to `revision`: nothing before it can be read, nor watched from.
+    /// Discards the versions that were overwritten or deleted up to `revision`. Earlier revisions
+    /// can no longer be read or watched from.
     async fn compact(&self, revision: Revision) -> Result<()>;
-    /// How the store stands.
+    /// Returns the store's revisions and size.
     async fn status(&self) -> Result<StoreStatus>;
-    /// Has every watch that asked for [`progress`](WatchRequest::progress) say, with an item, that it has seen at least the
-    /// revision current at this call. That is how a cache learns that it is fresh though none of its keys changed.
-    /// A watch after a revision that is still to come says nothing.
+    /// Requests a progress notification on every watch that enabled
+    /// [`progress`](WatchRequest::progress).
+    ///
+    /// The notification carries at least the revision that is current at this call. A cache uses it
+    /// to confirm that it is up to date although none of its keys changed. A watch that starts
+    /// after a future revision gets no notification.
     async fn progress(&self) -> Result<()> {
         Err(Error::new(ErrorKind::Unsupported, "progress"))
     }
-    /// The part for leases, if there is one.
+    /// Returns the lease API, if the store supports leases.
     fn leases(&self) -> Option<&dyn Leases> {
         None
     }
-    /// The part for the quota, if there is one.
+    /// Returns the quota API, if the store supports a quota.
     fn quota(&self) -> Option<&dyn Quota> {
         None
     }
-    /// The part for members, if the store is replicated.
+    /// Returns the membership API, if the store is replicated.
     fn membership(&self) -> Option<&dyn Membership> {
         None
     }
-    /// The part for backups, if there is one.
+    /// Returns the backup API, if the store supports backups.
     fn backup(&self) -> Option<&dyn Backup> {
         None
     }
 }
 
-/// How a store stands.
+/// The revisions and size of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreStatus {
-    /// The newest revision.
+    /// The current revision.
     pub revision: Revision,
-    /// The oldest that can be read.
+    /// The compacted revision, which is the oldest that can be read.
     pub compacted: Revision,
-    /// How many keys there are.
+    /// The number of live keys.
     pub keys: u64,
-    /// Bytes of keys and values, history included.
+    /// The size of all keys and values in bytes, including history.
     pub bytes: u64,
-    /// Whether the alarm of the [`Quota`] is raised.
+    /// Whether the NOSPACE alarm of the [`Quota`] is raised.
     pub no_space: bool,
 }
 
 impl StoreStatus {
-    /// With its revisions.
+    /// Creates a status with the current and the compacted revision.
     pub fn new(revision: Revision, compacted: Revision) -> Self {
         Self {
             revision,
@@ -78,12 +107,12 @@ impl StoreStatus {
             ..Self::default()
         }
     }
-    /// With the state of its alarm.
+    /// Sets whether the NOSPACE alarm is raised.
     pub fn with_no_space(mut self, raised: bool) -> Self {
         self.no_space = raised;
         self
     }
-    /// With its size.
+    /// Sets the number of keys and the size in bytes.
     pub fn with_size(mut self, keys: u64, bytes: u64) -> Self {
         self.keys = keys;
         self.bytes = bytes;
@@ -91,21 +120,35 @@ impl StoreStatus {
     }
 }
 
-/// The part of a store that copies all of it.
+/// The optional API of a store for taking a full backup.
+///
+/// ```
+/// use futures::StreamExt;
+/// use luthier_env::Env;
+/// use luthier_store::{Backup, MemoryStore, State, StoreExt};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
+/// let store = MemoryStore::new(&Env::simulated(1));
+/// let revision = store.put("k", "v").await?;
+/// let chunks: Vec<_> = store.save().await?.collect().await;
+/// assert_eq!(State::load(chunks)?.status().revision, revision);
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[async_trait]
 pub trait Backup: Debug + Send + Sync {
-    /// The whole store as of one revision, in the store's own format, while it goes on working.
-    /// Whoever reads it back notices if the end is missing.
+    /// Streams a snapshot of the whole store at one revision, in the store's own format, while the
+    /// store keeps serving. A truncated backup is detected when it is loaded.
     async fn save(&self) -> Result<BackupStream>;
 }
 
-/// A backup, piece by piece.
+/// A stream of the chunks of a backup.
 pub type BackupStream = Pin<Box<dyn Stream<Item = Result<Bytes>> + Send>>;
 
 macro_rules! forward { ($($pointer:ty),*) => { $(
     #[async_trait]
     impl<S: Store + ?Sized> Store for $pointer {
-        // the frequent ones without a second box around the future
+        // Forward the hot methods directly, to avoid boxing their futures twice.
         fn range<'s: 'f, 'f>(&'s self, request: RangeRequest) -> BoxFuture<'f, Result<RangeResponse>> where Self: 'f { (**self).range(request) }
         fn txn<'s: 'f, 'f>(&'s self, txn: Txn) -> BoxFuture<'f, Result<TxnResponse>> where Self: 'f { (**self).txn(txn) }
         async fn watch(&self, request: WatchRequest) -> Result<WatchStream> { (**self).watch(request).await }

@@ -1,6 +1,6 @@
-//! The contract of a [`Store`] as test functions, for any implementation.
+//! Contract tests for any implementation of [`Store`].
 //!
-//! Write a [`Fixture`] that opens your store, and have [`run`] try every clause on it:
+//! Write a [`Fixture`] that opens your store, and pass it to [`verify`]:
 //!
 //! ```
 //! use luthier_env::Env;
@@ -16,17 +16,18 @@
 //!         Arc::new(MemoryStore::new(&self.0))
 //!     }
 //!     async fn advance(&self, time: Duration) {
-//!         self.0.sleep(time).await; // paused time: an hour costs nothing
+//!         self.0.sleep(time).await; // returns immediately under paused time
 //!     }
 //! }
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
-//! let report = testing::run(&Memory(Env::simulated(1))).await;
-//! assert!(report.passed(), "{report}");
+//! # let mut builder = tokio::runtime::Builder::new_current_thread();
+//! # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
+//! testing::verify(&Memory(Env::simulated(1))).await.assert_passed();
 //! # });
 //! ```
 //!
-//! A clause whose part a store does not offer (leases, a life after a crash) is skipped, and the report says so.
+//! A test that needs a feature which the store lacks, such as leases or durability, is reported as
+//! skipped. To run a subset, use [`test_cases`] and [`run_test_case`].
 
 mod durability;
 mod history;
@@ -50,58 +51,59 @@ use std::{
     time::Duration,
 };
 
-/// What the contract needs to know of an implementation.
+/// The adapter through which the contract tests control an implementation.
 #[async_trait]
 pub trait Fixture: Debug + Send + Sync {
-    /// A new, empty store.
+    /// Opens a new, empty store.
     async fn open(&self) -> Arc<dyn Store>;
 
-    /// Ends the store that was opened last as a power cut would, and opens what is left of it. `None`: it does not survive.
+    /// Crashes the most recently opened store, as a power loss would, and reopens it. Returns
+    /// `None` if the store is not durable.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
         None
     }
 
-    /// Lets time pass for the store: under paused time at once, otherwise by waiting.
+    /// Advances the store's clock by `time`: immediately under paused time, otherwise by sleeping.
     async fn advance(&self, time: Duration);
 }
 
-/// A part of the contract. A store offers those that it can.
+/// A group of contract tests. A store need not support every group.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Level {
-    /// Ranges and transactions on the present: what anything that calls itself a store has.
+    /// Ranges and transactions at the current revision. Required of every store.
     Transactions,
-    /// Reads of the past, and compaction.
+    /// Reads at older revisions, and compaction.
     History,
-    /// Watches: with these, the API server runs.
+    /// Watches. The API server needs the levels up to this one.
     Watches,
-    /// Keys that end by themselves. Without paused time these clauses need a machine that is never more than 3 s late.
+    /// Leases. Without paused time, these tests need a machine that never stalls for more than 3 s.
     Leases,
-    /// What is left after a crash.
+    /// Recovery after a crash.
     Durability,
 }
 
-/// One thing that must hold, named by it.
+/// One test of the contract.
 #[derive(Copy, Clone, Debug)]
 #[non_exhaustive]
 pub struct TestCase {
-    /// What must hold, in words joined by `_`.
+    /// The tested property, in snake case.
     pub name: &'static str,
-    /// The part it belongs to.
+    /// The group that the test belongs to.
     pub level: Level,
-    /// Tries it on a store of the fixture; panics if it does not hold.
+    /// Runs the test on a store from the fixture, and panics if it fails.
     pub run: for<'a> fn(&'a dyn Fixture) -> BoxFuture<'a, Outcome>,
 }
 
-/// `Err`: the store does not offer what the clause is about.
+/// The return value of a contract test. `Err` means that the test was skipped.
 pub type Outcome = std::result::Result<(), NotOffered>;
 
-/// The part of a store that is not there.
+/// The name of an optional feature that the store does not support.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct NotOffered(pub &'static str);
 
 macro_rules! table { ($($level:ident in $module:ident: $($name:ident)*;)*) => {
-    /// The whole contract, by level.
+    /// Returns all contract tests, ordered by level.
     pub fn test_cases() -> &'static [TestCase] {
         &[$($(TestCase {
             name: stringify!($name),
@@ -158,28 +160,28 @@ table! {
         a_lease_survives_a_crash;
 }
 
-/// How one clause went.
+/// The result of one contract test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TestResult {
-    /// It holds.
+    /// The test passed.
     Passed,
-    /// The store does not offer it.
+    /// The test was skipped, because the store lacks the named feature.
     Skipped(&'static str),
-    /// It does not hold, and why.
+    /// The test failed with this message.
     Failed(String),
 }
 
-/// How an implementation stands to the contract. As text: a line for each clause.
+/// The results of [`run`]. Displays as one line per test.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Report {
-    /// Every clause tried, in the order of [`clauses`].
+    /// Each test with its result, in the order of [`test_cases`].
     pub verdicts: Vec<(TestCase, TestResult)>,
 }
 
 impl Report {
-    /// Whether no clause failed.
+    /// Returns whether no test failed.
     pub fn passed(&self) -> bool {
         self.verdicts
             .iter()
@@ -189,12 +191,12 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (clause, verdict) in &self.verdicts {
-            write!(f, "{:<12} {}: ", format!("{:?}", clause.level), clause.name)?;
-            match verdict {
+        for (case, result) in &self.verdicts {
+            write!(f, "{:<12} {}: ", format!("{:?}", case.level), case.name)?;
+            match result {
                 TestResult::Passed => writeln!(f, "ok")?,
-                TestResult::Skipped(why) => writeln!(f, "not offered: {why}")?,
-                TestResult::Failed(why) => writeln!(f, "FAILED: {why}")?,
+                TestResult::Skipped(cause) => writeln!(f, "not offered: {cause}")?,
+                TestResult::Failed(cause) => writeln!(f, "FAILED: {cause}")?,
             }
         }
         Ok(())
@@ -218,20 +220,21 @@ pub async fn verify(fixture: &dyn Fixture) -> contract::Report {
         .collect()
 }
 
-/// Tries every clause.
+/// Runs every contract test. Unlike [`verify`], it returns the [`Level`] of each test too.
 pub async fn run(fixture: &dyn Fixture) -> Report {
     let mut report = Report::default();
-    for clause in test_cases() {
+    for case in test_cases() {
         report
             .verdicts
-            .push((*clause, run_test_case(fixture, clause).await));
+            .push((*case, run_test_case(fixture, case).await));
     }
     report
 }
 
-/// Tries one clause. A panic is a failure with its message; the panic hook sees it too.
-pub async fn run_test_case(fixture: &dyn Fixture, clause: &TestCase) -> TestResult {
-    match AssertUnwindSafe((clause.run)(fixture)).catch_unwind().await {
+/// Runs one contract test. A panic becomes a failure with its message, and also reaches the panic
+/// hook.
+pub async fn run_test_case(fixture: &dyn Fixture, case: &TestCase) -> TestResult {
+    match AssertUnwindSafe((case.run)(fixture)).catch_unwind().await {
         Ok(Ok(())) => TestResult::Passed,
         Ok(Err(NotOffered(what))) => TestResult::Skipped(what),
         Err(panic) => {
@@ -242,20 +245,20 @@ pub async fn run_test_case(fixture: &dyn Fixture, clause: &TestCase) -> TestResu
     }
 }
 
-/// What a store may take for anything: far more than it should, as a loaded machine is no reason to fail.
-const LIMIT: Duration = Duration::from_secs(120);
+/// Timeout for any store operation. Generous, so that a loaded machine does not fail a test.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The next item of a watch.
-async fn item(fixture: &dyn Fixture, watch: &mut WatchStream) -> Option<Result<Changes>> {
+/// Returns the next item of a watch, or panics on timeout.
+async fn next_item(fixture: &dyn Fixture, watch: &mut WatchStream) -> Option<Result<Changes>> {
     luthier_env::select! {
         item = watch.next() => item,
-        () = fixture.advance(LIMIT) => panic!("no change came within {LIMIT:?}"),
+        () = fixture.advance(TIMEOUT) => panic!("the watch yielded nothing within {TIMEOUT:?}"),
     }
 }
 
-/// The next changes of a watch.
+/// Returns the next changes of a watch, or panics if the watch ends or fails.
 async fn next(fixture: &dyn Fixture, watch: &mut WatchStream) -> Changes {
-    let item = item(fixture, watch).await;
-    item.expect("a watch does not end by itself")
-        .expect("a watch goes on")
+    let item = next_item(fixture, watch).await;
+    item.expect("the watch ended without an error")
+        .expect("the watch failed")
 }

@@ -4,14 +4,17 @@ use crate::{
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// An atomic step: if all compares hold, the operations of `then` are done in order, else those of `otherwise`.
+/// An atomic transaction, as in etcd: if all compares hold, the operations in `then` run in order,
+/// otherwise those in `otherwise`.
 ///
-/// All compares, those of nested transactions too, are made before the first operation. A read sees what earlier operations
-/// wrote. Everything that is written gets one revision; where nothing changes, none is made.
+/// All compares, including those of nested transactions, are evaluated before the first operation.
+/// A read sees the writes of earlier operations. All writes share one new revision. A transaction
+/// that changes nothing creates no revision.
 ///
 /// ```
 /// use luthier_store::{Compare, Put, RangeRequest, Revision, Txn};
-/// // replaces the value only if nobody else did since revision 7, and reads what is there otherwise
+///
+/// // Replace the value if it is unchanged since revision 7, and otherwise read it.
 /// let swap = Txn::new()
 ///     .when(Compare::modified("k", Revision(7)))
 ///     .then(Put::new("k", "new"))
@@ -21,11 +24,14 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Txn {
-    /// What must hold.
+    /// The conditions (etcd's `compare`).
+    #[doc(alias = "compare")]
     pub when: Vec<Compare>,
-    /// Done if it does.
+    /// The operations to run if all conditions hold (etcd's `success`).
+    #[doc(alias = "success")]
     pub then: Vec<Op>,
-    /// Done if it does not.
+    /// The operations to run if a condition fails (etcd's `failure`).
+    #[doc(alias = "failure")]
     pub otherwise: Vec<Op>,
 }
 
@@ -33,92 +39,125 @@ pub struct Txn {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Op {
-    /// Reads.
+    /// Reads a range of keys.
     Range(RangeRequest),
     /// Writes a key.
     Put(Put),
-    /// Deletes keys.
+    /// Deletes a range of keys.
     Delete(Delete),
-    /// A transaction within.
+    /// Runs a nested transaction.
     Txn(Txn),
 }
 
-/// Writes one key.
+/// An operation that writes one key.
+///
+/// ```
+/// use luthier_store::{Command, ApplyResult, Put, State, Txn};
+///
+/// let mut state = State::new();
+/// state.apply(&Command::Txn(Txn::new().then(Put::new("k", "old"))))?;
+/// let replace = Txn::new().then(Put::new("k", "new").with_prev());
+/// let ApplyResult::Txn(response) = state.apply(&Command::Txn(replace))? else { unreachable!() };
+/// assert_eq!(response.first_kv().unwrap().value, "old");
+/// # Ok::<_, luthier_store::Error>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Put {
-    /// The key.
+    /// The key to write.
     pub key: Bytes,
-    /// Its new value.
+    /// The new value.
     pub value: Bytes,
-    /// The lease it ends with, or [`LeaseId::NONE`].
+    /// The lease to attach, or [`LeaseId::NONE`].
     pub lease: LeaseId,
-    /// Return what was there.
+    /// Whether to return the previous key-value pair.
+    #[doc(alias = "prev_kv")]
     pub prev: bool,
-    /// Keep the value, and only change the lease; [`ErrorKind::KeyNotFound`] if there is none.
+    /// Whether to keep the current value and change only the lease. Fails with
+    /// [`ErrorKind::KeyNotFound`] if the key does not exist.
     pub ignore_value: bool,
-    /// Keep the lease; [`ErrorKind::KeyNotFound`] if there is no such key.
+    /// Whether to keep the current lease. Fails with [`ErrorKind::KeyNotFound`] if the key does not
+    /// exist.
     pub ignore_lease: bool,
 }
 
-/// Deletes keys.
+/// An operation that deletes a range of keys.
+#[doc(alias = "DeleteRange")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delete {
-    /// Which.
+    /// The keys to delete.
     pub keys: KeyRange,
-    /// Return what was there.
+    /// Whether to return the deleted key-value pairs.
+    #[doc(alias = "prev_kv")]
     pub prev: bool,
 }
 
-/// A condition on keys. Over several keys it must hold for each; where there is no key at all, it is asked of one that was
-/// never written: revisions, version and lease are 0, and no condition on the value holds.
+/// A condition of a transaction.
+///
+/// On a range, it must hold for every key. If no key exists, the revisions, version and lease are
+/// taken as 0, and every condition on the value is false.
+///
+/// ```
+/// use luthier_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision};
+///
+/// let exists = Compare::new("k", CompareOp::Greater, CompareTarget::Version(0));
+/// assert!(exists.holds(Some(&KeyValue::new("k", "v", Revision(2)))));
+/// assert!(!exists.holds(None));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Compare {
-    /// Of which keys.
+    /// The key or key range to test.
     pub keys: KeyRange,
-    /// How the key's own figure must stand to the one in `with`.
+    /// The comparison operator. The stored field is its left operand.
+    #[doc(alias = "op")]
     pub is: CompareOp,
-    /// What is compared, and with what.
+    /// The field to test and the value to compare it with.
+    #[doc(alias = "target")]
     pub with: CompareTarget,
 }
 
-/// An order.
+/// The comparison operator of a [`Compare`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum CompareOp {
-    /// `=`
+    /// The stored field equals the operand.
     Equal,
-    /// `!=`
+    /// The stored field differs from the operand.
     NotEqual,
-    /// `<`: the key's is less than the one given.
+    /// The stored field is less than the operand.
     Less,
-    /// `>`: the key's is greater than the one given.
+    /// The stored field is greater than the operand.
     Greater,
 }
 
-/// What can be compared of a key.
+/// A field of a [`KeyValue`] and the operand to compare it with, as in etcd's `Compare`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CompareTarget {
-    /// [`KeyValue::created`]
+    /// The create revision, [`KeyValue::created`].
+    #[doc(alias = "CreateRevision")]
     Created(Revision),
-    /// [`KeyValue::modified`]
+    /// The modification revision, [`KeyValue::modified`].
+    #[doc(alias = "ModRevision")]
     Modified(Revision),
-    /// [`KeyValue::version`]
+    /// The version, [`KeyValue::version`].
     Version(u64),
-    /// [`KeyValue::value`]
+    /// The value, [`KeyValue::value`].
     Value(Bytes),
-    /// [`KeyValue::lease`]
+    /// The lease ID, [`KeyValue::lease`].
     Lease(LeaseId),
 }
 
 impl Txn {
-    /// How many keys a [`State`](crate::State) lets the compares and both sides read together, previous values of deletions included.
-    /// More is [`TooLarge`](ErrorKind::TooLarge): read them with [`Store::range`](crate::Store::range).
+    /// Maximum number of keys that a [`State`](crate::State) lets one transaction read, summed over
+    /// the compares, both branches and the previous values of deletions.
+    ///
+    /// A transaction that reads more fails with [`TooLarge`](ErrorKind::TooLarge). Use
+    /// [`Store::range`](crate::Store::range) for large reads.
     pub const MAX_KEYS_READ: usize = 250_000;
 
-    /// Without conditions and operations.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
@@ -127,18 +166,18 @@ impl Txn {
         self.when.push(c);
         self
     }
-    /// Adds an operation for when all conditions hold.
+    /// Adds an operation to run if all conditions hold.
     pub fn then(mut self, op: impl Into<Op>) -> Self {
         self.then.push(op.into());
         self
     }
-    /// Adds an operation for when one does not.
+    /// Adds an operation to run if a condition fails.
     pub fn otherwise(mut self, op: impl Into<Op>) -> Self {
         self.otherwise.push(op.into());
         self
     }
 
-    /// Whether it may write, on either side.
+    /// Returns whether either branch contains a put or a delete.
     pub fn writes(&self) -> bool {
         let mut all = self.then.iter().chain(&self.otherwise);
         all.any(|op| match op {
@@ -148,27 +187,30 @@ impl Txn {
         })
     }
 
-    /// Whether a member may answer it without asking the others. As with etcd: it reads, and each of its reads is
-    /// [`stale`](RangeRequest::stale).
+    /// Returns whether a member may serve the transaction from its local state. As in etcd, this
+    /// requires that it consists only of [`stale`](RangeRequest::stale) reads.
+    #[doc(alias = "is_serializable")]
     pub fn may_be_stale(&self) -> bool {
         let mut ops = self.then.iter().chain(&self.otherwise).peekable();
         ops.peek().is_some() && ops.all(|op| matches!(op, Op::Range(read) if read.stale))
     }
 
-    /// Refuses what no order of operations could make sense of: one side of a transaction that writes a key twice, or both
-    /// writes and deletes it. Stores call it before they begin.
+    /// Validates the transaction. A branch must not put a key twice, or both put and delete it.
+    /// Stores call this before they run a transaction.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`], with the key.
+    ///
+    /// [`ErrorKind::Invalid`], with the key as its subject.
     pub fn check(&self) -> Result<()> {
-        let single = |side: &[Op]| matches!(side, [] | [Op::Range(_) | Op::Put(_) | Op::Delete(_)]);
+        let single =
+            |branch: &[Op]| matches!(branch, [] | [Op::Range(_) | Op::Put(_) | Op::Delete(_)]);
         if single(&self.then) && single(&self.otherwise) {
-            return Ok(()); // as nearly all are
+            return Ok(()); // the common case
         }
-        written(self, 0).map(drop)
+        write_set(self, 0).map(drop)
     }
 
-    /// Bytes of keys and values in it, for limits.
+    /// Returns the size of the keys and values in bytes, for checking limits.
     pub fn size(&self) -> usize {
         let of_keys = |k: &KeyRange| match k {
             KeyRange::One(a) | KeyRange::From(a) => a.len(),
@@ -191,27 +233,30 @@ impl Txn {
     }
 }
 
-/// Transactions may be nested so deep; a limit keeps recursion over strangers' requests harmless.
+/// Maximum nesting depth of transactions, which bounds recursion on untrusted requests.
 const MAX_DEPTH: usize = 16;
 
-/// The keys that may be put, each once, and those that may be deleted.
-type Written<'a> = (Vec<&'a Bytes>, Vec<&'a KeyRange>);
+/// The distinct keys that may be put, and the ranges that may be deleted.
+type WriteSet<'a> = (Vec<&'a Bytes>, Vec<&'a KeyRange>);
 
-/// Sorts and searches: nested transactions can have a hundred thousand operations, and every member checks them while writers wait.
-fn written(txn: &Txn, depth: usize) -> Result<Written<'_>> {
+/// Returns the write set of `txn`, or an error if two writes conflict.
+///
+/// Avoids pairwise comparison, because nested transactions can have a hundred thousand operations,
+/// and every member checks them while writers are blocked.
+fn write_set(txn: &Txn, depth: usize) -> Result<WriteSet<'_>> {
     if depth == MAX_DEPTH {
         return Err(Error::new(ErrorKind::Invalid, "txn").with_subject("nested too deep"));
     }
-    let mut both = Written::default();
-    for side in [&txn.then, &txn.otherwise] {
-        let ops = side.iter().map(|op| match op {
-            Op::Range(_) => Ok(Written::default()),
+    let mut both = WriteSet::default();
+    for branch in [&txn.then, &txn.otherwise] {
+        let ops = branch.iter().map(|op| match op {
+            Op::Range(_) => Ok(WriteSet::default()),
             Op::Put(p) => Ok((vec![&p.key], vec![])),
             Op::Delete(d) => Ok((vec![], vec![&d.keys])),
-            Op::Txn(t) => written(t, depth + 1),
+            Op::Txn(t) => write_set(t, depth + 1),
         });
         let ops = ops.collect::<Result<Vec<_>>>()?;
-        if let Some(key) = written_twice(&ops) {
+        if let Some(key) = find_conflict(&ops) {
             return Err(Error::new(ErrorKind::Invalid, "txn").with_key(key));
         }
         for (puts, deletes) in ops {
@@ -224,15 +269,15 @@ fn written(txn: &Txn, depth: usize) -> Result<Written<'_>> {
     Ok(both)
 }
 
-/// A key that one of the operations puts, and another puts or deletes.
-fn written_twice<'a>(ops: &[Written<'a>]) -> Option<&'a Bytes> {
+/// Returns a key that one operation puts and another puts or deletes.
+fn find_conflict<'a>(ops: &[WriteSet<'a>]) -> Option<&'a Bytes> {
     let mut puts = BTreeSet::new();
     if let Some(key) = ops.iter().flat_map(|op| &op.0).find(|k| !puts.insert(**k)) {
         return Some(key);
     }
     ops.iter().find_map(|(own, deletes)| {
         deletes.first()?;
-        // its own puts are on the other side of its deletions
+        // An operation's own puts and deletions are in different branches, so they do not conflict.
         for key in own {
             puts.remove(key);
         }
@@ -246,7 +291,7 @@ fn written_twice<'a>(ops: &[Written<'a>]) -> Option<&'a Bytes> {
 }
 
 impl Put {
-    /// Writes `value` at `key`, without a lease.
+    /// Creates a put of `value` at `key`, without a lease.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self {
             key: key.into(),
@@ -257,22 +302,22 @@ impl Put {
             ignore_lease: false,
         }
     }
-    /// Ends the key with this lease.
+    /// Attaches the key to `lease`.
     pub fn with_lease(mut self, lease: LeaseId) -> Self {
         self.lease = lease;
         self
     }
-    /// Returns what was there.
+    /// Requests the previous key-value pair.
     pub fn with_prev(mut self) -> Self {
         self.prev = true;
         self
     }
-    /// Keeps the value.
+    /// Keeps the current value.
     pub fn with_ignore_value(mut self) -> Self {
         self.ignore_value = true;
         self
     }
-    /// Keeps the lease.
+    /// Keeps the current lease.
     pub fn with_ignore_lease(mut self) -> Self {
         self.ignore_lease = true;
         self
@@ -280,14 +325,14 @@ impl Put {
 }
 
 impl Delete {
-    /// Deletes `keys`.
+    /// Creates a deletion of `keys`.
     pub fn new(keys: impl Into<KeyRange>) -> Self {
         Self {
             keys: keys.into(),
             prev: false,
         }
     }
-    /// Returns what was there.
+    /// Requests the deleted key-value pairs.
     pub fn with_prev(mut self) -> Self {
         self.prev = true;
         self
@@ -295,7 +340,7 @@ impl Delete {
 }
 
 impl Compare {
-    /// `keys` stand in the order `is` to the figure given.
+    /// Creates a condition that compares the target `with` of `keys`, using the operator `is`.
     pub fn new(keys: impl Into<KeyRange>, is: CompareOp, with: CompareTarget) -> Self {
         Self {
             keys: keys.into(),
@@ -303,7 +348,7 @@ impl Compare {
             with,
         }
     }
-    /// `key` was last written at `revision`; 0: there is no such key.
+    /// Requires that `key` was last modified at `revision`. 0 requires that it does not exist.
     pub fn modified(key: impl Into<Bytes>, revision: Revision) -> Self {
         Self::new(
             KeyRange::one(key),
@@ -311,7 +356,7 @@ impl Compare {
             CompareTarget::Modified(revision),
         )
     }
-    /// `key` was written so often since its creation; 0: there is no such key.
+    /// Requires that `key` has this version. 0 requires that it does not exist.
     pub fn version(key: impl Into<Bytes>, version: u64) -> Self {
         Self::new(
             KeyRange::one(key),
@@ -319,7 +364,7 @@ impl Compare {
             CompareTarget::Version(version),
         )
     }
-    /// `key` has this value.
+    /// Requires that `key` has this value.
     pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::new(
             KeyRange::one(key),
@@ -328,7 +373,7 @@ impl Compare {
         )
     }
 
-    /// Whether it holds for `kv`; `None` is a key that is not there.
+    /// Returns whether the condition holds for `kv`. `None` stands for a missing key.
     pub fn holds(&self, kv: Option<&KeyValue>) -> bool {
         let none = KeyValue::default();
         let order = match (&self.with, kv) {
@@ -359,34 +404,34 @@ impl From<RangeRequest> for Op {
     }
 }
 
-/// What a transaction did.
+/// The response to a [`Txn`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnResponse {
-    /// Whether the conditions held, and `then` was done.
+    /// Whether all conditions held, so that the `then` branch ran.
     pub succeeded: bool,
-    /// The store's revision after it; what it wrote has this one.
+    /// The store's revision after the transaction, which is also the revision of its writes.
     pub revision: Revision,
-    /// One answer for each operation that was done.
+    /// One response for each operation that ran.
     pub responses: Vec<OpResponse>,
 }
 
-/// What one operation did.
+/// The response to one [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OpResponse {
-    /// What was read.
+    /// The response to a range.
     Range(RangeResponse),
-    /// What the put replaced, if asked for.
+    /// The previous key-value pair of a put, if requested.
     Put(Option<KeyValue>),
-    /// How many keys were deleted, and their values if asked for.
+    /// The number of deleted keys, and their key-value pairs if requested.
     Delete(u64, Vec<KeyValue>),
-    /// What the nested transaction did.
+    /// The response to a nested transaction.
     Txn(TxnResponse),
 }
 
 impl TxnResponse {
-    /// An answer.
+    /// Creates a response from its fields.
     pub fn new(succeeded: bool, revision: Revision, responses: Vec<OpResponse>) -> Self {
         Self {
             succeeded,
@@ -395,7 +440,8 @@ impl TxnResponse {
         }
     }
 
-    /// The first key read by the first operation, or replaced or deleted by it: what a compare-and-swap wants to know.
+    /// Returns the first key-value pair that the first operation read, replaced or deleted. Useful
+    /// after a compare-and-swap.
     pub fn first_kv(&self) -> Option<&KeyValue> {
         match self.responses.first()? {
             OpResponse::Range(r) => r.kvs.first(),
@@ -411,15 +457,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_written_once_on_each_side() {
+    fn check_rejects_conflicting_writes_and_deep_nesting() {
         let put = |k: &'static str| Put::new(k, "");
-        let fine = Txn::new()
+        let valid = Txn::new()
             .then(put("a"))
             .then(Txn::new().then(put("b")).otherwise(put("b")))
             .then(Txn::new().then(put("c")).otherwise(Delete::new("c")))
             .otherwise(put("a"));
-        assert!(fine.check().is_ok());
-        for bad in [
+        assert!(valid.check().is_ok());
+        for invalid in [
             Txn::new().then(put("a")).then(put("a")),
             Txn::new()
                 .then(Delete::new(KeyRange::prefix("a")))
@@ -434,15 +480,21 @@ mod tests {
                 .then(Txn::new().then(put("a")).otherwise(Delete::new("a")))
                 .then(Delete::new(KeyRange::all())),
         ] {
-            assert_eq!(bad.check().expect_err("twice").kind(), &ErrorKind::Invalid);
+            assert_eq!(
+                invalid
+                    .check()
+                    .expect_err("conflicting writes were accepted")
+                    .kind(),
+                &ErrorKind::Invalid
+            );
         }
         let deep = (0..40).fold(Txn::new(), |t, _| Txn::new().then(t));
         assert!(deep.check().is_err());
     }
 
-    /// Comparing each with each would take an hour.
+    /// A quadratic check would take an hour.
     #[test]
-    fn half_a_million_operations_are_checked() {
+    fn check_scales_to_half_a_million_operations() {
         let puts = (0..250_000).map(|n| Put::new(format!("p{n}"), ""));
         let deletes = (0..250_000).map(|n| Delete::new(format!("d{n}")));
         let txn = deletes.fold(puts.fold(Txn::new(), Txn::then), Txn::then);

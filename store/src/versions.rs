@@ -1,29 +1,32 @@
 use crate::{
     KeyRange, Revision,
     history::{Change, Chunk, History},
-    index::{Index, PAGE, Page},
-    record::{LEVELS, Meta, Record},
+    index::{Index, MAX_PAGE_RECORDS, Page},
+    record::{Meta, Record, SKIP_LEVELS},
 };
 use bytes::Bytes;
 use imbl::OrdMap;
 use std::{iter::Peekable, sync::Arc};
 
-/// Every version of every key that can still be read.
+/// All readable versions of all keys.
 ///
-/// A key lives from its creation to its deletion, and may live again. The last version of each life is found by its key, in exactly
-/// one of three places; from there the history leads back through the earlier ones. So an update touches one index, and compacting it none.
+/// A generation of a key lasts from its creation to its deletion, as in etcd. The last version of
+/// each generation is indexed by key in exactly one of `live`, `deleted` and `deleted_ranges`.
+/// Earlier versions are reached through the history. An update therefore touches one index, and
+/// compacting it touches none.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Versions {
     live: Index,
-    /// By key and revision of the deletion.
+    /// Deleted keys, by key and deletion revision.
     deleted: OrdMap<(Bytes, Revision), Record>,
-    /// Large ranges stay the pages that they were. By revision of the deletion and its position in the history.
+    /// Large deleted ranges, kept as their original pages, by deletion revision and history
+    /// position.
     deleted_ranges: OrdMap<(Revision, u64), Arc<[Arc<Page>]>>,
     history: History,
 }
 
-/// A range of so many keys is large.
-const LARGE: usize = 2 * PAGE;
+/// Number of keys from which a deletion is stored in `deleted_ranges`.
+const LARGE_RANGE_KEYS: usize = 2 * MAX_PAGE_RECORDS;
 
 type Records<'a> = Box<dyn Iterator<Item = &'a Record> + 'a>;
 
@@ -36,7 +39,8 @@ impl Versions {
         &self.history
     }
 
-    /// What was there at `revision`, which is not compacted, in key order.
+    /// Returns the records in `keys` as of `revision`, in key order. `revision` must not be
+    /// compacted.
     pub(crate) fn at<'a>(
         &'a self,
         keys: &'a KeyRange,
@@ -45,21 +49,23 @@ impl Versions {
         let deleted = self
             .deleted
             .range((keys.start().clone(), revision)..)
-            .take_while(|((key, _), _)| !keys.end_before(key))
+            .take_while(|((key, _), _)| !keys.ends_before(key))
             .filter_map(move |((_, at), last)| (*at > revision).then_some(last));
-        let mut lives: Vec<Records<'a>> = vec![
+        let mut generations: Vec<Records<'a>> = vec![
             Box::new(self.live.slices(keys).flatten()),
             Box::new(deleted),
         ];
         for (_, pages) in self.deleted_ranges.range((revision.next(), 0)..) {
             let pages = &pages[pages.partition_point(|p| p.last_key() < keys.start())..];
-            let pages = pages.iter().take_while(|p| !keys.end_before(p.first_key()));
-            lives.push(Box::new(pages.flat_map(|p| p.among(keys))));
+            let pages = pages
+                .iter()
+                .take_while(|p| !keys.ends_before(p.first_key()));
+            generations.push(Box::new(pages.flat_map(|p| p.in_range(keys))));
         }
-        merge(lives).filter_map(move |last| self.rewind(last, revision))
+        merge(generations).filter_map(move |last| self.rewind(last, revision))
     }
 
-    /// The version that a life had at `revision`, if it had begun.
+    /// Returns the version that the generation of `last` had at `revision`, if it existed then.
     fn rewind<'a>(&'a self, last: &'a Record, revision: Revision) -> Option<&'a Record> {
         if last.modified() <= revision {
             return Some(last);
@@ -67,17 +73,17 @@ impl Versions {
         if last.meta().created > revision {
             return None;
         }
-        let first_after = self.way_back(last, revision).last()?;
+        let first_after = self.walk_back(last, revision).last()?;
         self.replaced_at(first_after.links()[0])
     }
 
-    /// From a version to the first one after `revision`, by ever shorter links.
-    fn way_back<'a>(
+    /// Follows the skip list from a version back to the first version after `revision`.
+    fn walk_back<'a>(
         &'a self,
         from: &'a Record,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Record> {
-        let mut level = LEVELS - 1;
+        let mut level = SKIP_LEVELS - 1;
         std::iter::successors(Some(from), move |record| {
             let links = record.links();
             loop {
@@ -90,10 +96,11 @@ impl Versions {
     }
 
     fn replaced_at(&self, position: u64) -> Option<&Record> {
-        self.history.get(position)?.ended().first()
+        self.history.get(position)?.superseded().first()
     }
 
-    /// Writes the next version of a key, with the value that it has if none is given. Returns the version that it replaces.
+    /// Writes the next version of a key, keeping the current value if `value` is `None`. Returns
+    /// the replaced version.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -115,18 +122,18 @@ impl Versions {
         self.replaced_at(position)
     }
 
-    /// Adds a version whose change is compacted.
+    /// Inserts a version from before the compaction, without a history entry.
     #[cfg(feature = "journal")]
     pub(crate) fn put_compacted(&mut self, key: &[u8], value: &[u8], meta: Meta) {
         self.live
-            .upsert(key, |_| Record::new(key, value, meta, [0; LEVELS]));
+            .upsert(key, |_| Record::new(key, value, meta, [0; SKIP_LEVELS]));
     }
 
-    /// Deletes keys, and returns what they were.
+    /// Deletes `keys` and returns their last versions.
     pub(crate) fn delete(&mut self, keys: &KeyRange, at: Revision) -> Vec<Arc<Page>> {
         let pages = self.live.cut(keys);
         let records = || pages.iter().flat_map(|page| page.records());
-        if records().count() >= LARGE {
+        if records().count() >= LARGE_RANGE_KEYS {
             self.deleted_ranges
                 .insert((at, self.history.end()), pages[..].into());
             for page in &pages {
@@ -142,16 +149,16 @@ impl Versions {
         pages
     }
 
-    /// See [`History::forget`].
-    pub(crate) fn forget(&mut self, compacted: Revision) -> Option<Change> {
+    /// Calls [`History::pop_compacted`] and removes the change from the indexes.
+    pub(crate) fn pop_compacted(&mut self, compacted: Revision) -> Option<Change> {
         self.history
-            .forget(compacted)
+            .pop_compacted(compacted)
             .inspect(|change| self.unlink(change))
     }
 
-    /// See [`History::forget_chunk`].
-    pub(crate) fn forget_chunk(&mut self, compacted: Revision) -> Option<Chunk> {
-        let chunk = self.history.forget_chunk(compacted)?;
+    /// Calls [`History::pop_compacted_chunk`] and removes its changes from the indexes.
+    pub(crate) fn pop_compacted_chunk(&mut self, compacted: Revision) -> Option<Chunk> {
+        let chunk = self.history.pop_compacted_chunk(compacted)?;
         chunk.changes().for_each(|change| self.unlink(change));
         Some(chunk)
     }
@@ -177,7 +184,7 @@ impl Versions {
     }
 }
 
-/// Runs in key order as one, by halves.
+/// Merges sorted runs into one, as a balanced tree of two-way merges.
 fn merge<'a>(mut runs: Vec<Records<'a>>) -> Records<'a> {
     if runs.len() == 1 {
         return runs.swap_remove(0);
@@ -196,7 +203,7 @@ mod tests {
     use crate::{Command, Put, Revision, State, Txn};
 
     #[test]
-    fn every_version_of_a_hot_key_is_a_few_steps_away_after_a_restore_too() {
+    fn any_version_of_a_hot_key_is_found_in_few_steps_also_after_restore() {
         let mut state = State::new();
         let put = Command::Txn(Txn::new().then(Put::new("k", "")));
         for _ in 0..10_000 {
@@ -207,7 +214,7 @@ mod tests {
             let last = state.versions.live().get(b"k").unwrap();
             for at in (4500..10_001).map(Revision) {
                 assert_eq!(state.versions.rewind(last, at).unwrap().modified(), at);
-                assert!(state.versions.way_back(last, at).count() < 50);
+                assert!(state.versions.walk_back(last, at).count() < 50);
             }
         }
     }

@@ -1,4 +1,4 @@
-use crate::{KeyRange, Revision, keys::shared_length};
+use crate::{KeyRange, Revision, keys::common_prefix_len};
 use bytes::Bytes;
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -6,25 +6,27 @@ use std::{
     task::Waker,
 };
 
-/// Who watches what, and where in the history each stands.
+/// The registered watchers and their cursors into the history.
 ///
-/// Invariant: a watcher without a place has seen every change to its keys.
+/// Invariant: a watcher without a cursor is synced, meaning that it has seen every change to its
+/// keys.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     next: u64,
     all: BTreeMap<u64, Watcher>,
-    /// By the [prefix](KeyRange::common_prefix) of their keys: a change looks only at those whose prefix it has.
+    /// Watchers by the [common prefix](KeyRange::common_prefix) of their range, so that a change
+    /// visits only those whose prefix it has.
     by_prefix: BTreeMap<Bytes, BTreeMap<u64, KeyRange>>,
 }
 
 #[derive(Debug)]
 struct Watcher {
-    /// Nothing up to here is wanted.
+    /// The revision after which the watch starts.
     after: Revision,
-    /// The first revision that may hold something for it.
-    place: Option<Revision>,
+    /// The first unread revision that may contain a matching change.
+    cursor: Option<Revision>,
     waker: Option<Waker>,
-    /// `None`: does not take part. `Some(true)`: is to report.
+    /// Whether a progress notification is pending, or `None` if they are disabled.
     progress: Option<bool>,
 }
 
@@ -33,29 +35,29 @@ impl Watchers {
         &mut self,
         keys: KeyRange,
         after: Revision,
-        place: Option<Revision>,
+        cursor: Option<Revision>,
         progress: bool,
     ) -> u64 {
         let id = self.next;
         self.next += 1;
         let watcher = Watcher {
             after,
-            place,
+            cursor,
             waker: None,
             progress: progress.then_some(false),
         };
         self.all.insert(id, watcher);
-        let alike = self.by_prefix.entry(keys.common_prefix()).or_default();
-        alike.insert(id, keys);
+        let group = self.by_prefix.entry(keys.common_prefix()).or_default();
+        group.insert(id, keys);
         id
     }
 
     pub(crate) fn remove(&mut self, id: u64, keys: &KeyRange) {
         self.all.remove(&id);
-        if let Entry::Occupied(mut alike) = self.by_prefix.entry(keys.common_prefix()) {
-            alike.get_mut().remove(&id);
-            if alike.get().is_empty() {
-                alike.remove();
+        if let Entry::Occupied(mut group) = self.by_prefix.entry(keys.common_prefix()) {
+            group.get_mut().remove(&id);
+            if group.get().is_empty() {
+                group.remove();
             }
         }
     }
@@ -64,47 +66,51 @@ impl Watchers {
         self.all.is_empty()
     }
 
-    /// Keys from the first to the last of these changed at `at`: those who watch them get a place there, unless they are further
-    /// behind, and are to be woken.
+    /// Records that keys in the inclusive range `changed` were modified at revision `at`. Each
+    /// affected synced watcher gets its cursor there, and its waker is added to `wake`.
     pub(crate) fn changed(&mut self, changed: (&[u8], &[u8]), at: Revision, wake: &mut Vec<Waker>) {
         let (first, last) = changed;
         let between = (first < last).then(|| {
             let bounds = (Excluded(first), Included(last));
             self.by_prefix
                 .range::<[u8], _>(bounds)
-                .map(|(_, alike)| alike)
+                .map(|(_, group)| group)
         });
-        let near = at_prefixes(&self.by_prefix, first).chain(between.into_iter().flatten());
-        for (id, _) in near.flatten().filter(|(_, keys)| keys.overlap(changed)) {
+        let candidates = at_prefixes(&self.by_prefix, first).chain(between.into_iter().flatten());
+        for (id, _) in candidates
+            .flatten()
+            .filter(|(_, keys)| keys.overlaps(changed))
+        {
             if let Some(w) = self.all.get_mut(id)
-                && w.place.is_none()
+                && w.cursor.is_none()
                 && w.after < at
             {
-                w.place = Some(at);
+                w.cursor = Some(at);
                 wake.extend(w.waker.take());
             }
         }
     }
 
-    /// Nobody knows what changed after `before` up to `oldest`: those who have not seen it get a place there, and are to be woken.
-    pub(crate) fn left_behind(&mut self, before: Revision, oldest: Revision) -> Vec<Waker> {
-        let behind = self.all.values_mut().filter(|w| w.place.is_none());
+    /// Records that the changes after `before` up to `oldest` are unavailable. Each synced watcher
+    /// that has not seen them gets its cursor there. Returns their wakers.
+    pub(crate) fn mark_unsynced(&mut self, before: Revision, oldest: Revision) -> Vec<Waker> {
+        let behind = self.all.values_mut().filter(|w| w.cursor.is_none());
         let behind = behind.filter(|w| w.after.max(before) < oldest);
         behind
             .filter_map(|w| {
-                w.place = Some(w.after.max(before).next());
+                w.cursor = Some(w.after.max(before).next());
                 w.waker.take()
             })
             .collect()
     }
 
-    pub(crate) fn place_of(&self, id: u64) -> Option<Revision> {
-        self.all.get(&id)?.place
+    pub(crate) fn cursor_of(&self, id: u64) -> Option<Revision> {
+        self.all.get(&id)?.cursor
     }
 
-    pub(crate) fn place(&mut self, id: u64, place: Option<Revision>) {
+    pub(crate) fn set_cursor(&mut self, id: u64, cursor: Option<Revision>) {
         if let Some(w) = self.all.get_mut(&id) {
-            w.place = place;
+            w.cursor = cursor;
         }
     }
 
@@ -114,7 +120,7 @@ impl Watchers {
         }
     }
 
-    pub(crate) fn ask_progress(&mut self) -> Vec<Waker> {
+    pub(crate) fn request_progress(&mut self) -> Vec<Waker> {
         let mut wake = Vec::new();
         for w in self.all.values_mut().filter(|w| w.progress.is_some()) {
             w.progress = Some(true);
@@ -123,7 +129,7 @@ impl Watchers {
         wake
     }
 
-    /// Whether the watcher is to report, now that it has seen all.
+    /// Clears and returns the pending progress flag of a watcher that has caught up.
     pub(crate) fn take_progress(&mut self, id: u64) -> bool {
         match self.all.get_mut(&id) {
             Some(w) if w.progress == Some(true) => {
@@ -134,7 +140,7 @@ impl Watchers {
         }
     }
 
-    pub(crate) fn all(&mut self) -> Vec<Waker> {
+    pub(crate) fn take_wakers(&mut self) -> Vec<Waker> {
         self.all
             .values_mut()
             .filter_map(|w| w.waker.take())
@@ -142,14 +148,14 @@ impl Watchers {
     }
 }
 
-/// What the map has at each prefix of `key`, the longest first.
+/// Returns the values stored at each prefix of `key`, longest prefix first.
 fn at_prefixes<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
     let mut longest = Some(key.len());
     std::iter::from_fn(move || {
         loop {
             let bounds = (Unbounded, Included(&key[..longest?]));
             let (before, value) = map.range::<[u8], _>(bounds).next_back()?;
-            let shared = shared_length(before, key);
+            let shared = common_prefix_len(before, key);
             if shared == before.len() {
                 longest = shared.checked_sub(1);
                 return Some(value);
@@ -164,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_reaches_exactly_those_who_watch_it() {
+    fn change_notifies_the_watchers_whose_range_it_overlaps() {
         let words: [&[u8]; 10] = [
             b"", b"a", b"a\0", b"aa", b"ab", b"ab\xff", b"ac", b"a\xff", b"b", b"\xff",
         ];
@@ -189,12 +195,12 @@ mod tests {
                 let watched = words
                     .iter()
                     .any(|w| (changed.0..=changed.1).contains(w) && keys.contains(w));
-                let told = watchers.place_of(id).is_some();
+                let notified = watchers.cursor_of(id).is_some();
                 assert!(
-                    told == watched || told && keys.overlap(changed),
+                    notified == watched || notified && keys.overlaps(changed),
                     "{keys:?} {changed:?}"
                 );
-                watchers.place(id, None);
+                watchers.set_cursor(id, None);
             }
         }
         (0..)

@@ -1,5 +1,7 @@
-//! How commands and states are written down: protocol buffers, so that a newer version can add fields. All that is read is
-//! checked; nothing read can panic.
+//! The encoding of commands and states.
+//!
+//! The format is protobuf, so that newer versions can add fields. All input is validated, and no
+//! input causes a panic.
 
 mod state;
 
@@ -13,9 +15,17 @@ use bytes::Bytes;
 use prost::Message;
 
 impl Command {
-    /// The command as bytes, for a log.
+    /// Encodes the command for a log.
+    ///
+    /// ```
+    /// use luthier_store::{Command, Revision};
+    ///
+    /// let command = Command::Compact(Revision(7));
+    /// assert_eq!(Command::decode(command.encode())?, command);
+    /// # Ok::<_, luthier_store::Error>(())
+    /// ```
     pub fn encode(&self) -> Bytes {
-        let mut r = Record::default();
+        let mut r = WireCommand::default();
         match self {
             Self::Txn(t) => r.txn = Some(t.into()),
             Self::Compact(to) => r.compact = Some(to.0),
@@ -37,52 +47,53 @@ impl Command {
         r.encode_to_vec().into()
     }
 
-    /// What [`encode`](Self::encode) wrote. Keys and values share `bytes`.
+    /// Decodes the output of [`encode`](Self::encode). Keys and values share the memory of `bytes`.
     ///
     /// # Errors
-    /// [`ErrorKind::Corrupt`]
+    ///
+    /// [`ErrorKind::Corrupt`] if `bytes` is not a valid command.
     pub fn decode(bytes: Bytes) -> Result<Self> {
-        match Record::decode(bytes).map_err(damaged)? {
-            Record { txn: Some(t), .. } => t.read().map(Self::Txn),
-            Record {
+        match WireCommand::decode(bytes).map_err(decode_error)? {
+            WireCommand { txn: Some(t), .. } => t.read().map(Self::Txn),
+            WireCommand {
                 compact: Some(to), ..
             } => Ok(Self::Compact(Revision(to))),
-            Record { grant: Some(g), .. } => {
-                let first = u32::try_from(g.renewed).map_err(|_| unknown("lease"))?;
+            WireCommand { grant: Some(g), .. } => {
+                let first = u32::try_from(g.renewed).map_err(|_| invalid("lease"))?;
                 Ok(Self::Grant(LeaseId(g.id), g.seconds, first))
             }
-            Record {
+            WireCommand {
                 revoke: Some(id), ..
             } => Ok(Self::Revoke(LeaseId(id))),
-            Record {
+            WireCommand {
                 expire: Some(e), ..
             } => {
                 let renewed = e.renewed.into_iter().chain(std::iter::repeat(0));
                 let ids = e.ids.into_iter().map(LeaseId);
                 Ok(Self::Expire(ids.zip(renewed).collect()))
             }
-            Record {
+            WireCommand {
                 renew: Some(id), ..
             } => Ok(Self::Renew(LeaseId(id))),
-            Record {
+            WireCommand {
                 alarm: Some(raised),
                 ..
             } => Ok(Self::Alarm(raised)),
-            _ => Err(unknown("command")),
+            _ => Err(invalid("command")),
         }
     }
 }
 
-fn damaged(e: prost::DecodeError) -> Error {
+fn decode_error(e: prost::DecodeError) -> Error {
     Error::new(ErrorKind::Corrupt, "decode").with_source(e)
 }
 
-fn unknown(what: &str) -> Error {
+fn invalid(what: &str) -> Error {
     Error::new(ErrorKind::Corrupt, "decode").with_subject(what)
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Record {
+struct WireCommand {
     #[prost(message, optional, tag = "1")]
     txn: Option<WireTxn>,
     #[prost(uint64, optional, tag = "2")]
@@ -131,7 +142,7 @@ struct WireTxn {
 struct WireKeys {
     #[prost(bytes = "bytes", tag = "1")]
     start: Bytes,
-    /// Absent: one key. Empty: all that follow.
+    /// The exclusive end. Absent for a single key, and empty for an unbounded range.
     #[prost(bytes = "bytes", optional, tag = "2")]
     end: Option<Bytes>,
 }
@@ -248,7 +259,7 @@ impl From<&KeyRange> for WireKeys {
     fn from(k: &KeyRange) -> Self {
         let end = match k {
             KeyRange::One(_) => None,
-            // it holds no key, while an empty end would be read as all that follow
+            // This range is empty, but an empty end would be decoded as unbounded.
             KeyRange::Between(_, to) if to.is_empty() => {
                 return Self::from(&KeyRange::Between("-".into(), "-".into()));
             }
@@ -263,7 +274,7 @@ impl From<&KeyRange> for WireKeys {
 }
 
 fn keys(wire: Option<WireKeys>) -> Result<KeyRange> {
-    let WireKeys { start, end } = wire.ok_or_else(|| unknown("keys"))?;
+    let WireKeys { start, end } = wire.ok_or_else(|| invalid("keys"))?;
     Ok(match end {
         None => KeyRange::One(start),
         Some(end) if end.is_empty() => KeyRange::From(start),
@@ -271,7 +282,7 @@ fn keys(wire: Option<WireKeys>) -> Result<KeyRange> {
     })
 }
 
-const ORDERS: [CompareOp; 4] = [
+const COMPARE_OPS: [CompareOp; 4] = [
     CompareOp::Equal,
     CompareOp::NotEqual,
     CompareOp::Less,
@@ -298,9 +309,9 @@ impl From<&Compare> for WireCompare {
 
 impl WireCompare {
     fn read(self) -> Result<Compare> {
-        let is = *ORDERS
+        let is = *COMPARE_OPS
             .get(self.is as usize)
-            .ok_or_else(|| unknown("compare"))?;
+            .ok_or_else(|| invalid("compare"))?;
         let with = match self {
             Self {
                 created: Some(r), ..
@@ -313,7 +324,7 @@ impl WireCompare {
             } => CompareTarget::Version(n),
             Self { value: Some(v), .. } => CompareTarget::Value(v),
             Self { lease: Some(l), .. } => CompareTarget::Lease(LeaseId(l)),
-            _ => return Err(unknown("compare")),
+            _ => return Err(invalid("compare")),
         };
         Ok(Compare::new(keys(self.keys)?, is, with))
     }
@@ -352,7 +363,7 @@ impl From<&Op> for WireOp {
 
 impl WireOp {
     fn read(self) -> Result<Op> {
-        Ok(match self.action.ok_or_else(|| unknown("operation"))? {
+        Ok(match self.action.ok_or_else(|| invalid("operation"))? {
             Action::Put(p) => Op::Put(Put {
                 key: p.key,
                 value: p.value,

@@ -2,12 +2,12 @@ use super::*;
 use crate::{Limits, Store, StoreExt};
 use std::sync::{Arc, Mutex};
 
-/// A journal in memory whose disk can fail.
+/// An in-memory journal: the records, and a flag that makes appends fail.
 #[derive(Clone, Debug, Default)]
-struct List(Arc<Mutex<(Vec<Bytes>, bool)>>);
+struct MemoryJournal(Arc<Mutex<(Vec<Bytes>, bool)>>);
 
 #[async_trait]
-impl Journal for List {
+impl Journal for MemoryJournal {
     async fn read(&mut self, each: &mut (dyn FnMut(Bytes) -> Result<()> + Send)) -> Result<()> {
         let all = self.0.lock().unwrap().0.clone();
         all.into_iter().try_for_each(each)
@@ -26,58 +26,73 @@ impl Journal for List {
     }
 }
 
-async fn opened(env: &Env, list: &List) -> JournalStore {
+async fn opened(env: &Env, list: &MemoryJournal) -> JournalStore {
     open(env, list.clone(), Limits::default())
         .await
-        .expect("its own records")
+        .expect("failed to open the journal")
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_journal_is_replaced_by_the_state_and_read_back() {
-    let (env, list) = (Env::simulated(1), List::default());
+async fn long_journal_is_replaced_by_a_snapshot_and_reopens() {
+    let (env, list) = (Env::simulated(1), MemoryJournal::default());
     let store = opened(&env, &list).await;
     let large = vec![7u8; 1 << 20];
     for i in 0..40 {
         store
             .put(format!("k{}", i % 3), large.clone())
             .await
-            .expect("written");
+            .expect("write failed");
     }
     assert!(
         list.0.lock().unwrap().0.len() < 40 + 5,
-        "replaced at least once"
+        "the journal was never replaced"
     );
-    let before = store.status().await.expect("up");
+    let before = store.status().await.expect("status failed");
     drop(store);
-    let after = opened(&env, &list).await.status().await.expect("up");
+    let after = opened(&env, &list)
+        .await
+        .status()
+        .await
+        .expect("status failed");
     assert_eq!((after.revision, after.keys), (before.revision, 3));
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failed_append_nothing_is_written_and_reads_go_on() {
-    let (env, list) = (Env::simulated(1), List::default());
+async fn failed_append_stops_writes_but_not_reads() {
+    let (env, list) = (Env::simulated(1), MemoryJournal::default());
     let store = opened(&env, &list).await;
-    store.put("a", "1").await.expect("written");
+    store.put("a", "1").await.expect("write failed");
     list.0.lock().unwrap().1 = true;
-    let e = store.put("a", "2").await.expect_err("no space");
+    let e = store
+        .put("a", "2")
+        .await
+        .expect_err("a write succeeded on a full journal");
     assert_eq!(e.kind(), &ErrorKind::Indeterminate);
     list.0.lock().unwrap().1 = false;
-    let e = store.put("a", "3").await.expect_err("it stays so");
+    let e = store
+        .put("a", "3")
+        .await
+        .expect_err("a write succeeded after a journal failure");
     assert_eq!(e.kind(), &ErrorKind::Unavailable);
     assert_eq!(
-        store.get("a").await.expect("reads").expect("there").value,
+        store
+            .get("a")
+            .await
+            .expect("read failed")
+            .expect("the key is missing")
+            .value,
         "1"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn strange_records_are_refused() {
-    for strange in [&b""[..], b"\x09", b"\x02\xff\xff", b"\x01\xff"] {
-        let list = List::default();
-        list.0.lock().unwrap().0 = vec![Bytes::from_static(strange)];
+async fn malformed_records_are_rejected_as_corrupt() {
+    for malformed in [&b""[..], b"\x09", b"\x02\xff\xff", b"\x01\xff"] {
+        let list = MemoryJournal::default();
+        list.0.lock().unwrap().0 = vec![Bytes::from_static(malformed)];
         let e = open(&Env::simulated(1), list, Limits::default())
             .await
-            .expect_err("strange");
+            .expect_err("a malformed record was accepted");
         assert_eq!(e.kind(), &ErrorKind::Corrupt);
     }
 }
@@ -89,10 +104,10 @@ fn fuzz_journals() {
     let put = Command::Txn(Txn::new().then(Put::new("k", "v")));
     let mut state = State::new();
     state.apply(&put).unwrap();
-    let pieces = state.save().map(|piece| record(STATE, &piece));
-    let seed = join(pieces.chain([record(COMMAND, &put.encode())]));
+    let chunks = state.save().map(|chunk| record(STATE_TAG, &chunk));
+    let seed = join(chunks.chain([record(COMMAND_TAG, &put.encode())]));
     fuzz("journal", vec![seed], |bytes| -> Result<_> {
-        let list = List::default();
+        let list = MemoryJournal::default();
         list.0.lock().unwrap().0 = split(bytes).map(Bytes::copy_from_slice).collect();
         in_virtual_time(async {
             let store = open(&Env::simulated(1), list, Limits::default()).await?;

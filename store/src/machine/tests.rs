@@ -4,9 +4,12 @@ use futures::{FutureExt, StreamExt};
 
 fn write(m: &StateMachine, ops: impl IntoIterator<Item = Op>) -> Revision {
     let txn = ops.into_iter().fold(Txn::new(), Txn::then);
-    match m.apply(&Command::Txn(txn)).expect("a good transaction") {
+    match m
+        .apply(&Command::Txn(txn))
+        .expect("a valid transaction was rejected")
+    {
         ApplyResult::Txn(t) => t.revision,
-        ApplyResult::Done(_) => unreachable!("a transaction's answer"),
+        ApplyResult::Done(_) => unreachable!("a transaction returns a transaction response"),
     }
 }
 
@@ -15,25 +18,27 @@ fn put(m: &StateMachine, k: &'static str) -> Revision {
 }
 
 fn compact(m: &StateMachine, to: Revision) {
-    m.apply(&Command::Compact(to)).expect("in range");
+    m.apply(&Command::Compact(to)).expect("compaction failed");
 }
 
-/// What the watch has ready, by revision and number of events.
+/// Drains the ready items of a watch, as pairs of revision and event count.
 fn ready(w: &mut WatchStream) -> Vec<(u64, usize)> {
     let mut seen = vec![];
     while let Some(item) = w.next().now_or_never() {
-        let changes = item.expect("it goes on").expect("no error");
+        let changes = item
+            .expect("the watch ended")
+            .expect("the watch returned an error");
         seen.push((changes.revision.0, changes.events.len()));
     }
     seen
 }
 
 #[test]
-fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
+fn watch_item_has_all_matching_changes_of_one_revision() {
     let m = StateMachine::default();
     let mut w = m
         .watch(WatchRequest::new(KeyRange::prefix("a")).with_prev())
-        .expect("watches");
+        .expect("watch failed");
     write(
         &m,
         [
@@ -47,13 +52,13 @@ fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
     assert_eq!(ready(&mut w), [(2, 2), (4, 2)]);
     let mut old = m
         .watch(WatchRequest::new("a1").with_after(Revision(2)).with_prev())
-        .expect("watches");
+        .expect("watch failed");
     let last = old
         .next()
         .now_or_never()
         .flatten()
-        .expect("there")
-        .expect("no error");
+        .expect("the watch has no item ready")
+        .expect("the watch returned an error");
     assert_eq!(
         last.events[0].prev.as_ref().map(|kv| kv.modified),
         Some(Revision(2))
@@ -61,24 +66,29 @@ fn one_item_has_all_changes_of_one_revision_to_the_keys_watched() {
 }
 
 #[test]
-fn a_slow_watch_is_told_and_a_quiet_one_is_not() {
+fn compaction_fails_a_slow_watch_but_not_an_idle_one() {
     let m = StateMachine::default();
-    let mut slow = m.watch(WatchRequest::new("a")).expect("watches");
-    let mut quiet = m.watch(WatchRequest::new("b")).expect("watches");
+    let mut slow = m.watch(WatchRequest::new("a")).expect("watch failed");
+    let mut idle = m.watch(WatchRequest::new("b")).expect("watch failed");
     put(&m, "a");
     let last = put(&m, "a");
     compact(&m, last);
     while m.prune(10) {}
-    let told = slow
+    let received = slow
         .next()
         .now_or_never()
         .flatten()
-        .expect("told")
-        .expect_err("too slow");
-    assert_eq!(told.kind(), &ErrorKind::Compacted { oldest: last });
-    assert!(slow.next().now_or_never().expect("ended").is_none());
+        .expect("the watch has no item ready")
+        .expect_err("the slow watch did not fail");
+    assert_eq!(received.kind(), &ErrorKind::Compacted { oldest: last });
+    assert!(
+        slow.next()
+            .now_or_never()
+            .expect("the watch did not end")
+            .is_none()
+    );
     put(&m, "b");
-    assert_eq!(ready(&mut quiet), [(4, 1)]);
+    assert_eq!(ready(&mut idle), [(4, 1)]);
     assert!(
         m.watch(WatchRequest::new("b").with_after(Revision(2)))
             .is_err()
@@ -87,32 +97,32 @@ fn a_slow_watch_is_told_and_a_quiet_one_is_not() {
 }
 
 #[test]
-fn a_watch_reads_a_long_history_in_pieces() {
+fn watch_reads_a_long_history_in_batches() {
     let m = StateMachine::default();
     for i in 0..5000 {
         put(&m, if i % 2500 == 0 { "a" } else { "b" });
     }
     let mut w = m
         .watch(WatchRequest::new("a").with_after(Revision(1)))
-        .expect("watches");
+        .expect("watch failed");
     let mut seen = vec![];
     while seen.len() < 2 {
-        seen.extend(ready(&mut w)); // pending and woken at once between pieces
+        seen.extend(ready(&mut w)); // the watch yields between batches
     }
     assert_eq!(seen, [(2, 1), (2502, 1)]);
     let mut w = m
         .watch(WatchRequest::new("b").with_after(Revision(1)))
-        .expect("watches");
+        .expect("watch failed");
     assert_eq!(ready(&mut w).len(), 4998);
 }
 
 #[test]
-fn progress_comes_after_all_that_was_before() {
+fn progress_follows_all_earlier_events() {
     let m = StateMachine::default();
     let mut w = m
         .watch(WatchRequest::new("a").with_progress())
-        .expect("watches");
-    let mut without = m.watch(WatchRequest::new("a")).expect("watches");
+        .expect("watch failed");
+    let mut without = m.watch(WatchRequest::new("a")).expect("watch failed");
     put(&m, "a");
     put(&m, "b");
     m.progress();
@@ -124,7 +134,7 @@ fn progress_comes_after_all_that_was_before() {
 fn progress_is_never_before_the_beginning_of_a_watch() {
     let m = StateMachine::default();
     let request = WatchRequest::new("a").with_after(Revision(2));
-    let mut w = m.watch(request.with_progress()).expect("watches");
+    let mut w = m.watch(request.with_progress()).expect("watch failed");
     m.progress();
     assert_eq!(ready(&mut w), []);
     put(&m, "b");
@@ -133,11 +143,11 @@ fn progress_is_never_before_the_beginning_of_a_watch() {
 }
 
 #[test]
-fn a_watch_of_the_future_waits_for_it() {
+fn watch_from_a_future_revision_waits_for_it() {
     let m = StateMachine::default();
     let mut w = m
         .watch(WatchRequest::new("a").with_after(Revision(3)))
-        .expect("watches");
+        .expect("watch failed");
     for _ in 0..3 {
         put(&m, "a");
     }
@@ -145,10 +155,13 @@ fn a_watch_of_the_future_waits_for_it() {
 }
 
 #[test]
-fn a_state_that_takes_the_place_of_another_leaves_no_gap() {
+fn replacing_the_state_leaves_no_gap_in_watches() {
     let (behind, ahead) = (StateMachine::default(), StateMachine::default());
     let watch = |after| behind.watch(WatchRequest::new("a").with_after(Revision(after)));
-    let (mut seen, mut later) = (watch(1).expect("watches"), watch(4).expect("watches"));
+    let (mut seen, mut later) = (
+        watch(1).expect("watch failed"),
+        watch(4).expect("watch failed"),
+    );
     put(&behind, "a");
     assert_eq!(ready(&mut seen), [(2, 1)]);
     for _ in 0..4 {
@@ -161,22 +174,38 @@ fn a_state_that_takes_the_place_of_another_leaves_no_gap() {
     let oldest = put(&ahead, "a");
     compact(&ahead, oldest);
     put(&ahead, "a");
-    let mut newer = watch(oldest.0).expect("watches");
+    let mut newer = watch(oldest.0).expect("watch failed");
     behind.replace(ahead.state());
-    let told = seen.next().now_or_never().flatten().expect("told");
-    let told = told.expect_err("it missed two revisions");
-    assert_eq!(told.kind(), &ErrorKind::Compacted { oldest });
+    let received = seen
+        .next()
+        .now_or_never()
+        .flatten()
+        .expect("the watch has no item ready");
+    let received = received.expect_err("the watch skipped two revisions without an error");
+    assert_eq!(received.kind(), &ErrorKind::Compacted { oldest });
     assert_eq!(ready(&mut newer), [(8, 1)]);
 }
 
 #[test]
-fn the_end_comes_after_what_was_written() {
+fn ended_watch_yields_pending_events_before_the_error() {
     let m = StateMachine::default();
-    let mut w = m.watch(WatchRequest::new("a")).expect("watches");
+    let mut w = m.watch(WatchRequest::new("a")).expect("watch failed");
     put(&m, "a");
     m.end(Error::new(ErrorKind::Unavailable, "watch"));
-    assert!(w.next().now_or_never().flatten().expect("written").is_ok());
-    assert!(w.next().now_or_never().flatten().expect("told").is_err());
+    assert!(
+        w.next()
+            .now_or_never()
+            .flatten()
+            .expect("the watch has no item ready")
+            .is_ok()
+    );
+    assert!(
+        w.next()
+            .now_or_never()
+            .flatten()
+            .expect("the watch has no item ready")
+            .is_err()
+    );
     assert!(m.watch(WatchRequest::new("a")).is_err());
     drop(w);
     assert!(m.lock().watchers.is_empty());
@@ -189,25 +218,26 @@ fn watch_at_compaction(m: &StateMachine, first: Revision) -> Result<WatchStream>
 }
 
 #[test]
-fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
+fn watch_at_compaction_yields_that_revision_without_previous_values() {
     let m = StateMachine::default();
     put(&m, "a");
     put(&m, "b");
     let at = write(&m, [Put::new("b", "new").into(), Delete::new("a").into()]);
-    let mut slow = watch_at_compaction(&m, at).expect("watches");
+    let mut slow = watch_at_compaction(&m, at).expect("watch failed");
     let later = put(&m, "b");
     compact(&m, at);
     while m.prune(10) {}
-    let restored = StateMachine::new(State::load(m.state().save().map(Ok)).expect("whole"));
+    let restored =
+        StateMachine::new(State::load(m.state().save().map(Ok)).expect("failed to load the state"));
     assert_eq!(ready(&mut slow), [(at.0, 2), (later.0, 1)]);
     for m in [m, restored] {
-        let mut w = watch_at_compaction(&m, at).expect("watches");
+        let mut w = watch_at_compaction(&m, at).expect("watch failed");
         let mut next = || {
             w.next()
                 .now_or_never()
                 .flatten()
-                .expect("ready")
-                .expect("no error")
+                .expect("the watch has no item ready")
+                .expect("the watch returned an error")
                 .events
         };
         let new = KeyValue::new("b", "new", at).with_history(Revision(at.0 - 1), 2);
@@ -221,18 +251,23 @@ fn the_compacted_revision_is_told_without_previous_values_to_those_who_ask() {
         assert_eq!(next()[0].prev, Some(new));
 
         let before = Revision(at.0 - 1);
-        let too_old = watch_at_compaction(&m, before).err().expect("gone");
+        let too_old = watch_at_compaction(&m, before)
+            .err()
+            .expect("a watch on compacted history was accepted");
         assert_eq!(too_old.kind(), &ErrorKind::Compacted { oldest: before });
         let plain = m.watch(WatchRequest::new("a").with_after(before));
         assert_eq!(
-            plain.err().expect("gone").kind(),
+            plain
+                .err()
+                .expect("a watch on compacted history was accepted")
+                .kind(),
             &ErrorKind::Compacted { oldest: at }
         );
     }
 }
 
 #[test]
-fn a_compacted_revision_that_is_very_large_or_was_skipped_is_refused() {
+fn watch_at_compaction_is_rejected_for_a_huge_or_skipped_revision() {
     let m = StateMachine::default();
     let small = put(&m, "a");
     compact(&m, small);
@@ -241,7 +276,9 @@ fn a_compacted_revision_that_is_very_large_or_was_skipped_is_refused() {
     let large = write(&m, (0..5000).map(|n| Put::new(format!("k{n}"), "").into()));
     compact(&m, large);
     for m in [m, StateMachine::new(skipped)] {
-        let refused = watch_at_compaction(&m, large).err().expect("not kept");
+        let refused = watch_at_compaction(&m, large)
+            .err()
+            .expect("a watch on discarded changes was accepted");
         assert_eq!(refused.kind(), &ErrorKind::Compacted { oldest: large });
     }
 }

@@ -1,17 +1,23 @@
-//! How much one transaction may read. Its answer is made in one piece while writers wait, on every member and again at each start,
-//! so a short request must not be able to ask for gigabytes.
+//! The read budget of a transaction.
+//!
+//! A transaction's response is built in one piece while writers are blocked, on every member and
+//! again at each replay. A small request must therefore not be able to read gigabytes.
 
 use super::State;
 use crate::{Error, ErrorKind, KeyRange, Op, RangeRequest, Result, Txn};
 
-/// So many keys of the present are counted for the price of one that is read.
-const COUNTED: usize = 64;
-/// The least that a range of the past costs: it also passes deleted keys, of which members keep different numbers.
-const PAST: usize = Txn::MAX_KEYS_READ / 16;
+/// Number of current keys that can be counted for the cost of reading one.
+const KEYS_COUNTED_PER_READ: usize = 64;
+/// Minimum cost of a range at an older revision. Such a range also scans deleted keys, whose number
+/// differs between members.
+const MIN_HISTORICAL_RANGE_COST: usize = Txn::MAX_KEYS_READ / 16;
 
 impl State {
-    /// Invariant: the verdict depends on nothing that differs between members, such as pages or what is pruned.
-    pub(super) fn within_budget(&self, txn: &Txn) -> Result<()> {
+    /// Rejects a transaction that exceeds the read budget.
+    ///
+    /// Invariant: the result depends on nothing that differs between members, such as page layout
+    /// or pruning.
+    pub(super) fn check_read_budget(&self, txn: &Txn) -> Result<()> {
         self.charge(txn, Txn::MAX_KEYS_READ)
             .map(drop)
             .ok_or_else(|| {
@@ -23,7 +29,8 @@ impl State {
             })
     }
 
-    /// What is `left` after the compares and both sides; `None`: less than nothing.
+    /// Subtracts the cost of the compares and both branches from `left`. Returns `None` if the
+    /// budget is exceeded.
     fn charge(&self, txn: &Txn, mut left: usize) -> Option<usize> {
         for compare in &txn.when {
             left = left.checked_sub(self.count(&compare.keys))?;
@@ -39,15 +46,17 @@ impl State {
             })
     }
 
-    /// It may stop looking at `enough`.
+    /// Returns the cost of a range. Counting may stop at `enough`.
     fn cost(&self, range: &RangeRequest, enough: usize) -> usize {
-        if matches!(range.keys, KeyRange::One(_)) || self.readable(range, "txn").is_err() {
+        if matches!(range.keys, KeyRange::One(_)) || self.check_readable(range, "txn").is_err() {
             return 1;
         }
         if let Some(at) = range.at {
-            // keys that were created since are looked at too
+            // Keys created after that revision are scanned too.
             let then = self.versions.at(&range.keys, at).take(enough).count();
-            return then.max(self.count(&range.keys)).max(PAST);
+            return then
+                .max(self.count(&range.keys))
+                .max(MIN_HISTORICAL_RANGE_COST);
         }
         let returned = match range.limit {
             _ if range.count_only => 0,
@@ -55,7 +64,7 @@ impl State {
             limit => limit.min(enough),
         };
         let counted = match range.total || range.count_only {
-            true => self.count(&range.keys) / COUNTED,
+            true => self.count(&range.keys) / KEYS_COUNTED_PER_READ,
             false => 0,
         };
         let found = self.versions.live().slices(&range.keys).flatten();
@@ -76,7 +85,7 @@ mod tests {
     use crate::{Command, Compare, CompareOp, CompareTarget, Delete, Put};
 
     #[test]
-    fn a_long_key_is_in_memory_once_however_often_it_is_read() {
+    fn long_key_is_shared_between_reads() {
         let mut state = State::new();
         let put = Put::new(vec![b'k'; 1 << 20], "");
         state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
@@ -86,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_read_many_keys_is_charged_and_a_refusal_writes_nothing() {
+    fn every_kind_of_bulk_read_is_charged_and_rejection_writes_nothing() {
         let mut state = State::new();
         for n in 0..2500 {
             let put = Put::new(format!("k{n}"), "");
@@ -111,10 +120,10 @@ mod tests {
         ] {
             let write = Txn::new().then(Put::new("other", ""));
             let txn = std::iter::repeat_n(read.clone(), most).fold(write, Txn::then);
-            state.within_budget(&txn).unwrap();
-            let refused = state.apply(&Command::Txn(txn.then(read))).unwrap_err();
+            state.check_read_budget(&txn).unwrap();
+            let rejected = state.apply(&Command::Txn(txn.then(read))).unwrap_err();
             assert_eq!(
-                (refused.kind(), &state.status()),
+                (rejected.kind(), &state.status()),
                 (&ErrorKind::TooLarge, &before)
             );
         }

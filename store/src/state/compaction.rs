@@ -1,15 +1,17 @@
-//! Forgetting history. What happened at the compacted revision itself can still be watched, as etcd's clients expect.
+//! Compaction of the history. The compacted revision itself can still be watched, as etcd clients
+//! expect.
 
 use super::{ApplyResult, State};
 use crate::{
     Error, ErrorKind, Result, Revision,
     history::Change,
-    record::{Meta, OVERHEAD, Record},
+    record::{Meta, OVERHEAD_BYTES, Record},
 };
 use std::sync::Arc;
 
-/// Bytes of the keys of a revision whose changes are kept, at most: they are copied while writers wait, and count against no quota.
-const KEPT: u64 = 256 << 10;
+/// Maximum size of the keys retained from the compacted revision. They are copied while writers are
+/// blocked, and do not count against the quota.
+const MAX_RETAINED_KEY_BYTES: u64 = 256 << 10;
 
 impl State {
     pub(super) fn compact(&mut self, revision: Revision) -> Result<ApplyResult> {
@@ -18,30 +20,31 @@ impl State {
             return Err(Error::new(ErrorKind::Future { current }, "compact"));
         }
         if revision > self.compacted {
-            self.at_compaction = self.bare_changes(revision);
+            self.at_compaction = self.changes_without_prev(revision);
             self.compacted = revision;
         }
         Ok(ApplyResult::Done(self.revision))
     }
 
-    /// The changes of a revision without what they replaced, unless they are too many.
-    fn bare_changes(&self, revision: Revision) -> Option<Arc<[Change]>> {
+    /// Returns the changes of `revision` without their previous values, or `None` if they are too
+    /// large.
+    fn changes_without_prev(&self, revision: Revision) -> Option<Arc<[Change]>> {
         let changes = self.versions.history().since(revision);
-        let (mut bare, mut room) = (vec![], KEPT);
+        let (mut retained, mut room) = (vec![], MAX_RETAINED_KEY_BYTES);
         for change in changes.take_while(|c| c.revision() == revision) {
-            for record in change.subjects() {
-                room = room.checked_sub(record.key().len() as u64 + OVERHEAD)?;
-                bare.push(match change {
+            for record in change.affected() {
+                room = room.checked_sub(record.key().len() as u64 + OVERHEAD_BYTES)?;
+                retained.push(match change {
                     Change::Put(..) => Change::Put(record.clone(), None),
-                    _ => bare_deletion(record.key(), revision),
+                    _ => tombstone(record.key(), revision),
                 });
             }
         }
-        Some(bare.into())
+        Some(retained.into())
     }
 }
 
-pub(crate) fn bare_deletion(key: &[u8], at: Revision) -> Change {
-    let nothing = Record::new(key, &[], Meta::default(), Default::default());
-    Change::Delete(at, nothing)
+pub(crate) fn tombstone(key: &[u8], at: Revision) -> Change {
+    let record = Record::new(key, &[], Meta::default(), Default::default());
+    Change::Delete(at, record)
 }

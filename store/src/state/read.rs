@@ -1,22 +1,22 @@
-//! Ranges, of the present and of the past.
+//! Range reads at the current and at older revisions.
 
 use super::State;
 use crate::{Error, ErrorKind, RangeRequest, RangeResponse, Result, record::Record};
 
 impl State {
-    /// Reads keys.
+    /// Reads a range of keys.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        self.readable(request, "range")?;
+        self.check_readable(request, "range")?;
         let keys = &request.keys;
         Ok(match request.at.filter(|at| *at < self.revision) {
-            Some(at) => self.answer(request, self.versions.at(keys, at)),
-            // flattened slices are counted by their lengths
-            None => self.answer(request, self.versions.live().slices(keys).flatten()),
+            Some(at) => self.build_response(request, self.versions.at(keys, at)),
+            // `count` on flattened slices only sums their lengths.
+            None => self.build_response(request, self.versions.live().slices(keys).flatten()),
         })
     }
 
-    /// Whether the revision that is asked for can be read.
-    pub(super) fn readable(&self, request: &RangeRequest, op: &'static str) -> Result<()> {
+    /// Checks that the requested revision is neither compacted nor in the future.
+    pub(super) fn check_readable(&self, request: &RangeRequest, op: &'static str) -> Result<()> {
         let (oldest, current) = (self.compacted, self.revision);
         let kind = match request.at {
             Some(at) if at > current => ErrorKind::Future { current },
@@ -26,7 +26,7 @@ impl State {
         Err(Error::new(kind, op).with_key(request.keys.start()))
     }
 
-    fn answer<'a>(
+    fn build_response<'a>(
         &self,
         request: &RangeRequest,
         mut found: impl Iterator<Item = &'a Record>,

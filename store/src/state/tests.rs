@@ -3,7 +3,10 @@ use crate::{CompareOp, CompareTarget, RangeRequest, RangeResponse};
 use std::collections::BTreeMap;
 
 fn txn(s: &mut State, t: Txn) -> TxnResponse {
-    match s.apply(&Command::Txn(t)).expect("a good transaction") {
+    match s
+        .apply(&Command::Txn(t))
+        .expect("a valid transaction was rejected")
+    {
         ApplyResult::Txn(t) => t,
         other => panic!("{other:?}"),
     }
@@ -14,21 +17,25 @@ fn put(s: &mut State, k: &str, v: &str) -> Revision {
 }
 
 fn names(r: &RangeResponse) -> Vec<(&str, &str)> {
-    let text = |b| std::str::from_utf8(b).expect("text");
+    let text = |b| std::str::from_utf8(b).expect("invalid UTF-8");
     r.kvs
         .iter()
         .map(|kv| (text(&kv.key), text(&kv.value)))
         .collect()
 }
 
-/// Every revision is read back and compared with a plain map kept for it, over a long course of chance.
+/// Applies random operations, and compares every revision with a plain map kept for it.
 #[test]
-fn every_revision_reads_as_it_was_until_it_is_compacted() {
+fn every_revision_matches_the_model_until_compacted() {
     let mut rng = luthier_env::Rng::new(5);
     let mut s = State::new();
     let mut model = BTreeMap::from([(1, BTreeMap::<String, String>::new())]);
     for i in 0..3000u64 {
-        let mut now = model.last_key_value().expect("never empty").1.clone();
+        let mut now = model
+            .last_key_value()
+            .expect("the model is empty")
+            .1
+            .clone();
         let key = format!("k{:02}", rng.below(40));
         let at = match rng.below(12) {
             0 => {
@@ -45,12 +52,14 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
         model.insert(at.0, now);
         if rng.below(100) == 0 {
             let to = s.compacted.0 + rng.below(at.0 - s.compacted.0 + 1);
-            s.apply(&Command::Compact(Revision(to))).expect("in range");
+            s.apply(&Command::Compact(Revision(to)))
+                .expect("compaction failed");
             model.retain(|at, _| *at >= to);
         }
         s.prune(rng.below(8) as usize);
         if i % 500 == 499 {
-            let loaded = State::load(s.save().map(Ok)).expect("its own");
+            let loaded =
+                State::load(s.save().map(Ok)).expect("failed to read back what was written");
             assert!(loaded.save().eq(s.save()));
             s = loaded;
         }
@@ -65,22 +74,27 @@ fn every_revision_reads_as_it_was_until_it_is_compacted() {
                     let r = s.range(&RangeRequest::new(keys.clone()).with_revision(Revision(*at)));
                     let then = then.iter().filter(|(k, _)| keys.contains(k.as_bytes()));
                     let then: Vec<_> = then.map(|(k, v)| (k.as_str(), v.as_str())).collect();
-                    assert_eq!(names(&r.expect("not compacted")), then, "{keys:?} at {at}");
+                    assert_eq!(
+                        names(&r.expect("an uncompacted revision is not readable")),
+                        then,
+                        "{keys:?} at {at}"
+                    );
                 }
             }
         }
     }
     let now = s.revision;
-    s.apply(&Command::Compact(now)).expect("now");
+    s.apply(&Command::Compact(now))
+        .expect("request at the current revision failed");
     while s.prune(100) {}
-    assert_eq!(s.history_bytes(), 0, "all that was taken is given back");
+    assert_eq!(s.history_bytes(), 0, "pruning left history behind");
     assert!(!s.versions.has_deleted());
     txn(&mut s, Txn::new().then(Delete::new(KeyRange::all())));
     assert_eq!(s.versions.live().bytes(), 0);
 }
 
 #[test]
-fn a_read_in_a_transaction_sees_its_writes_and_compares_see_none() {
+fn txn_reads_see_its_writes_but_compares_do_not() {
     let mut s = State::new();
     let t = Txn::new()
         .then(Put::new("a", "1"))
@@ -101,7 +115,7 @@ fn a_read_in_a_transaction_sees_its_writes_and_compares_see_none() {
 }
 
 #[test]
-fn what_cannot_be_done_whole_is_not_done_at_all() {
+fn failing_txn_changes_nothing() {
     let mut s = State::new();
     for bad in [
         Op::from(Put::new("b", "").with_ignore_value()),
@@ -110,13 +124,14 @@ fn what_cannot_be_done_whole_is_not_done_at_all() {
         Op::from(Txn::new().then(Put::new("b", "").with_ignore_lease())),
     ] {
         let t = Txn::new().then(Put::new("a", "")).then(bad);
-        s.apply(&Command::Txn(t)).expect_err("impossible");
+        s.apply(&Command::Txn(t))
+            .expect_err("an invalid transaction was applied");
         assert_eq!(s.status(), State::new().status());
     }
 }
 
 #[test]
-fn a_transaction_without_effect_makes_no_revision() {
+fn txn_without_effect_creates_no_revision() {
     let mut s = State::new();
     let t = Txn::new()
         .then(Delete::new("a"))
@@ -125,7 +140,7 @@ fn a_transaction_without_effect_makes_no_revision() {
 }
 
 #[test]
-fn compares_over_ranges_hold_for_every_key() {
+fn range_compare_must_hold_for_every_key() {
     let mut s = State::new();
     put(&mut s, "a1", "x");
     put(&mut s, "a2", "x");
@@ -145,7 +160,7 @@ fn compares_over_ranges_hold_for_every_key() {
     ));
     assert!(
         !ask(KeyRange::prefix("b"), CompareOp::NotEqual, value("x")),
-        "no key has no value"
+        "a value compare held for a missing key"
     );
     assert!(ask(
         KeyRange::prefix("b"),
@@ -155,12 +170,13 @@ fn compares_over_ranges_hold_for_every_key() {
 }
 
 #[test]
-fn the_end_of_a_lease_takes_its_keys_at_one_revision() {
+fn lease_expiry_deletes_its_keys_in_one_revision() {
     let mut s = State::new();
     let lease = LeaseId(7);
-    s.apply(&Command::Grant(lease, 10, 0)).expect("new");
     s.apply(&Command::Grant(lease, 10, 0))
-        .expect_err("there already");
+        .expect("lease grant failed");
+    s.apply(&Command::Grant(lease, 10, 0))
+        .expect_err("a duplicate lease ID was accepted");
     for k in ["a", "b", "c", "d"] {
         txn(&mut s, Txn::new().then(Put::new(k, "").with_lease(lease)));
     }
@@ -172,18 +188,22 @@ fn the_end_of_a_lease_takes_its_keys_at_one_revision() {
     txn(&mut s, Txn::new().then(Delete::new("c")));
     let before = s.revision;
     s.apply(&Command::Expire(vec![(lease, 0), (LeaseId(8), 0)]))
-        .expect("ends");
+        .expect("lease expiry failed");
     assert_eq!(s.revision, before.next());
     assert_eq!(
-        names(&s.range(&RangeRequest::new(KeyRange::all())).expect("now")),
+        names(
+            &s.range(&RangeRequest::new(KeyRange::all()))
+                .expect("request at the current revision failed")
+        ),
         [("a", "no lease any more")]
     );
     assert!(s.leased.is_empty() && s.leases.is_empty());
-    s.apply(&Command::Revoke(lease)).expect_err("gone");
+    s.apply(&Command::Revoke(lease))
+        .expect_err("an expired lease was revoked");
 }
 
 #[test]
-fn limits_and_counts() {
+fn range_honours_limit_total_and_count_only() {
     let mut s = State::new();
     for i in 0..10 {
         put(&mut s, &format!("k{i}"), "v");
@@ -191,18 +211,18 @@ fn limits_and_counts() {
     put(&mut s, "k0", "w");
     for at in [Revision(11), Revision(12)] {
         let all = || RangeRequest::new(KeyRange::prefix("k")).with_revision(at);
-        let r = s.range(&all().with_limit(3)).expect("there");
+        let r = s.range(&all().with_limit(3)).expect("range failed");
         assert_eq!(
             (r.kvs.len(), r.more, r.count, r.revision),
             (3, true, 4, Revision(12))
         );
         let r = s
             .range(&all().with_limit(3).with_total().with_keys_only())
-            .expect("there");
+            .expect("range failed");
         assert_eq!((r.count, r.kvs[0].value.len()), (10, 0));
-        let r = s.range(&all().with_limit(10)).expect("there");
+        let r = s.range(&all().with_limit(10)).expect("range failed");
         assert_eq!((r.kvs.len(), r.more, r.count), (10, false, 10));
-        let r = s.range(&all().with_count_only()).expect("there");
+        let r = s.range(&all().with_count_only()).expect("range failed");
         assert_eq!((r.kvs.len(), r.more, r.count), (0, false, 10));
     }
 }

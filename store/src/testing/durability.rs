@@ -1,11 +1,13 @@
-use super::{Fixture, LIMIT, NotOffered, Outcome, next};
+//! Contract tests for recovery after a crash.
+
+use super::{Fixture, NotOffered, Outcome, TIMEOUT, next};
 use crate::{ErrorKind, KeyRange, Put, RangeRequest, Store, StoreExt, Txn, WatchRequest};
 use std::sync::Arc;
 
 async fn crash(f: &dyn Fixture) -> Result<Arc<dyn Store>, NotOffered> {
     f.crash_and_reopen()
         .await
-        .ok_or(NotOffered("a life after a crash"))
+        .ok_or(NotOffered("crash recovery"))
 }
 
 pub(super) async fn what_was_acknowledged_survives_a_crash(f: &dyn Fixture) -> Outcome {
@@ -14,43 +16,43 @@ pub(super) async fn what_was_acknowledged_survives_a_crash(f: &dyn Fixture) -> O
         for i in 0..20 {
             s.put(format!("k{n}/{}", i % 5), i.to_string())
                 .await
-                .expect("writes");
+                .expect("write failed");
         }
-        s.delete(format!("k{n}/0")).await.expect("writes");
+        s.delete(format!("k{n}/0")).await.expect("write failed");
     };
     futures::future::join_all((0..4).map(write)).await;
     let all = || RangeRequest::new(KeyRange::all());
-    let before = s.range(all()).await.expect("reads");
+    let before = s.range(all()).await.expect("read failed");
     drop(s);
     let s = crash(f).await?;
-    let after = s.range(all()).await.expect("reads");
+    let after = s.range(all()).await.expect("read failed");
     assert_eq!(
         after.kvs, before.kvs,
-        "keys, values, revisions and versions"
+        "keys, values, revisions or versions changed in the crash"
     );
     Ok(())
 }
 
 pub(super) async fn revisions_go_on_after_a_crash(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
-    s.put("k", "1").await.expect("writes");
-    s.delete("k").await.expect("writes"); // what is left says nothing of this revision
-    let before = s.status().await.expect("answers").revision;
+    s.put("k", "1").await.expect("write failed");
+    s.delete("k").await.expect("write failed"); // no live key records this revision
+    let before = s.status().await.expect("request failed").revision;
     drop(s);
     let s = crash(f).await?;
-    assert_eq!(s.status().await.expect("answers").revision, before);
+    assert_eq!(s.status().await.expect("request failed").revision, before);
     assert_eq!(
-        s.put("k", "2").await.expect("writes"),
+        s.put("k", "2").await.expect("write failed"),
         before.next(),
-        "a revision has one meaning for ever"
+        "a revision was reused or skipped after the crash"
     );
     Ok(())
 }
 
 pub(super) async fn a_watch_goes_on_or_is_refused_after_a_crash(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
-    let seen = s.put("k", "1").await.expect("writes");
-    let missed = s.put("k", "2").await.expect("writes");
+    let seen = s.put("k", "1").await.expect("write failed");
+    let missed = s.put("k", "2").await.expect("write failed");
     drop(s);
     let s = crash(f).await?;
     match s.watch(WatchRequest::new("k").with_after(seen)).await {
@@ -58,7 +60,7 @@ pub(super) async fn a_watch_goes_on_or_is_refused_after_a_crash(f: &dyn Fixture)
         Ok(mut w) => assert_eq!(
             next(f, &mut w).await.revision,
             missed,
-            "a change was left out"
+            "the watch missed a change"
         ),
     }
     Ok(())
@@ -67,17 +69,24 @@ pub(super) async fn a_watch_goes_on_or_is_refused_after_a_crash(f: &dyn Fixture)
 pub(super) async fn a_lease_survives_a_crash(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
     let leases = s.leases().ok_or(NotOffered("leases"))?;
-    let lease = leases.grant(LIMIT / 2, None).await.expect("granted");
+    let lease = leases
+        .grant(TIMEOUT / 2, None)
+        .await
+        .expect("lease grant failed");
     let txn = Txn::new().then(Put::new("k", "").with_lease(lease.id));
-    s.txn(txn).await.expect("writes");
+    s.txn(txn).await.expect("write failed");
     drop(s);
     let s = crash(f).await?;
     let leases = s.leases().ok_or(NotOffered("leases"))?;
     assert_eq!(
-        leases.lease(lease.id).await.expect("still there").keys,
+        leases
+            .lease(lease.id)
+            .await
+            .expect("the lease is missing")
+            .keys,
         ["k"]
     );
-    leases.revoke(lease.id).await.expect("revoked");
-    assert!(s.get("k").await.expect("reads").is_none());
+    leases.revoke(lease.id).await.expect("lease revoke failed");
+    assert!(s.get("k").await.expect("read failed").is_none());
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! Contract tests for transactions and ranges.
+
 use super::{Fixture, Outcome};
 use crate::{
     Compare, CompareOp, CompareTarget, Delete, ErrorKind, KeyRange, LeaseId, OpResponse, Put,
@@ -5,32 +7,39 @@ use crate::{
 };
 use std::sync::Arc;
 
-async fn done(store: &Arc<dyn Store>, txn: Txn) -> TxnResponse {
-    store.txn(txn).await.expect("a good transaction")
+async fn commit(store: &Arc<dyn Store>, txn: Txn) -> TxnResponse {
+    store
+        .txn(txn)
+        .await
+        .expect("a valid transaction was rejected")
 }
 
 async fn put(store: &Arc<dyn Store>, key: &'static str, value: &'static str) -> Revision {
-    store.put(key, value).await.expect("a put")
+    store.put(key, value).await.expect("put failed")
 }
 
 async fn names(store: &Arc<dyn Store>) -> Vec<String> {
     let all = store
         .range(RangeRequest::new(KeyRange::all()))
         .await
-        .expect("a range");
+        .expect("range failed");
     let text = |k: &[u8]| String::from_utf8_lossy(k).into_owned();
     all.kvs.iter().map(|kv| text(&kv.key)).collect()
 }
 
 pub(super) async fn a_key_is_created_once(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
-    assert!(s.create("k", "1").await.expect("answers").is_some());
+    assert!(s.create("k", "1").await.expect("request failed").is_some());
     assert!(
-        s.create("k", "2").await.expect("answers").is_none(),
-        "created twice"
+        s.create("k", "2").await.expect("request failed").is_none(),
+        "the key was created twice"
     );
-    let kv = s.get("k").await.expect("answers").expect("there");
-    assert_eq!(kv.value, "1", "the first creation stays");
+    let kv = s
+        .get("k")
+        .await
+        .expect("request failed")
+        .expect("the key is missing");
+    assert_eq!(kv.value, "1", "the second create changed the value");
     Ok(())
 }
 
@@ -42,13 +51,16 @@ pub(super) async fn a_stale_update_is_refused_and_shows_what_is_there(f: &dyn Fi
         .when(Compare::modified("k", seen))
         .then(Put::new("k", "3"))
         .otherwise(RangeRequest::new("k"));
-    let r = done(&s, update).await;
-    assert!(!r.succeeded, "an update over what another wrote");
-    let kv = r.first_kv().expect("the other side reads");
+    let r = commit(&s, update).await;
+    assert!(!r.succeeded, "a stale update succeeded");
+    let kv = r.first_kv().expect("the failure branch returned no key");
     assert_eq!((&kv.value[..], kv.modified), (&b"2"[..], now));
     assert!(
-        s.update("k", now, "3").await.expect("answers").is_some(),
-        "nobody else wrote"
+        s.update("k", now, "3")
+            .await
+            .expect("request failed")
+            .is_some(),
+        "an update at the current revision failed"
     );
     Ok(())
 }
@@ -60,12 +72,16 @@ pub(super) async fn writes_of_one_transaction_share_the_next_revision(f: &dyn Fi
         .then(Put::new("a", ""))
         .then(Delete::new("old"))
         .then(Put::new("b", ""));
-    let r = done(&s, txn).await;
-    assert_eq!(r.revision, before.next(), "one transaction, one revision");
+    let r = commit(&s, txn).await;
+    assert_eq!(
+        r.revision,
+        before.next(),
+        "a transaction must create exactly one revision"
+    );
     let all = s
         .range(RangeRequest::new(KeyRange::all()))
         .await
-        .expect("answers");
+        .expect("request failed");
     assert_eq!(all.kvs.len(), 2);
     assert!(
         all.kvs.iter().all(|kv| kv.modified == r.revision),
@@ -84,13 +100,17 @@ pub(super) async fn a_transaction_is_done_whole_or_not_at_all(f: &dyn Fixture) -
     let e = s
         .txn(txn)
         .await
-        .expect_err("a value is kept that is not there");
+        .expect_err("ignore_value was accepted for a missing key");
     assert_eq!(e.kind(), &ErrorKind::KeyNotFound);
-    let kv = s.get("a").await.expect("answers").expect("there");
+    let kv = s
+        .get("a")
+        .await
+        .expect("request failed")
+        .expect("the key is missing");
     assert_eq!(
         (&kv.value[..], kv.modified),
         (&b"1"[..], before),
-        "half of it was done"
+        "the failed transaction was partly applied"
     );
     Ok(())
 }
@@ -103,11 +123,11 @@ pub(super) async fn a_transaction_that_changes_nothing_makes_no_revision(
     let idle = Txn::new()
         .then(Delete::new("b"))
         .then(RangeRequest::new("a"));
-    assert_eq!(done(&s, idle).await.revision, before);
+    assert_eq!(commit(&s, idle).await.revision, before);
     assert_eq!(
         put(&s, "a", "").await,
         before.next(),
-        "writing the same value is a change"
+        "writing the same value must create a revision"
     );
     Ok(())
 }
@@ -152,7 +172,7 @@ pub(super) async fn every_figure_of_a_key_can_be_compared(f: &dyn Fixture) -> Ou
         ] {
             for (with, holds) in [&below, &same, &above].into_iter().zip(holds) {
                 let compare = Compare::new("k", is, with.clone());
-                let r = done(&s, Txn::new().when(compare.clone())).await;
+                let r = commit(&s, Txn::new().when(compare.clone())).await;
                 assert_eq!(r.succeeded, holds, "{compare:?}");
             }
         }
@@ -165,10 +185,10 @@ pub(super) async fn every_figure_of_a_key_can_be_compared(f: &dyn Fixture) -> Ou
         (CompareTarget::Value("".into()), false),
     ] {
         let compare = Compare::new("none", CompareOp::Equal, with);
-        let r = done(&s, Txn::new().when(compare.clone())).await;
+        let r = commit(&s, Txn::new().when(compare.clone())).await;
         assert_eq!(
             r.succeeded, holds,
-            "of a key that is not there: {compare:?}"
+            "wrong result for a missing key: {compare:?}"
         );
     }
     Ok(())
@@ -186,9 +206,12 @@ pub(super) async fn a_compare_over_a_range_holds_for_each_key(f: &dyn Fixture) -
             CompareTarget::Value("x".into()),
         ))
     };
-    assert!(done(&s, all_x()).await.succeeded);
+    assert!(commit(&s, all_x()).await.succeeded);
     put(&s, "a2", "y").await;
-    assert!(!done(&s, all_x()).await.succeeded, "one of them differs");
+    assert!(
+        !commit(&s, all_x()).await.succeeded,
+        "the compare held although one key differs"
+    );
     Ok(())
 }
 
@@ -198,9 +221,9 @@ pub(super) async fn a_read_in_a_transaction_sees_its_writes(f: &dyn Fixture) -> 
     let txn = Txn::new()
         .then(Put::new("k", "new"))
         .then(RangeRequest::new("k"));
-    let r = done(&s, txn).await;
+    let r = commit(&s, txn).await;
     let Some(OpResponse::Range(read)) = r.responses.get(1) else {
-        panic!("one answer for each operation: {r:?}");
+        panic!("expected one response per operation: {r:?}");
     };
     assert_eq!(read.kvs.first().map(|kv| &kv.value[..]), Some(&b"new"[..]));
     Ok(())
@@ -209,14 +232,14 @@ pub(super) async fn a_read_in_a_transaction_sees_its_writes(f: &dyn Fixture) -> 
 pub(super) async fn a_nested_transaction_takes_its_own_side(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
     let inner = Txn::new()
-        .when(Compare::version("outer", 0)) // made before the outer one writes it
+        .when(Compare::version("outer", 0)) // evaluated before the outer put
         .then(Put::new("then", ""))
         .otherwise(Put::new("otherwise", ""));
     let failing = Txn::new()
         .when(Compare::version("outer", 9))
         .then(Put::new("wrong", ""))
         .otherwise(Put::new("right", ""));
-    let r = done(
+    let r = commit(
         &s,
         Txn::new()
             .then(Put::new("outer", ""))
@@ -231,16 +254,19 @@ pub(super) async fn a_nested_transaction_takes_its_own_side(f: &dyn Fixture) -> 
 
 pub(super) async fn a_put_gives_back_what_it_replaced(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
-    let first = done(&s, Txn::new().then(Put::new("k", "1").with_prev())).await;
-    assert!(first.first_kv().is_none(), "there was nothing");
-    let second = done(&s, Txn::new().then(Put::new("k", "2").with_prev())).await;
-    let prev = second.first_kv().expect("there was a value");
+    let first = commit(&s, Txn::new().then(Put::new("k", "1").with_prev())).await;
+    assert!(first.first_kv().is_none(), "a new key had a previous value");
+    let second = commit(&s, Txn::new().then(Put::new("k", "2").with_prev())).await;
+    let prev = second.first_kv().expect("the previous value is missing");
     assert_eq!(
         (&prev.value[..], prev.modified),
         (&b"1"[..], first.revision)
     );
-    let unasked = done(&s, Txn::new().then(Put::new("k", "3"))).await;
-    assert!(unasked.first_kv().is_none(), "nobody asked");
+    let unasked = commit(&s, Txn::new().then(Put::new("k", "3"))).await;
+    assert!(
+        unasked.first_kv().is_none(),
+        "an unrequested previous value was returned"
+    );
     Ok(())
 }
 
@@ -249,13 +275,13 @@ pub(super) async fn a_range_is_deleted_at_once(f: &dyn Fixture) -> Outcome {
     for k in ["a", "p/1", "p/2", "q"] {
         put(&s, k, "v").await;
     }
-    let r = done(
+    let r = commit(
         &s,
         Txn::new().then(Delete::new(KeyRange::prefix("p/")).with_prev()),
     )
     .await;
     let Some(OpResponse::Delete(2, prev)) = r.responses.first() else {
-        panic!("two were there: {r:?}");
+        panic!("expected two deleted keys: {r:?}");
     };
     assert!(
         prev.len() == 2 && prev.iter().all(|kv| kv.value == "v"),
@@ -268,7 +294,10 @@ pub(super) async fn a_range_is_deleted_at_once(f: &dyn Fixture) -> Outcome {
 pub(super) async fn a_key_written_twice_is_refused(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
     let txn = Txn::new().then(Put::new("k", "1")).then(Put::new("k", "2"));
-    let e = s.txn(txn).await.expect_err("which one should stay?");
+    let e = s
+        .txn(txn)
+        .await
+        .expect_err("two puts of one key were accepted");
     assert_eq!(e.kind(), &ErrorKind::Invalid);
     assert!(names(&s).await.is_empty());
     Ok(())
@@ -280,14 +309,21 @@ pub(super) async fn revisions_and_versions_are_counted(f: &dyn Fixture) -> Outco
     put(&s, "other", "").await;
     for round in 0..2 {
         let modified = put(&s, "k", "").await;
-        let kv = s.get("k").await.expect("answers").expect("there");
+        let kv = s
+            .get("k")
+            .await
+            .expect("request failed")
+            .expect("the key is missing");
         assert_eq!(
             (kv.created, kv.modified, kv.version),
             (created, modified, 2),
             "round {round}"
         );
-        assert!(s.delete("k").await.expect("answers"));
-        assert!(!s.delete("k").await.expect("answers"), "deleted twice");
+        assert!(s.delete("k").await.expect("request failed"));
+        assert!(
+            !s.delete("k").await.expect("request failed"),
+            "the key was deleted twice"
+        );
         created = put(&s, "k", "").await;
     }
     Ok(())
@@ -304,7 +340,7 @@ pub(super) async fn a_range_is_in_key_order_and_whole(f: &dyn Fixture) -> Outcom
         async move {
             s.range(RangeRequest::new(keys))
                 .await
-                .expect("answers")
+                .expect("request failed")
                 .kvs
                 .len()
         }
@@ -313,7 +349,7 @@ pub(super) async fn a_range_is_in_key_order_and_whole(f: &dyn Fixture) -> Outcom
     assert_eq!(
         some(KeyRange::Between("a".into(), "b".into())).await,
         3,
-        "the end is not in it"
+        "the range end must be exclusive"
     );
     assert_eq!(some(KeyRange::From("b".into())).await, 2);
     assert_eq!(some(KeyRange::one("none")).await, 0);
@@ -326,10 +362,13 @@ pub(super) async fn a_limit_cuts_short_and_says_so(f: &dyn Fixture) -> Outcome {
         put(&s, k, "").await;
     }
     let pages = RangeRequest::new(KeyRange::prefix("p")).with_total();
-    let r = s.range(pages.clone().with_limit(2)).await.expect("answers");
+    let r = s
+        .range(pages.clone().with_limit(2))
+        .await
+        .expect("request failed");
     assert_eq!((r.kvs.len(), r.more, r.count), (2, true, 3));
-    assert_eq!(r.kvs[0].key, "p1", "the first come first");
-    let r = s.range(pages.with_limit(3)).await.expect("answers");
+    assert_eq!(r.kvs[0].key, "p1", "the limit must keep the first keys");
+    let r = s.range(pages.with_limit(3)).await.expect("request failed");
     assert_eq!((r.kvs.len(), r.more, r.count), (3, false, 3));
     Ok(())
 }
@@ -340,12 +379,18 @@ pub(super) async fn keys_and_counts_come_without_values(f: &dyn Fixture) -> Outc
         put(&s, k, "value").await;
     }
     let all = || RangeRequest::new(KeyRange::all());
-    let r = s.range(all().with_keys_only()).await.expect("answers");
+    let r = s
+        .range(all().with_keys_only())
+        .await
+        .expect("request failed");
     assert!(
         r.kvs.len() == 2 && r.kvs.iter().all(|kv| kv.value.is_empty()),
         "{r:?}"
     );
-    let r = s.range(all().with_count_only()).await.expect("answers");
+    let r = s
+        .range(all().with_count_only())
+        .await
+        .expect("request failed");
     assert_eq!((r.kvs.len(), r.count), (0, 2));
     Ok(())
 }
@@ -356,14 +401,18 @@ pub(super) async fn concurrent_increments_are_all_counted(f: &dyn Fixture) -> Ou
     let add = async || {
         for _ in 0..10 {
             loop {
-                let kv = s.get("n").await.expect("answers").expect("there");
+                let kv = s
+                    .get("n")
+                    .await
+                    .expect("request failed")
+                    .expect("the key is missing");
                 let n: u32 = String::from_utf8_lossy(&kv.value)
                     .parse()
-                    .expect("a number");
+                    .expect("invalid number");
                 let next = (n + 1).to_string();
                 if s.update("n", kv.modified, next)
                     .await
-                    .expect("answers")
+                    .expect("request failed")
                     .is_some()
                 {
                     break;
@@ -372,7 +421,11 @@ pub(super) async fn concurrent_increments_are_all_counted(f: &dyn Fixture) -> Ou
         }
     };
     futures::future::join_all((0..8).map(|_| add())).await;
-    let kv = s.get("n").await.expect("answers").expect("there");
+    let kv = s
+        .get("n")
+        .await
+        .expect("request failed")
+        .expect("the key is missing");
     assert_eq!(
         (&kv.value[..], kv.modified),
         (&b"80"[..], Revision(start.0 + 80))

@@ -2,17 +2,18 @@ use crate::{Compare, KeyRange, Put, RangeRequest, Result, Store, StoreExt, Txn};
 use luthier_env::Env;
 use std::{fmt, sync::Arc, time::Duration};
 
-/// How fast a store takes the transaction that every change of a Kubernetes object is: compare the revision, then put.
+/// The throughput and latency of compare-and-swap updates, the transaction behind every change of a
+/// Kubernetes object.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct UpdateStats {
-    /// How many wrote at once, each its own keys.
+    /// The number of concurrent clients, each with its own keys.
     pub clients: usize,
-    /// Updates in a second, of all together.
+    /// The total number of updates per second.
     pub per_second: f64,
-    /// How long half of them took at most.
+    /// The median latency.
     pub median: Duration,
-    /// How long 99 of 100 took at most.
+    /// The 99th percentile latency.
     pub p99: Duration,
 }
 
@@ -31,10 +32,12 @@ impl fmt::Display for UpdateStats {
     }
 }
 
-/// Fills `store` with `keys` keys of 256 bytes, then has `clients` update them for `time`.
+/// Runs a benchmark: fills `store` with `keys` values of 256 bytes, then updates them from
+/// `clients` concurrent clients for `time`.
 ///
 /// # Errors
-/// The first of the store.
+///
+/// The first error that the store returns.
 pub async fn updates(
     env: &Env,
     store: &Arc<dyn Store>,
@@ -49,7 +52,7 @@ pub async fn updates(
     }
     let end = env.now() + time;
     let client = async |n: usize| {
-        let (mut took, mut next) = (vec![], n);
+        let (mut latencies, mut next) = (vec![], n);
         while env.now() < end {
             let key = name(next % keys.max(1));
             next += clients;
@@ -64,24 +67,25 @@ pub async fn updates(
                 .then(Put::new(key.clone(), vec![b'1'; 256]))
                 .otherwise(RangeRequest::new(KeyRange::one(key)));
             store.txn(update).await?;
-            took.push(env.now() - begin);
+            latencies.push(env.now() - begin);
         }
-        Ok(took)
+        Ok(latencies)
     };
     let begin = env.now();
-    let took = futures::future::try_join_all((0..clients).map(client)).await?;
+    let latencies = futures::future::try_join_all((0..clients).map(client)).await?;
     let spent = env.now() - begin;
-    let mut took = took.concat();
-    took.sort_unstable();
-    let at = |part: f64| {
-        took.get((took.len() as f64 * part) as usize)
+    let mut latencies = latencies.concat();
+    latencies.sort_unstable();
+    let percentile = |part: f64| {
+        latencies
+            .get((latencies.len() as f64 * part) as usize)
             .copied()
             .unwrap_or_default()
     };
     Ok(UpdateStats {
         clients,
-        per_second: took.len() as f64 / spent.as_secs_f64().max(f64::EPSILON),
-        median: at(0.5),
-        p99: at(0.99),
+        per_second: latencies.len() as f64 / spent.as_secs_f64().max(f64::EPSILON),
+        median: percentile(0.5),
+        p99: percentile(0.99),
     })
 }

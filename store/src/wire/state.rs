@@ -1,50 +1,62 @@
-//! A whole state in pieces: for checkpoints, backups, and members that fell behind.
+//! The chunked snapshot format of a state, used for checkpoints, backups and lagging members.
 
-use super::{Grant, damaged, unknown};
+use super::{Grant, decode_error, invalid};
 use crate::{
     BackupStream, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Result, Revision, State,
     history::Change,
     record::{Meta, Record},
-    state::{Granted, compaction::bare_deletion},
+    state::{LeaseState, compaction::tombstone},
 };
 use bytes::Bytes;
 use luthier_env::Env;
 use prost::Message;
 
-/// Keys and values in one piece of a saved state, about, in bytes.
-const PIECE: usize = 256 << 10;
+/// Approximate size of the keys and values in one chunk.
+const TARGET_CHUNK_BYTES: usize = 256 << 10;
 
 impl State {
-    /// The whole state as it is now, history included, in pieces of some 256 KiB, or larger where a value is. Each is made when it
-    /// is asked for. The same commands give the same pieces, whatever was pruned.
+    /// Serializes the current state, including its history, as a lazy sequence of chunks.
+    ///
+    /// A chunk is about 256 KiB, or larger if it holds a large value. The same commands produce the
+    /// same chunks, regardless of pruning.
+    ///
+    /// ```
+    /// use luthier_store::{Command, Put, State, Txn};
+    ///
+    /// let mut state = State::new();
+    /// state.apply(&Command::Txn(Txn::new().then(Put::new("k", "v"))))?;
+    /// assert_eq!(State::load(state.save().map(Ok))?.status(), state.status());
+    /// # Ok::<_, luthier_store::Error>(())
+    /// ```
     pub fn save(&self) -> impl Iterator<Item = Bytes> + Send + use<> {
         let state = self.clone();
-        let head = std::iter::once_with(move || Piece {
-            head: Some(state.head()),
+        let header = std::iter::once_with(move || Chunk {
+            header: Some(state.header()),
             kvs: vec![],
         });
         let mut entries = self.entries().peekable();
-        let pieces = std::iter::from_fn(move || {
+        let chunks = std::iter::from_fn(move || {
             entries.peek()?;
             let (mut size, mut kvs) = (0, vec![]);
-            while size < PIECE
+            while size < TARGET_CHUNK_BYTES
                 && let Some(kv) = entries.next()
             {
                 size += kv.key.len() + kv.value.len() + 32;
                 kvs.push(Kv::from(kv));
             }
-            Some(Piece { head: None, kvs })
+            Some(Chunk { header: None, kvs })
         });
-        head.chain(pieces).map(|p| p.encode_to_vec().into())
+        header.chain(chunks).map(|p| p.encode_to_vec().into())
     }
 
-    /// The pieces of [`save`](Self::save), made in the [background](Env::background) as they are read.
+    /// Streams the chunks of [`save`](Self::save), encoding each in the
+    /// [background](Env::background) on demand.
     pub fn stream(&self, env: &Env) -> BackupStream {
-        let next = |(env, mut pieces): (Env, Box<dyn Iterator<Item = Bytes> + Send>)| async move {
-            let made = env.background(move || (pieces.next(), pieces)).await;
-            let (piece, pieces) =
+        let next = |(env, mut chunks): (Env, Box<dyn Iterator<Item = Bytes> + Send>)| async move {
+            let made = env.background(move || (chunks.next(), chunks)).await;
+            let (chunk, chunks) =
                 made.map_err(|e| Error::new(ErrorKind::Unavailable, "save").with_source(e))?;
-            Ok(piece.map(|piece| (piece, (env, pieces))))
+            Ok(chunk.map(|chunk| (chunk, (env, chunks))))
         };
         Box::pin(futures::stream::try_unfold(
             (env.clone(), Box::new(self.save()) as Box<_>),
@@ -52,37 +64,40 @@ impl State {
         ))
     }
 
-    /// The state whose [`save`](Self::save) gave these pieces.
+    /// Loads a state from the chunks that [`save`](Self::save) produced.
     ///
     /// # Errors
-    /// [`Corrupt`](crate::ErrorKind::Corrupt), or the first error among the pieces.
-    pub fn load(pieces: impl IntoIterator<Item = Result<Bytes>>) -> Result<Self> {
+    ///
+    /// [`Corrupt`](crate::ErrorKind::Corrupt) if the chunks are invalid, or the first error in
+    /// `chunks`.
+    pub fn load(chunks: impl IntoIterator<Item = Result<Bytes>>) -> Result<Self> {
         let mut loader = Loader::default();
-        pieces
+        chunks
             .into_iter()
-            .try_for_each(|piece| loader.add(piece?))?;
+            .try_for_each(|chunk| loader.add(chunk?))?;
         loader.finish()
     }
 
-    fn head(&self) -> Head {
-        // The keys as of the compaction are those of now, less the creations and with the deletions since. Each change is one more.
+    fn header(&self) -> Header {
+        // The keys at the compacted revision are the live keys, minus later creations, plus later
+        // deletions. Each later change adds one more entry.
         let changes = self.versions.history().since(self.compacted.next());
         let more = changes.map(|change| match change {
-            Change::Put(..) => change.ended().len(),
-            deletion => 2 * deletion.ended().len(),
+            Change::Put(..) => change.superseded().len(),
+            deletion => 2 * deletion.superseded().len(),
         });
-        let grant = |(id, lease): (&LeaseId, &Granted)| Grant {
+        let grant = |(id, lease): (&LeaseId, &LeaseState)| Grant {
             id: id.0,
             seconds: lease.seconds,
             renewed: lease.renewed,
         };
-        let touch = |change: &Change| Touch {
+        let compacted_change = |change: &Change| CompactedChange {
             key: Bytes::copy_from_slice(change.keys().0),
             put: matches!(change, Change::Put(..)),
         };
-        Head {
-            at_compaction: self.at_compaction.as_ref().map(|changes| Touches {
-                all: changes.iter().map(touch).collect(),
+        Header {
+            at_compaction: self.at_compaction.as_ref().map(|changes| CompactedChanges {
+                all: changes.iter().map(compacted_change).collect(),
             }),
             revision: self.revision.0,
             compacted: self.compacted.0,
@@ -92,7 +107,7 @@ impl State {
         }
     }
 
-    /// What could be read at the compacted revision, then each change since.
+    /// Returns the keys as of the compacted revision, followed by each later change.
     fn entries(&self) -> impl Iterator<Item = KeyValue> + Send + use<> {
         let compacted = self.compacted;
         let old = move |records: &[Record]| -> Vec<_> {
@@ -103,7 +118,7 @@ impl State {
             let all = self.versions.history().clone().into_changes();
             all.skip_while(move |change| change.revision() <= compacted)
         };
-        let told = |change: Change| -> Vec<_> {
+        let events_of = |change: Change| -> Vec<_> {
             change
                 .events(&KeyRange::all(), false)
                 .map(|e| e.kv)
@@ -112,78 +127,82 @@ impl State {
         let pages = self.versions.live().clone().into_pages();
         pages
             .flat_map(move |page| old(page.records()))
-            .chain(changes().flat_map(move |change| old(change.ended())))
-            .chain(changes().flat_map(told))
+            .chain(changes().flat_map(move |change| old(change.superseded())))
+            .chain(changes().flat_map(events_of))
     }
 }
 
-/// [`State::load`], for pieces that come one at a time.
+/// An incremental form of [`State::load`], for chunks that arrive one at a time.
 #[derive(Debug, Default)]
 pub struct Loader {
     state: State,
-    /// The revision and the number of entries that the first piece announced.
+    /// The revision and the number of entries from the header chunk.
     expected: Option<(Revision, u64)>,
     entries: u64,
-    at_compaction: Option<Touches>,
+    at_compaction: Option<CompactedChanges>,
 }
 
 impl Loader {
-    /// Takes the next piece.
+    /// Adds the next chunk.
     ///
     /// # Errors
-    /// [`Corrupt`](crate::ErrorKind::Corrupt)
-    pub fn add(&mut self, piece: Bytes) -> Result<()> {
-        let piece = Piece::decode(piece).map_err(damaged)?;
+    ///
+    /// [`Corrupt`](crate::ErrorKind::Corrupt) if the chunk is invalid.
+    pub fn add(&mut self, chunk: Bytes) -> Result<()> {
+        let chunk = Chunk::decode(chunk).map_err(decode_error)?;
         if self.expected.is_none() {
-            return self.begin(piece.head.ok_or_else(|| unknown("state"))?);
+            return self.begin(chunk.header.ok_or_else(|| invalid("state"))?);
         }
-        piece.kvs.into_iter().try_for_each(|kv| self.restore(kv))
+        chunk.kvs.into_iter().try_for_each(|kv| self.restore(kv))
     }
 
-    /// The state.
+    /// Returns the loaded state.
     ///
     /// # Errors
-    /// [`Corrupt`](crate::ErrorKind::Corrupt) if pieces are missing.
+    ///
+    /// [`Corrupt`](crate::ErrorKind::Corrupt) if chunks are missing.
     pub fn finish(mut self) -> Result<State> {
-        let (revision, entries) = self.expected.ok_or_else(|| unknown("empty state"))?;
+        let (revision, entries) = self.expected.ok_or_else(|| invalid("empty snapshot"))?;
         let unchanged = self.state.revision == self.state.compacted;
         if entries != self.entries || !unchanged && self.state.revision != revision {
-            return Err(unknown("state, which is not whole"));
+            return Err(invalid("truncated snapshot"));
         }
         self.state.revision = revision;
-        if let Some(Touches { all }) = self.at_compaction {
-            let changes = all.into_iter().map(|touch| touch.change_in(&self.state));
+        if let Some(CompactedChanges { all }) = self.at_compaction {
+            let changes = all
+                .into_iter()
+                .map(|compacted_change| compacted_change.change_in(&self.state));
             self.state.at_compaction = Some(changes.collect::<Result<_>>()?);
         }
         Ok(self.state)
     }
 
-    fn begin(&mut self, head: Head) -> Result<()> {
-        if head.revision > i64::MAX as u64 || head.compacted > head.revision {
-            return Err(unknown("revision"));
+    fn begin(&mut self, header: Header) -> Result<()> {
+        if header.revision > i64::MAX as u64 || header.compacted > header.revision {
+            return Err(invalid("revision"));
         }
-        if head.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
-            return Err(unknown("lease"));
+        if header.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
+            return Err(invalid("lease"));
         }
-        let granted = |g: &Grant| Granted {
+        let granted = |g: &Grant| LeaseState {
             seconds: g.seconds,
             renewed: g.renewed,
         };
-        let leases = head.leases.iter();
+        let leases = header.leases.iter();
         self.state.leases = leases.map(|g| (LeaseId(g.id), granted(g))).collect();
-        self.state.compacted = Revision(head.compacted);
+        self.state.compacted = Revision(header.compacted);
         self.state.revision = self.state.compacted;
-        self.state.no_space = head.no_space;
-        self.at_compaction = head.at_compaction;
-        self.expected = Some((Revision(head.revision), head.entries));
+        self.state.no_space = header.no_space;
+        self.at_compaction = header.at_compaction;
+        self.expected = Some((Revision(header.revision), header.entries));
         Ok(())
     }
 
     fn restore(&mut self, kv: Kv) -> Result<()> {
         let (state, at) = (&mut self.state, Revision(kv.modified));
         let old = state.versions.live().get(&kv.key).map(Record::meta);
-        // first each key as of the compaction, once; then the changes since, in order
-        let fits = if at <= state.compacted {
+        // Expect each key as of the compacted revision once, then the later changes in order.
+        let consistent = if at <= state.compacted {
             state.revision == state.compacted && old.is_none() && kv.version > 0
         } else if kv.version == 0 {
             at >= state.revision && old.is_some() && kv.lease == 0
@@ -191,8 +210,8 @@ impl Loader {
             let next = old.map_or((at.0, 1), |o| (o.created.0, o.version.saturating_add(1)));
             at >= state.revision && (kv.created, kv.version) == next
         };
-        if !fits || kv.version > kv.modified {
-            return Err(unknown("state, whose history contradicts itself"));
+        if !consistent || kv.version > kv.modified {
+            return Err(invalid("snapshot with inconsistent history"));
         }
         self.entries += 1;
         if kv.version == 0 {
@@ -217,53 +236,53 @@ impl Loader {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Piece {
+struct Chunk {
     #[prost(message, optional, tag = "1")]
-    head: Option<Head>,
+    header: Option<Header>,
     #[prost(message, repeated, tag = "2")]
     kvs: Vec<Kv>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Head {
+struct Header {
     #[prost(uint64, tag = "1")]
     revision: u64,
     #[prost(uint64, tag = "2")]
     compacted: u64,
     #[prost(message, repeated, tag = "3")]
     leases: Vec<Grant>,
-    /// How many keys and changes follow.
+    /// The number of keys and changes that follow.
     #[prost(uint64, tag = "4")]
     entries: u64,
     #[prost(bool, tag = "5")]
     no_space: bool,
     #[prost(message, optional, tag = "6")]
-    at_compaction: Option<Touches>,
+    at_compaction: Option<CompactedChanges>,
 }
 
-/// The changes of the compacted revision, in their order.
+/// The changes of the compacted revision, in order.
 #[derive(Clone, PartialEq, Message)]
-struct Touches {
+struct CompactedChanges {
     #[prost(message, repeated, tag = "1")]
-    all: Vec<Touch>,
+    all: Vec<CompactedChange>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Touch {
+struct CompactedChange {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
-    /// Else it was deleted.
+    /// `true` for a put, `false` for a deletion.
     #[prost(bool, tag = "2")]
     put: bool,
 }
 
-impl Touch {
+impl CompactedChange {
     fn change_in(self, state: &State) -> Result<Change> {
         let (keys, at) = (KeyRange::One(self.key), state.compacted);
         match state.versions.at(&keys, at).next() {
             Some(new) if self.put && new.modified() == at => Ok(Change::Put(new.clone(), None)),
-            None if !self.put => Ok(bare_deletion(keys.start(), at)),
-            _ => Err(unknown("state, whose history contradicts itself")),
+            None if !self.put => Ok(tombstone(keys.start(), at)),
+            _ => Err(invalid("snapshot with inconsistent history")),
         }
     }
 }

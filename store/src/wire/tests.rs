@@ -47,28 +47,31 @@ fn every_command() -> Vec<Command> {
 }
 
 #[test]
-fn commands_are_read_as_they_were_written() {
+fn commands_round_trip() {
     for c in every_command() {
-        assert_eq!(Command::decode(c.encode()).expect("its own"), c);
+        assert_eq!(
+            Command::decode(c.encode()).expect("failed to read back what was written"),
+            c
+        );
     }
     let none = KeyRange::Between("".into(), "".into());
     let written = Command::Txn(Txn::new().then(Delete::new(none)));
     let Ok(Command::Txn(read)) = Command::decode(written.encode()) else {
-        panic!("a transaction")
+        panic!("expected a transaction")
     };
     assert!(
         matches!(&read.then[0], Op::Delete(d) if !d.keys.contains(b"a")),
-        "still nothing"
+        "an empty range became non-empty"
     );
 }
 
 #[test]
-fn a_state_is_loaded_with_its_history_and_leases() {
+fn state_round_trips_with_history_and_leases() {
     let mut state = State::new();
     let mut rng = luthier_env::Rng::new(2);
     state
         .apply(&Command::Grant(LeaseId(1), 30, 4))
-        .expect("new");
+        .expect("lease grant failed");
     for i in 0..2000 {
         let key = format!("k{}", rng.below(50));
         let op = match rng.below(3) {
@@ -78,19 +81,21 @@ fn a_state_is_loaded_with_its_history_and_leases() {
         };
         let done = state
             .apply(&Command::Txn(Txn::new().then(op)))
-            .expect("good");
+            .expect("the command was rejected");
         assert!(matches!(done, ApplyResult::Txn(_)));
         if i == 1000 {
-            state.apply(&Command::Compact(Revision(400))).expect("past");
-            state.prune(100); // and the rest not
+            state
+                .apply(&Command::Compact(Revision(400)))
+                .expect("compaction failed");
+            state.prune(100); // prune only a part
         }
     }
-    let mut loaded = State::load(state.save().map(Ok)).expect("whole");
+    let mut loaded = State::load(state.save().map(Ok)).expect("failed to load the state");
     for at in 400..=state.status().revision.0 {
         let r = RangeRequest::new(KeyRange::all()).with_revision(Revision(at));
         assert_eq!(
-            loaded.range(&r).expect("kept"),
-            state.range(&r).expect("kept")
+            loaded.range(&r).expect("the revision is not readable"),
+            state.range(&r).expect("the revision is not readable")
         );
     }
     assert_eq!(
@@ -101,17 +106,17 @@ fn a_state_is_loaded_with_its_history_and_leases() {
     assert_eq!(loaded.status(), state.status());
     for s in [&mut loaded, &mut state] {
         s.apply(&Command::Compact(s.status().revision))
-            .expect("now");
+            .expect("compaction failed");
         while s.prune(100) {}
         assert_eq!(s.history_bytes(), 0);
     }
     assert_eq!(loaded.status(), state.status());
     let short = state.save().take(1).map(Ok);
-    State::load(short).expect_err("the keys are missing");
+    State::load(short).expect_err("a snapshot without its keys was loaded");
 }
 
-/// A few keys, with a lease, a compaction and a deletion.
-fn lived_in() -> State {
+/// Returns a small state with a lease, a compaction and a deletion.
+fn sample_state() -> State {
     let put = |key| Command::Txn(Txn::new().then(Put::new(key, "x").with_lease(LeaseId(5))));
     let delete = Command::Txn(Txn::new().then(Delete::new("c")));
     let mut state = State::new();
@@ -124,37 +129,41 @@ fn lived_in() -> State {
         put("b"),
         delete,
     ] {
-        state.apply(&command).expect("good");
+        state.apply(&command).expect("the command was rejected");
     }
     state
 }
 
 #[test]
 fn fuzz_commands() {
-    let state = lived_in();
+    let state = sample_state();
     let seeds = every_command().iter().map(|c| c.encode().into()).collect();
     fuzz("command", seeds, |bytes| -> Result<_> {
         let command = Command::decode(Bytes::copy_from_slice(bytes))?;
-        assert_eq!(Command::decode(command.encode()).expect("its own"), command);
+        assert_eq!(
+            Command::decode(command.encode()).expect("failed to read back what was written"),
+            command
+        );
         let mut state = state.clone();
-        let refused = state.apply(&command).err().map(|e| e.kind().clone());
-        State::load(state.save().map(Ok)).expect("what a command leaves can be loaded");
-        Ok(format!("{refused:?}"))
+        let rejected = state.apply(&command).err().map(|e| e.kind().clone());
+        State::load(state.save().map(Ok)).expect("the resulting state cannot be loaded");
+        Ok(format!("{rejected:?}"))
     });
 }
 
 #[test]
 fn fuzz_states() {
-    // concatenated messages are one message: it serves as the head and as the keys
-    let seed = lived_in().save().flatten().collect();
+    // Concatenated protobuf messages form one message, which serves as both the header chunk and
+    // the key chunk.
+    let seed = sample_state().save().flatten().collect();
     fuzz("state", vec![seed], |bytes| -> Result<_> {
-        let piece = Bytes::copy_from_slice(bytes);
-        let mut state = State::load([Ok(piece.clone()), Ok(piece)])?;
+        let chunk = Bytes::copy_from_slice(bytes);
+        let mut state = State::load([Ok(chunk.clone()), Ok(chunk)])?;
         let leases: Vec<_> = state.leases.keys().copied().collect();
-        let ends = leases
+        let lease_commands = leases
             .into_iter()
             .flat_map(|id| [Command::Renew(id), Command::Revoke(id)]);
-        for command in every_command().into_iter().chain(ends) {
+        for command in every_command().into_iter().chain(lease_commands) {
             let _ = state.apply(&command);
         }
         state.skip(0);

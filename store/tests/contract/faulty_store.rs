@@ -1,4 +1,4 @@
-//! A store that is right in all but one thing.
+//! A store wrapper that injects one fault.
 
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -9,9 +9,9 @@ use luthier_store::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// The places at which a lie can be told; each does nothing unless set.
+/// A store with fault injection points, each of which is inactive by default.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Liar {
+pub(crate) struct FaultyStore {
     inner: Option<Arc<dyn Store>>,
     txn: Option<fn(&mut Txn)>,
     done: Option<fn(&mut TxnResponse)>,
@@ -23,52 +23,52 @@ pub(crate) struct Liar {
     watches_late: bool,
     changes: Option<fn(&mut Changes) -> bool>,
     ttl: Option<fn(Duration) -> Duration>,
-    only_says_so: bool,
-    pub(crate) forgets_the_last_write: bool,
+    ignores_lease_calls: bool,
+    pub(crate) loses_last_write: bool,
 }
 
-/// For each clause, a liar that breaks it.
-pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
-    let l = Liar::default;
+/// Returns a faulty store for each contract test, by test name.
+pub(crate) fn faulty_stores() -> Vec<(&'static str, FaultyStore)> {
+    let l = FaultyStore::default;
     vec![
         (
             "a_key_is_created_once",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.when.clear()),
                 ..l()
             },
         ),
         (
             "a_stale_update_is_refused_and_shows_what_is_there",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.otherwise.clear()),
                 ..l()
             },
         ),
         (
             "writes_of_one_transaction_share_the_next_revision",
-            Liar {
+            FaultyStore {
                 one_by_one: true,
                 ..l()
             },
         ),
         (
             "a_transaction_is_done_whole_or_not_at_all",
-            Liar {
+            FaultyStore {
                 one_by_one: true,
                 ..l()
             },
         ),
         (
             "a_transaction_that_changes_nothing_makes_no_revision",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.then.push(Put::new("hidden", "").into())),
                 ..l()
             },
         ),
         (
             "every_figure_of_a_key_can_be_compared",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for c in t.when.iter_mut().filter(|c| c.is == CompareOp::Less) {
                         c.is = CompareOp::NotEqual;
@@ -79,14 +79,14 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_compare_over_a_range_holds_for_each_key",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.when.iter_mut().for_each(|c| c.keys = KeyRange::one("a1"))),
                 ..l()
             },
         ),
         (
             "a_read_in_a_transaction_sees_its_writes",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Range(r) = op {
@@ -99,7 +99,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_nested_transaction_takes_its_own_side",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Txn(inner) = op {
@@ -112,7 +112,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_put_gives_back_what_it_replaced",
-            Liar {
+            FaultyStore {
                 done: Some(|r| {
                     r.responses
                         .iter_mut()
@@ -123,7 +123,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_range_is_deleted_at_once",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Delete(d) = op {
@@ -136,91 +136,91 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_key_written_twice_is_refused",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.then.truncate(1)),
                 ..l()
             },
         ),
         (
             "revisions_and_versions_are_counted",
-            Liar {
+            FaultyStore {
                 found: Some(|r| r.kvs.iter_mut().for_each(|kv| kv.version = 1)),
                 ..l()
             },
         ),
         (
             "a_range_is_in_key_order_and_whole",
-            Liar {
+            FaultyStore {
                 found: Some(|r| r.kvs.reverse()),
                 ..l()
             },
         ),
         (
             "a_limit_cuts_short_and_says_so",
-            Liar {
+            FaultyStore {
                 found: Some(|r| r.more = false),
                 ..l()
             },
         ),
         (
             "keys_and_counts_come_without_values",
-            Liar {
+            FaultyStore {
                 range: Some(|r| r.keys_only = false),
                 ..l()
             },
         ),
         (
             "concurrent_increments_are_all_counted",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| t.when.clear()),
                 ..l()
             },
         ),
         (
             "the_past_reads_as_it_was",
-            Liar {
+            FaultyStore {
                 range: Some(|r| r.at = None),
                 ..l()
             },
         ),
         (
             "the_future_cannot_be_read",
-            Liar {
+            FaultyStore {
                 range: Some(|r| r.at = None),
                 ..l()
             },
         ),
         (
             "compaction_keeps_the_present_and_its_own_revision",
-            Liar {
+            FaultyStore {
                 compact: Some(Revision::next),
                 ..l()
             },
         ),
         (
             "compacted_history_is_refused",
-            Liar {
+            FaultyStore {
                 compact: Some(|_| Revision(0)),
                 ..l()
             },
         ),
         (
             "a_watch_misses_nothing_after_it_returned",
-            Liar {
+            FaultyStore {
                 watches_late: true,
                 ..l()
             },
         ),
         (
             "a_watch_begins_after_the_revision_it_names",
-            Liar {
+            FaultyStore {
                 watch: Some(|w| w.after = None),
                 ..l()
             },
         ),
         (
             "all_changes_of_a_revision_come_together",
-            Liar {
+            FaultyStore {
                 changes: Some(|c| {
                     c.events.truncate(1);
                     true
@@ -230,14 +230,14 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_watch_sees_its_keys_alone",
-            Liar {
+            FaultyStore {
                 watch: Some(|w| w.keys = KeyRange::all()),
                 ..l()
             },
         ),
         (
             "a_deletion_tells_key_and_revision",
-            Liar {
+            FaultyStore {
                 changes: Some(|c| {
                     c.events
                         .iter_mut()
@@ -249,28 +249,28 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "previous_values_come_if_asked_for",
-            Liar {
+            FaultyStore {
                 watch: Some(|w| w.prev = true),
                 ..l()
             },
         ),
         (
             "a_watch_from_compacted_history_is_refused",
-            Liar {
+            FaultyStore {
                 watch: Some(|w| w.after = None),
                 ..l()
             },
         ),
         (
             "list_then_watch_gives_every_state",
-            Liar {
+            FaultyStore {
                 changes: Some(|c| c.revision.0 % 50 != 0),
                 ..l()
             },
         ),
         (
             "progress_says_how_far_a_watch_has_seen",
-            Liar {
+            FaultyStore {
                 changes: Some(|c| {
                     c.revision = if c.events.is_empty() {
                         Revision(1)
@@ -284,28 +284,28 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "a_lease_ends_with_its_keys_and_not_before",
-            Liar {
+            FaultyStore {
                 ttl: Some(|t| t / 5),
                 ..l()
             },
         ),
         (
             "a_lease_kept_alive_goes_on",
-            Liar {
-                only_says_so: true,
+            FaultyStore {
+                ignores_lease_calls: true,
                 ..l()
             },
         ),
         (
             "a_revoked_lease_takes_its_keys_at_once",
-            Liar {
-                only_says_so: true,
+            FaultyStore {
+                ignores_lease_calls: true,
                 ..l()
             },
         ),
         (
             "a_put_without_the_lease_frees_the_key",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Put(p) = op {
@@ -318,7 +318,7 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "an_unknown_lease_is_refused",
-            Liar {
+            FaultyStore {
                 txn: Some(|t| {
                     for op in &mut t.then {
                         if let Op::Put(p) = op {
@@ -331,36 +331,36 @@ pub(crate) fn lies() -> Vec<(&'static str, Liar)> {
         ),
         (
             "what_was_acknowledged_survives_a_crash",
-            Liar {
-                forgets_the_last_write: true,
+            FaultyStore {
+                loses_last_write: true,
                 ..l()
             },
         ),
         (
             "revisions_go_on_after_a_crash",
-            Liar {
-                forgets_the_last_write: true,
+            FaultyStore {
+                loses_last_write: true,
                 ..l()
             },
         ),
         (
             "a_watch_goes_on_or_is_refused_after_a_crash",
-            Liar {
+            FaultyStore {
                 watch: Some(|w| w.after = None),
                 ..l()
             },
         ),
         (
             "a_lease_survives_a_crash",
-            Liar {
-                forgets_the_last_write: true,
+            FaultyStore {
+                loses_last_write: true,
                 ..l()
             },
         ),
     ]
 }
 
-impl Liar {
+impl FaultyStore {
     pub(crate) fn with(&self, inner: Arc<dyn Store>) -> Self {
         Self {
             inner: Some(inner),
@@ -368,30 +368,30 @@ impl Liar {
         }
     }
     fn inner(&self) -> &Arc<dyn Store> {
-        self.inner.as_ref().expect("made by with()")
+        self.inner.as_ref().expect("`with` was not called")
     }
     fn real_leases(&self) -> &dyn Leases {
-        self.inner().leases().expect("the store has leases")
+        self.inner().leases().expect("the store has no lease API")
     }
 }
 
-fn tell<T>(lie: Option<fn(&mut T)>, about: &mut T) {
-    if let Some(lie) = lie {
-        lie(about);
+fn inject<T>(fault: Option<fn(&mut T)>, target: &mut T) {
+    if let Some(fault) = fault {
+        fault(target);
     }
 }
 
 #[async_trait]
-impl Store for Liar {
+impl Store for FaultyStore {
     async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
-        tell(self.range, &mut request);
+        inject(self.range, &mut request);
         let mut found = self.inner().range(request).await?;
-        tell(self.found, &mut found);
+        inject(self.found, &mut found);
         Ok(found)
     }
 
     async fn txn(&self, mut txn: Txn) -> Result<TxnResponse> {
-        tell(self.txn, &mut txn);
+        inject(self.txn, &mut txn);
         let mut last = TxnResponse::default();
         if self.one_by_one {
             for op in txn.then {
@@ -400,31 +400,36 @@ impl Store for Liar {
             return Ok(last);
         }
         last = self.inner().txn(txn).await?;
-        tell(self.done, &mut last);
+        inject(self.done, &mut last);
         Ok(last)
     }
 
     async fn watch(&self, mut request: WatchRequest) -> Result<WatchStream> {
-        tell(self.watch, &mut request);
+        inject(self.watch, &mut request);
         let (inner, changes) = (self.inner().clone(), self.changes);
         let watch = if self.watches_late {
-            let late = async move { inner.watch(request).await.expect("a good watch") };
+            let late = async move {
+                inner
+                    .watch(request)
+                    .await
+                    .expect("a valid watch was rejected")
+            };
             futures::stream::once(late).flatten().boxed()
         } else {
             inner.watch(request).await?
         };
-        let told = watch.filter_map(move |item| {
+        let filtered = watch.filter_map(move |item| {
             let item = match (item, changes) {
-                (Ok(mut c), Some(lie)) => lie(&mut c).then_some(Ok(c)),
+                (Ok(mut c), Some(fault)) => fault(&mut c).then_some(Ok(c)),
                 (item, _) => Some(item),
             };
             std::future::ready(item)
         });
-        Ok(told.boxed())
+        Ok(filtered.boxed())
     }
 
     async fn compact(&self, revision: Revision) -> Result<()> {
-        let to = self.compact.map_or(revision, |lie| lie(revision));
+        let to = self.compact.map_or(revision, |fault| fault(revision));
         self.inner().compact(to).await
     }
 
@@ -442,13 +447,13 @@ impl Store for Liar {
 }
 
 #[async_trait]
-impl Leases for Liar {
+impl Leases for FaultyStore {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
-        let ttl = self.ttl.map_or(ttl, |lie| lie(ttl));
+        let ttl = self.ttl.map_or(ttl, |fault| fault(ttl));
         self.real_leases().grant(ttl, id).await
     }
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease> {
-        if self.only_says_so {
+        if self.ignores_lease_calls {
             let mut lease = self.real_leases().lease(id).await?;
             lease.remaining = lease.ttl;
             return Ok(lease);
@@ -456,7 +461,7 @@ impl Leases for Liar {
         self.real_leases().keep_alive(id).await
     }
     async fn revoke(&self, id: LeaseId) -> Result<()> {
-        if self.only_says_so {
+        if self.ignores_lease_calls {
             return Ok(());
         }
         self.real_leases().revoke(id).await
