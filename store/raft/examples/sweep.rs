@@ -1,7 +1,8 @@
-//! Runs simulated clusters over a range of seeds, and lists all that break a promise: `cargo xtask sweep 0..100000 --log FILE`.
+//! Runs simulated clusters over a range of seeds, and lists the seeds that violate a guarantee.
 //!
-//! The log gets a line for each seed. Seeds that it has already are counted and not run again, so the same command resumes a sweep.
-//! A single seed in place of the range prints its history.
+//! Usage: `cargo xtask sweep 0..100000 --log FILE`. The log gets one line per seed. Seeds that are
+//! already in the log are counted but not run again, so repeating the command resumes a sweep. With
+//! a single seed instead of a range, it prints that seed's history.
 
 use luthier_store_raft::testing::{Simulation, check};
 use nix::sys::{
@@ -21,7 +22,7 @@ use std::{
     thread,
 };
 
-/// With the system's allocator, a fifth of the time goes there.
+/// The system allocator would take a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -99,7 +100,7 @@ impl Sweep {
         self.report(&rows.into_values().collect::<Vec<_>>())
     }
 
-    /// The log, and what it has of these seeds.
+    /// Opens the log, and returns it with its existing rows for these seeds.
     fn resume(&self) -> Result<(Box<dyn Write>, BTreeMap<u64, Row>)> {
         let Some(path) = &self.log else {
             return Ok((Box::new(io::sink()), BTreeMap::new()));
@@ -111,7 +112,8 @@ impl Sweep {
             .open(path)?;
         let mut rows = BTreeMap::new();
         for line in io::read_to_string(&file)?.lines() {
-            let row = Row::parse(line).ok_or_else(|| format!("{path}: cannot read `{line}`"))?;
+            let row = Row::parse(line)
+                .ok_or_else(|| format!("{path}: cannot parse the line `{line}`"))?;
             rows.extend(self.seeds.contains(&row.seed).then_some((row.seed, row)));
         }
         Ok((Box::new(file), rows))
@@ -129,22 +131,22 @@ impl Sweep {
             "{:24}{:>10}{:>10}{:>10}",
             "in a history", "least", "mean", "most"
         );
-        spread("operations", rows.iter().map(|r| r.operations));
-        spread("  that succeeded", rows.iter().map(|r| r.succeeded));
-        spread("faults", rows.iter().map(|r| r.faults));
-        spread("µs of CPU", rows.iter().map(|r| r.cpu_micros));
+        print_summary("operations", rows.iter().map(|r| r.operations));
+        print_summary("  that succeeded", rows.iter().map(|r| r.succeeded));
+        print_summary("faults", rows.iter().map(|r| r.faults));
+        print_summary("µs of CPU", rows.iter().map(|r| r.cpu_micros));
         for members in [3, 5] {
             let some = rows
                 .iter()
                 .filter(|r| Simulation::mixed(r.seed).members() == members);
-            spread(
+            print_summary(
                 &format!("  with {members} members"),
                 some.map(|r| r.cpu_micros),
             );
         }
         let failed: Vec<_> = rows.iter().filter(|r| r.failed()).collect();
         for row in &failed {
-            println!("seed {}: {}", row.seed, row.verdict);
+            println!("seed {}: {}", row.seed, row.result);
         }
         match failed.len() {
             0 => Ok(()),
@@ -153,23 +155,23 @@ impl Sweep {
     }
 }
 
-fn spread(name: &str, figures: impl Iterator<Item = u64> + Clone) {
-    if let Some((least, most)) = figures.clone().min().zip(figures.clone().max()) {
-        let mean = figures.clone().sum::<u64>() / figures.count() as u64;
-        println!("{name:24}{least:10}{mean:10}{most:10}");
+fn print_summary(name: &str, values: impl Iterator<Item = u64> + Clone) {
+    if let Some((min, max)) = values.clone().min().zip(values.clone().max()) {
+        let mean = values.clone().sum::<u64>() / values.count() as u64;
+        println!("{name:24}{min:10}{mean:10}{max:10}");
     }
 }
 
-/// What came of one seed: a line of the log.
+/// The result of one seed, which is one line of the log.
 struct Row {
     seed: u64,
     fingerprint: u64,
     operations: u64,
     succeeded: u64,
     faults: u64,
-    /// For running and checking it.
+    /// The CPU time for running and checking the seed.
     cpu_micros: u64,
-    verdict: String,
+    result: String,
 }
 
 const PASSED: &str = "passed";
@@ -178,7 +180,7 @@ impl Row {
     fn of(seed: u64) -> Self {
         let began = cpu_micros();
         let history = Simulation::mixed(seed).run();
-        let verdict = check(&history).map_or_else(|e| e.to_string(), |_| PASSED.to_owned());
+        let result = check(&history).map_or_else(|e| e.to_string(), |_| PASSED.to_owned());
         Self {
             seed,
             fingerprint: history.fingerprint(),
@@ -190,7 +192,7 @@ impl Row {
                 .count() as u64,
             faults: history.faults.len() as u64,
             cpu_micros: cpu_micros() - began,
-            verdict: verdict.replace('\n', " "),
+            result: result.replace('\n', " "),
         }
     }
 
@@ -204,12 +206,12 @@ impl Row {
             succeeded: number()?,
             faults: number()?,
             cpu_micros: number()?,
-            verdict: fields.next()?.to_owned(),
+            result: fields.next()?.to_owned(),
         })
     }
 
     fn failed(&self) -> bool {
-        self.verdict != PASSED
+        self.result != PASSED
     }
 }
 
@@ -217,12 +219,13 @@ impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {} ", self.seed, self.fingerprint, self.operations)?;
         write!(f, "{} {} {} ", self.succeeded, self.faults, self.cpu_micros)?;
-        f.write_str(&self.verdict)
+        f.write_str(&self.result)
     }
 }
 
-/// What this thread has used so far.
+/// Returns the CPU time that this thread has used.
 fn cpu_micros() -> u64 {
-    let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("a thread may ask about itself");
+    let usage =
+        getrusage(UsageWho::RUSAGE_THREAD).expect("getrusage failed for the current thread");
     (usage.user_time() + usage.system_time()).num_microseconds() as u64
 }

@@ -1,4 +1,6 @@
-//! How many updates a second the stores take here: `cargo run --release -p luthier-store-raft --example updates`.
+//! Measures the update throughput of the memory store and the Raft store.
+//!
+//! Usage: `cargo run --release -p luthier-store-raft --example updates`.
 
 use luthier_env::Env;
 use luthier_store::{MemoryStore, Result, Store, testing::updates};
@@ -9,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 async fn main() -> Result<()> {
     let (env, dir) = (
         Env::real(),
-        tempfile::tempdir_in(".").expect("the working directory takes files"),
+        tempfile::tempdir_in(".").expect("the working directory is not writable"),
     );
     let raft = Arc::new(RaftStore::open(&env, dir.path(), Options::default()).await?);
     let stores: [(&str, Arc<dyn Store>); 2] = [

@@ -1,7 +1,9 @@
+//! Checkpoint files: snapshots of the state on disk, which allow the WAL to be truncated.
+
 use crate::{
-    header::{BURST, HALF, Header, SECTOR, io_error, u32_at},
-    member::Files,
-    place::SnapshotMetadata,
+    header::{Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, u32_at},
+    member::DataDir,
+    metadata::SnapshotMetadata,
 };
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -10,266 +12,286 @@ use luthier_store::{Error, ErrorKind, Loader, Result, State};
 use prost::Message;
 use std::{io, sync::Arc};
 
-const KIND: [u8; 8] = *b"LUTHSTAT";
-/// Length and checksum before each piece. The last piece is empty, and has the number of pieces in place of the checksum.
-const HEAD: usize = 8;
-/// Bytes between two syncs where no commit of this member waits for the disk.
-const BULK: usize = 512 << 10;
-/// The same for a state that arrives: the members that serve meanwhile may share the disk.
-pub(crate) const ARRIVING: usize = 128 << 10;
+const MAGIC: [u8; 8] = *b"LUTHSTAT";
+/// Size of the length and checksum that precede each chunk. The last chunk is empty, and has the
+/// number of chunks instead of a checksum.
+const CHUNK_HEADER_BYTES: usize = 8;
+/// Bytes written between syncs when no commit of this member competes for the disk.
+const BULK_SYNC_INTERVAL_BYTES: usize = 512 << 10;
+/// Bytes written between syncs for an incoming snapshot. Smaller, because serving members may share
+/// the disk.
+pub(crate) const SNAPSHOT_SYNC_INTERVAL_BYTES: usize = 128 << 10;
 
-/// The name says where the state stands, and with which segment the log after it begins. What older segments say of entries is
-/// superseded: so a state that came from another member replaces state and log in one step.
+/// Returns a checkpoint's file name, which holds its log index and the first WAL segment after it.
+///
+/// Entries in older segments are superseded, so a snapshot from another member replaces the state
+/// and the log in one atomic rename.
 pub(crate) fn name(index: u64, segment: u64) -> String {
     format!("state-{index:016x}-{segment:016x}")
 }
 
-/// The segment that [`name`] says.
+/// Returns the segment number in a file [`name`].
 pub(crate) fn segment_of(name: &str) -> u64 {
     let segment = name.strip_prefix("state-").and_then(|n| n.split_once('-'));
     segment.map_or(0, |(_, s)| u64::from_str_radix(s, 16).unwrap_or(0))
 }
 
-/// The checkpoints there are, oldest first.
+/// Lists the complete checkpoints, oldest first.
 pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
-    names.retain(|n| n.starts_with("state-") && !n.ends_with(HALF));
+    names.retain(|n| n.starts_with("state-") && !n.ends_with(TEMP_SUFFIX));
     Ok(names)
 }
 
-/// Writes `state`; it is there under its name when it is whole.
+/// Writes a checkpoint of `state`. The file gets its final name only when it is complete.
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     cluster: u64,
-    place: &SnapshotMetadata,
+    metadata: &SnapshotMetadata,
     segment: u64,
     state: &State,
 ) -> io::Result<()> {
-    let mut writer = Writer::of_own_state(disk.clone(), cluster, place, segment, BULK)?;
-    state.save().try_for_each(|piece| writer.add(&piece))?;
+    let mut writer = Writer::of_own_state(
+        disk.clone(),
+        cluster,
+        metadata,
+        segment,
+        BULK_SYNC_INTERVAL_BYTES,
+    )?;
+    state.save().try_for_each(|chunk| writer.add(&chunk))?;
     writer.finish()?.publish(segment)
 }
 
-/// [`write()`] beside running commits, a piece at a time.
+/// Writes a checkpoint like [`write()`], but one chunk at a time while commits continue.
 pub(crate) async fn write_in_background(
     env: Env,
-    files: Files,
-    place: SnapshotMetadata,
+    files: DataDir,
+    metadata: SnapshotMetadata,
     segment: u64,
     state: State,
 ) -> io::Result<()> {
-    let writer = Writer::of_own_state(files.disk.clone(), files.cluster, &place, segment, BURST)?;
-    // the lock goes where the file goes: a slice may outlive this task
+    let writer = Writer::of_own_state(
+        files.disk.clone(),
+        files.cluster,
+        &metadata,
+        segment,
+        SYNC_INTERVAL_BYTES,
+    )?;
+    // Keep the directory lock with the file, because a background job may outlive this task.
     let mut locked = (writer, files);
-    let mut pieces = state.stream(&env);
+    let mut chunks = state.stream(&env);
     drop(state);
-    while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
-        locked.1.still_wanted()?;
-        let add = move || locked.0.add(&piece).map(|()| locked);
+    while let Some(chunk) = chunks.try_next().await.map_err(io::Error::other)? {
+        locked.1.check_cancelled()?;
+        let add = move || locked.0.add(&chunk).map(|()| locked);
         locked = env.background(add).await.map_err(io::Error::other)??;
     }
     locked.0.finish()?.publish(segment)
 }
 
-/// A checkpoint that is being written, piece by piece.
+/// An incremental writer of a checkpoint file.
 #[derive(Debug)]
 pub(crate) struct Writer {
     file: Box<dyn DiskFile>,
-    half: Half,
+    pending: PendingCheckpoint,
     buffer: Vec<u8>,
-    /// Bytes between two syncs.
-    burst: usize,
+    /// Bytes written between syncs.
+    sync_interval: usize,
     at: u64,
     count: u32,
 }
 
-/// A checkpoint that does not have its name yet. Dropped, it is removed.
+/// A checkpoint that still has its temporary name. Dropping it deletes the file.
 #[derive(Debug)]
-pub(crate) struct Half {
+pub(crate) struct PendingCheckpoint {
     disk: Arc<dyn Disk>,
     name: String,
     cluster: u64,
-    pub(crate) place: SnapshotMetadata,
+    pub(crate) metadata: SnapshotMetadata,
     published: bool,
 }
 
 impl Writer {
-    /// `name` is what the file is called until it is whole, and ends with [`HALF`].
+    /// Creates the file under the temporary `name`, which must end with [`TEMP_SUFFIX`].
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         name: String,
         cluster: u64,
-        place: &SnapshotMetadata,
-        burst: usize,
+        metadata: &SnapshotMetadata,
+        sync_interval: usize,
     ) -> io::Result<Self> {
         let header = Header {
-            kind: KIND,
+            kind: MAGIC,
             cluster,
-            number: place.index,
+            number: metadata.index,
             length: 0,
         };
         let file = disk.create(&name)?;
-        let half = Half {
+        let pending = PendingCheckpoint {
             disk,
             name,
             cluster,
-            place: place.clone(),
+            metadata: metadata.clone(),
             published: false,
         };
         let mut writer = Self {
             file,
-            half,
+            pending,
             buffer: header.encode().to_vec(),
-            burst,
+            sync_interval,
             at: 0,
             count: 0,
         };
-        writer.add(&place.encode_to_vec())?;
+        writer.add(&metadata.encode_to_vec())?;
         Ok(writer)
     }
 
     fn of_own_state(
         disk: Arc<dyn Disk>,
         cluster: u64,
-        place: &SnapshotMetadata,
+        metadata: &SnapshotMetadata,
         segment: u64,
-        burst: usize,
+        sync_interval: usize,
     ) -> io::Result<Self> {
         Self::new(
             disk,
-            format!("{}{HALF}", name(place.index, segment)),
+            format!("{}{TEMP_SUFFIX}", name(metadata.index, segment)),
             cluster,
-            place,
-            burst,
+            metadata,
+            sync_interval,
         )
     }
 
-    pub(crate) fn add(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.buffer.extend((piece.len() as u32).to_le_bytes());
-        self.buffer.extend(crc32fast::hash(piece).to_le_bytes());
-        self.buffer.extend(piece);
+    pub(crate) fn add(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.buffer.extend((chunk.len() as u32).to_le_bytes());
+        self.buffer.extend(crc32fast::hash(chunk).to_le_bytes());
+        self.buffer.extend(chunk);
         self.count += 1;
-        self.flush(self.buffer.len() / self.burst * self.burst)
+        self.flush(self.buffer.len() / self.sync_interval * self.sync_interval)
     }
 
-    /// Makes the first so many bytes of the buffer last.
+    /// Writes and syncs the first `length` bytes of the buffer.
     fn flush(&mut self, length: usize) -> io::Result<()> {
-        for burst in self.buffer[..length].chunks(self.burst) {
-            self.file.write(self.at, burst)?;
+        for part in self.buffer[..length].chunks(self.sync_interval) {
+            self.file.write(self.at, part)?;
             self.file.sync()?;
-            self.at += burst.len() as u64;
+            self.at += part.len() as u64;
         }
         self.buffer.drain(..length);
         Ok(())
     }
 
-    /// That was all; it lasts when this returns.
-    pub(crate) fn finish(mut self) -> io::Result<Half> {
+    /// Writes the trailer. The content is durable when this returns.
+    pub(crate) fn finish(mut self) -> io::Result<PendingCheckpoint> {
         self.buffer.extend(0u32.to_le_bytes());
         self.buffer.extend(self.count.to_le_bytes());
         self.flush(self.buffer.len())?;
-        Ok(self.half)
+        Ok(self.pending)
     }
 }
 
-impl Half {
-    /// Reads the state back in the background, which checks all of it.
-    pub(crate) async fn read(&self, env: &Env, files: &Files) -> Result<State> {
-        let (_, mut pieces) = Pieces::open(&*self.disk, self.cluster, &self.name)?;
+impl PendingCheckpoint {
+    /// Loads the state in the background, which verifies the whole file.
+    pub(crate) async fn read(&self, env: &Env, files: &DataDir) -> Result<State> {
+        let (_, mut chunks) = ChunkReader::open(&*self.disk, self.cluster, &self.name)?;
         let (mut loader, mut more) = (Loader::default(), true);
         while more {
             files
-                .still_wanted()
+                .check_cancelled()
                 .map_err(|e| io_error("open", &self.name, e))?;
             let load = move || -> Result<_> {
-                let added = pieces.piece()?.map(|piece| loader.add(piece)).transpose()?;
-                Ok((pieces, loader, added.is_some()))
+                let added = chunks
+                    .next_chunk()?
+                    .map(|chunk| loader.add(chunk))
+                    .transpose()?;
+                Ok((chunks, loader, added.is_some()))
             };
             let loaded = env.background(load).await;
-            (pieces, loader, more) = loaded.map_err(|e| damaged(&self.name).with_source(e))??;
+            (chunks, loader, more) = loaded.map_err(|e| corrupt(&self.name).with_source(e))??;
         }
         loader.finish()
     }
 
-    /// Gives it its name; with it, the log begins with `segment`.
+    /// Renames the file to its final name. From then on, the WAL starts at `segment`.
     pub(crate) fn publish(mut self, segment: u64) -> io::Result<()> {
         self.disk
-            .rename(&self.name, &name(self.place.index, segment))?;
+            .rename(&self.name, &name(self.metadata.index, segment))?;
         self.published = true;
         self.disk.sync()
     }
 }
 
-impl Drop for Half {
+impl Drop for PendingCheckpoint {
     fn drop(&mut self) {
         if !self.published {
-            let _ = self.disk.remove(&self.name); // it may be space that is missing
+            let _ = self.disk.remove(&self.name); // the disk may be full
         }
     }
 }
 
-/// Reads the checkpoint called `name`.
+/// Reads the checkpoint file `name`.
 pub(crate) fn read(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(SnapshotMetadata, State)> {
-    let (place, pieces) = Pieces::open(disk, cluster, name)?;
-    Ok((place, State::load(pieces)?))
+    let (metadata, chunks) = ChunkReader::open(disk, cluster, name)?;
+    Ok((metadata, State::load(chunks)?))
 }
 
-struct Pieces {
+struct ChunkReader {
     name: String,
     file: Box<dyn DiskFile>,
     at: u64,
     count: u32,
 }
 
-impl Pieces {
-    /// Where the state of a checkpoint stands, and its pieces.
+impl ChunkReader {
+    /// Opens a checkpoint, and returns its metadata and a reader for its chunks.
     fn open(disk: &dyn Disk, cluster: u64, name: &str) -> Result<(SnapshotMetadata, Self)> {
         let file = disk.open(name).map_err(|e| io_error("open", name, e))?;
-        Header::read(&*file, name, KIND, Some(cluster))?;
-        let mut pieces = Self {
+        Header::read(&*file, name, MAGIC, Some(cluster))?;
+        let mut chunks = Self {
             name: name.to_owned(),
             file,
-            at: SECTOR as u64,
+            at: SECTOR_BYTES as u64,
             count: 0,
         };
-        let place = pieces.next().unwrap_or_else(|| Err(damaged(name)))?;
-        let place = SnapshotMetadata::decode(place).map_err(|e| damaged(name).with_source(e))?;
-        place.check()?;
-        Ok((place, pieces))
+        let metadata = chunks.next().unwrap_or_else(|| Err(corrupt(name)))?;
+        let metadata =
+            SnapshotMetadata::decode(metadata).map_err(|e| corrupt(name).with_source(e))?;
+        metadata.check()?;
+        Ok((metadata, chunks))
     }
 
-    fn piece(&mut self) -> Result<Option<Bytes>> {
+    fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let failed = |e| io_error("open", &self.name, e);
-        let mut head = [0; HEAD];
+        let mut head = [0; CHUNK_HEADER_BYTES];
         self.file.read(self.at, &mut head).map_err(failed)?;
         let (length, sum) = (u32_at(&head, 0), u32_at(&head, 4));
         if length == 0 && sum == self.count {
             return Ok(None);
         }
-        let start = self.at + HEAD as u64;
+        let start = self.at + CHUNK_HEADER_BYTES as u64;
         if length == 0 || start + u64::from(length) > self.file.len().map_err(failed)? {
-            return Err(damaged(&self.name));
+            return Err(corrupt(&self.name));
         }
-        let mut piece = vec![0; length as usize];
-        self.file.read(start, &mut piece).map_err(failed)?;
-        if crc32fast::hash(&piece) != sum {
-            return Err(damaged(&self.name));
+        let mut chunk = vec![0; length as usize];
+        self.file.read(start, &mut chunk).map_err(failed)?;
+        if crc32fast::hash(&chunk) != sum {
+            return Err(corrupt(&self.name));
         }
         self.at = start + u64::from(length);
         self.count += 1;
-        Ok(Some(piece.into()))
+        Ok(Some(chunk.into()))
     }
 }
 
-impl Iterator for Pieces {
+impl Iterator for ChunkReader {
     type Item = Result<Bytes>;
     fn next(&mut self) -> Option<Self::Item> {
-        self.piece().transpose()
+        self.next_chunk().transpose()
     }
 }
 
-fn damaged(name: &str) -> Error {
-    let what = format!("{name}: it was written whole and has changed");
+fn corrupt(name: &str) -> Error {
+    let what = format!("{name}: the checkpoint is truncated or corrupt");
     Error::new(ErrorKind::Corrupt, "open").with_subject(what)
 }
 
@@ -280,15 +302,15 @@ mod tests {
     use luthier_store::{Command, Put, Txn};
 
     #[tokio::test(start_paused = true)]
-    async fn a_checkpoint_that_is_given_up_leaves_neither_file_nor_lock() {
-        let (disk, abandoned) = (MemoryDisk::new(), luthier_env::Cancel::new());
-        let files = Files {
+    async fn cancelled_checkpoint_leaves_no_file_and_no_lock() {
+        let (disk, shutdown) = (MemoryDisk::new(), luthier_env::Cancel::new());
+        let files = DataDir {
             disk: Arc::new(disk.clone()),
             cluster: 5,
             _lock: Arc::new(disk.lock().unwrap()),
-            abandoned: abandoned.clone(),
+            shutdown: shutdown.clone(),
         };
-        disk.observe(move || abandoned.cancel());
+        disk.observe(move || shutdown.cancel());
         let write = write_in_background(
             Env::simulated(1),
             files,
@@ -301,39 +323,43 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_read_back_or_refused() {
+    fn checkpoint_round_trips_and_corruption_is_rejected() {
         let (memory, mut state) = (MemoryDisk::new(), State::new());
         let disk: Arc<dyn Disk> = Arc::new(memory.clone());
         for i in 0..3000 {
             let put = Put::new(format!("k{i}"), vec![7; 1000]);
             state
                 .apply(&Command::Txn(Txn::new().then(put)))
-                .expect("good");
+                .expect("the command was rejected");
         }
-        let place = SnapshotMetadata {
+        let metadata = SnapshotMetadata {
             index: 9,
             term: 2,
             voters: vec![1],
             ..SnapshotMetadata::default()
         };
-        write(&disk, 5, &place, 3, &state).expect("space");
+        write(&disk, 5, &metadata, 3, &state).expect("write failed");
         let name = name(9, 3);
-        assert_eq!(list(&*disk).expect("lists"), std::slice::from_ref(&name));
+        assert_eq!(
+            list(&*disk).expect("list failed"),
+            std::slice::from_ref(&name)
+        );
         assert_eq!(segment_of(&name), 3);
-        let (found, read_back) = read(&*disk, 5, &name).expect("its own");
-        assert_eq!((found, read_back.status()), (place, state.status()));
+        let (found, read_back) =
+            read(&*disk, 5, &name).expect("failed to read back what was written");
+        assert_eq!((found, read_back.status()), (metadata, state.status()));
         for seed in 0..60 {
-            let mut chance = Rng::new(seed);
-            let disk = memory.after_crash(&mut chance);
+            let mut rng = Rng::new(seed);
+            let disk = memory.after_crash(&mut rng);
             let change = |data: &mut Vec<u8>| {
-                let at = chance.below(data.len() as u64) as usize;
+                let at = rng.below(data.len() as u64) as usize;
                 match seed % 3 {
                     0 => data.truncate(at),
-                    _ => data[at] ^= 1 << chance.below(8),
+                    _ => data[at] ^= 1 << rng.below(8),
                 }
             };
-            disk.damage(&name, change).expect("there");
-            let e = read(&disk, 5, &name).expect_err("changed");
+            disk.damage(&name, change).expect("the file is missing");
+            let e = read(&disk, 5, &name).expect_err("a corrupt checkpoint was accepted");
             assert!(
                 matches!(e.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported),
                 "{e}"

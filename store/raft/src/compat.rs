@@ -22,6 +22,14 @@ pub type Remains = crate::DataDirReport;
 #[doc(hidden)]
 pub type Turn = crate::ProposalId;
 
+impl crate::Node {
+    #[deprecated(note = "renamed to `metadata`")]
+    #[doc(hidden)]
+    pub fn place(&self) -> &crate::SnapshotMetadata {
+        self.metadata()
+    }
+}
+
 #[cfg(feature = "testing")]
 pub(crate) mod testing {
     use crate::testing::{InjectedBug, SimulatedNetwork, Simulation};
@@ -75,6 +83,7 @@ mod tests {
         assert!(metadata.has(1));
         let _ = (Batch::default(), Letter::default(), Turn::default());
         let _ = (
+            crate::Node::place,
             None::<Remains>,
             None::<Watched>,
             Answer::Txn,

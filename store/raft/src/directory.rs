@@ -1,44 +1,48 @@
+//! The data directory: initialization, loading, offline inspection and disaster recovery.
+
 use crate::{
     Input, MemberStatus, Node, Options, checkpoint,
     entries::{Entries, WalRecord},
     header::{Header, io_error, publish},
-    log::{self, Log},
-    member::Files,
-    place::SnapshotMetadata,
-    untouched::Untouched,
+    log::{self, Wal},
+    member::DataDir,
+    metadata::SnapshotMetadata,
+    overlay_disk::OverlayDisk,
 };
 use luthier_env::{Cancel, Disk, RealDisk, Rng};
 use luthier_store::{Command, Error, ErrorKind, Result, Revision, State, StateMachine};
 use prost::Message;
 use std::{io, path::Path, sync::Arc};
 
-/// What a new directory begins with.
+/// The identity and initial metadata of a new data directory.
 #[derive(Debug)]
-pub(crate) struct New {
+pub(crate) struct NewMember {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
-    pub(crate) place: SnapshotMetadata,
+    pub(crate) metadata: SnapshotMetadata,
 }
 
 const IDENTITY: &str = "identity";
-const KIND: [u8; 8] = *b"LUTHMEMB";
+const MAGIC: [u8; 8] = *b"LUTHMEMB";
 
 fn failed(e: io::Error) -> Error {
     io_error("open", "the data directory", e)
 }
 
-fn damaged(what: &str) -> Error {
+fn corrupt(what: &str) -> Error {
     Error::new(ErrorKind::Corrupt, "open").with_subject(what)
 }
 
-/// Whether no member has begun there.
+/// Returns whether the directory has not been initialized yet.
 pub(crate) fn is_new(disk: &dyn Disk) -> Result<bool> {
     let names = disk.list().map_err(failed)?;
     if names.iter().any(|n| n == IDENTITY) {
         return Ok(false);
     }
     match has_log(&names) {
-        true => Err(damaged("the file `identity` is missing beside a log")),
+        true => Err(corrupt(
+            "the file `identity` is missing, but WAL segments exist",
+        )),
         false => Ok(true),
     }
 }
@@ -47,91 +51,99 @@ fn has_log(names: &[String]) -> bool {
     names.iter().any(|n| n.starts_with("log-"))
 }
 
-/// A cluster begins with a state rather than with nothing, so that members who join later begin with one too.
-pub(crate) fn begin(disk: &Arc<dyn Disk>, new: &New, state: &State) -> io::Result<()> {
-    checkpoint::write(disk, new.cluster, &new.place, 1, state)?;
+/// Initializes a data directory. A cluster starts from a checkpoint rather than an empty log, so
+/// that later members start from a snapshot too.
+pub(crate) fn initialize(disk: &Arc<dyn Disk>, new: &NewMember, state: &State) -> io::Result<()> {
+    checkpoint::write(disk, new.cluster, &new.metadata, 1, state)?;
     let identity = Header {
-        kind: KIND,
+        kind: MAGIC,
         cluster: new.cluster,
         number: new.member,
         length: 0,
     };
-    publish(&**disk, IDENTITY, |file| file.write(0, &identity.encode()))?; // last: with it, the rest must be there
+    // Written last, because its presence implies that the checkpoint exists.
+    publish(&**disk, IDENTITY, |file| file.write(0, &identity.encode()))?;
     Ok(())
 }
 
-/// What there is on a disk.
-struct Found {
+/// The contents of a data directory.
+struct Recovered {
     cluster: u64,
     member: u64,
-    place: SnapshotMetadata,
+    metadata: SnapshotMetadata,
     state: State,
     entries: Entries,
-    log: Log,
-    /// Where the store stood with the last record.
+    log: Wal,
+    /// The store's revision when the last WAL record was written.
     revision: Revision,
-    /// The segment with which the log after the state begins.
-    begins: u64,
+    /// The first WAL segment after the checkpoint.
+    first_segment: u64,
 }
 
-fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Found> {
+fn find(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered> {
     let file = disk.open(IDENTITY).map_err(failed)?;
-    let identity = Header::read(&*file, IDENTITY, KIND, options.cluster)?;
+    let identity = Header::read(&*file, IDENTITY, MAGIC, options.cluster)?;
     let cluster = identity.cluster;
     let newest = checkpoint::list(&**disk).map_err(failed)?.pop();
-    let newest = newest.ok_or_else(|| damaged("the state is missing"))?;
-    let (place, state) = checkpoint::read(&**disk, cluster, &newest)?;
-    // only the state that a directory begins with is written before any segment
-    if place.index > 1 && !has_log(&disk.list().map_err(failed)?) {
+    let newest = newest.ok_or_else(|| corrupt("the state is missing"))?;
+    let (metadata, state) = checkpoint::read(&**disk, cluster, &newest)?;
+    // Only the initial checkpoint is written before any WAL segment.
+    if metadata.index > 1 && !has_log(&disk.list().map_err(failed)?) {
         let revision = state.status().revision.next();
-        return Err(damaged(&format!(
-            "the log is missing; revisions from {revision} on are at stake"
+        return Err(corrupt(&format!(
+            "the log is missing; revisions from {revision} on may be lost"
         )));
     }
-    let begins = checkpoint::segment_of(&newest);
-    let mut entries = Entries::after(&place);
+    let first_segment = checkpoint::segment_of(&newest);
+    let mut entries = Entries::after(&metadata);
     let mut revision = state.status().revision;
-    let log = Log::open(disk.clone(), cluster, options.segment, |segment, record| {
+    let log = Wal::open(disk.clone(), cluster, options.segment, |segment, record| {
         let batch = WalRecord::decode(&record.body[..]);
         let batch = batch.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))?;
-        let superseded = segment < begins;
+        let superseded = segment < first_segment;
         revision = revision.max(record.revision);
         let last = batch.entries.last().map(|e| e.index);
         entries.restore(batch, superseded)?;
         Ok(last.filter(|_| !superseded))
     })?;
-    Ok(Found {
+    Ok(Recovered {
         cluster,
         member: identity.number,
-        place,
+        metadata,
         state,
         entries,
         log,
         revision,
-        begins,
+        first_segment,
     })
 }
 
-/// Reads everything from the disk, or makes a new member there.
+/// Loads a member from the disk, initializing the directory first if it is new.
 pub(crate) fn load(
     disk: Arc<dyn Disk>,
-    new: &New,
+    new: &NewMember,
     options: &Options,
-    chance: Rng,
-) -> Result<(Files, Node, Log, StateMachine)> {
+    rng: Rng,
+) -> Result<(DataDir, Node, Wal, StateMachine)> {
     let lock = disk.lock().map_err(failed)?;
-    log::sweep(&*disk).map_err(failed)?;
+    log::remove_temp_files(&*disk).map_err(failed)?;
     if is_new(&*disk)? {
-        begin(&disk, new, &State::new()).map_err(failed)?;
+        initialize(&disk, new, &State::new()).map_err(failed)?;
     }
     let mut found = find(&disk, options)?;
-    // its proposals and reads are told apart from those of earlier lives
-    found.entries.life += 1;
-    let kept = (options.log / 2) as usize;
-    let node = Node::new(found.member, found.place, found.entries, kept, chance)?;
+    // The incarnation distinguishes its proposals and reads from those before the restart.
+    found.entries.incarnation += 1;
+    let retained_bytes = (options.log / 2) as usize;
+    let node = Node::new(
+        found.member,
+        found.metadata,
+        found.entries,
+        retained_bytes,
+        rng,
+    )?;
     let (start, mut log) = (node.hard().encode_to_vec(), found.log);
-    // what is written to an earlier segment would count as superseded at the next start
-    while log.newest() < found.begins {
+    // Records in an earlier segment would count as superseded at the next start.
+    while log.newest() < found.first_segment {
         let next = log.next(options.segment, start.len())(&true.into()).map_err(failed)?;
         log.renew(next).map_err(failed)?;
     }
@@ -140,39 +152,46 @@ pub(crate) fn load(
         log.advance(next).map_err(failed)?;
     }
     log.append(found.revision, &start, None).map_err(failed)?;
-    let files = Files {
+    let files = DataDir {
         disk,
         cluster: found.cluster,
         _lock: Arc::new(lock),
-        abandoned: Cancel::new(),
+        shutdown: Cancel::new(),
     };
     Ok((files, node, log, StateMachine::new(found.state)))
 }
 
-/// What a member has in its directory.
+/// A report on the data directory of a stopped member.
+///
+/// Returned by [`RaftStore::read`](crate::RaftStore::read) and
+/// [`RaftStore::recover`](crate::RaftStore::recover).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DataDirReport {
-    /// The number of its cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// Its own number.
+    /// The member ID.
     pub member: u64,
-    /// Who the members are, as far as it knows. Nobody leads.
+    /// The cluster's members as this member last knew them. None is marked as the leader.
     pub members: Vec<MemberStatus>,
-    /// Term and index of its last entry in raft's log. Of several members, the one that has the greatest has the most.
+    /// The term and index of the last Raft log entry. The member with the greatest pair has the
+    /// most up-to-date log.
     pub last: (u64, u64),
-    /// So many of its last entries may have been acknowledged or not: it was not told.
+    /// The number of trailing entries that the member did not know to be committed. They may or may
+    /// not have been acknowledged.
     pub uncertain: u64,
-    /// The file and the byte at which the log ends in a record that is not all there, as a crash leaves it. A start drops it.
+    /// The file and byte offset of a torn record at the end of the WAL, as a crash leaves it. The
+    /// next start discards it.
     pub torn: Option<(String, u64)>,
-    /// The state with all that is in the log.
+    /// The state after applying the whole log.
     pub state: State,
 }
 
-/// Revisions that are left out when others may have had some that are lost: more than can have been made since anybody heard of them.
-const SKIPPED: u64 = 1_000_000_000;
-/// Terms that are left out, so that whoever comes back is behind.
-const TERMS: u64 = 1_000_000;
+/// Number of revisions that a recovery skips. It exceeds what the lost members can have written
+/// since this member last had contact.
+const RECOVERY_REVISION_BUMP: u64 = 1_000_000_000;
+/// Number of terms that a recovery skips, so that a returning former member has a stale term.
+const RECOVERY_TERM_BUMP: u64 = 1_000_000;
 
 impl DataDirReport {
     pub(crate) fn read(dir: &Path) -> Result<Self> {
@@ -182,46 +201,47 @@ impl DataDirReport {
 
     pub(crate) fn recover(dir: &Path) -> Result<Self> {
         let (disk, _lock) = existing(dir, |dir| RealDisk::new(dir))?;
-        let (mut this, mut place, newest) = Self::find(disk.clone())?;
-        this.state.skip(SKIPPED);
-        place.term += TERMS;
+        let (mut this, mut metadata, newest) = Self::find(disk.clone())?;
+        this.state.skip(RECOVERY_REVISION_BUMP);
+        metadata.term += RECOVERY_TERM_BUMP;
         let others = this.members.iter().filter(|m| m.id != this.member);
-        others.for_each(|other| place.expel(other.id));
-        place.voters = vec![this.member];
-        place.learners.clear();
-        place.removed.retain(|id| *id != this.member);
-        let written = checkpoint::write(&disk, this.cluster, &place, newest + 1, &this.state);
+        others.for_each(|other| metadata.remove_member(other.id));
+        metadata.voters = vec![this.member];
+        metadata.learners.clear();
+        metadata.removed.retain(|id| *id != this.member);
+        let written = checkpoint::write(&disk, this.cluster, &metadata, newest + 1, &this.state);
         written.map_err(|e| io_error("recover", &dir.display().to_string(), e))?;
-        this.members = place.members(None);
+        this.members = metadata.members(None);
         Ok(this)
     }
 
-    /// What there is, where it stands, and the newest segment of its log.
+    /// Replays the directory without changing it. Returns the report, the final metadata and the
+    /// newest WAL segment.
     fn find(disk: Arc<dyn Disk>) -> Result<(Self, SnapshotMetadata, u64)> {
-        let disk: Arc<dyn Disk> = Arc::new(Untouched::new(disk));
+        let disk: Arc<dyn Disk> = Arc::new(OverlayDisk::new(disk));
         let mut found = find(&disk, &Options::default())?;
-        let newest = found.log.newest().max(found.begins);
+        let newest = found.log.newest().max(found.first_segment);
         let (known, last) = (found.entries.hard.commit, found.entries.last());
         found.entries.hard.commit = known.max(last);
-        let mut node = Node::new(found.member, found.place, found.entries, 0, Rng::new(0))?;
+        let mut node = Node::new(found.member, found.metadata, found.entries, 0, Rng::new(0))?;
         let mut inputs = vec![];
         loop {
             let out = node.step(inputs.drain(..));
             inputs.extend(out.write.map(|(number, _)| Input::Written(number)));
             for (_, command) in out.committed {
-                // what failed when it was first applied fails again
+                // An error repeats the command's original result.
                 let _ = found.state.apply(&Command::decode(command)?);
             }
             if out.idle {
                 break;
             }
         }
-        let place = node.place().clone();
+        let metadata = node.metadata().clone();
         let this = Self {
             cluster: found.cluster,
             member: found.member,
-            members: place.members(None),
-            last: (place.term, place.index),
+            members: metadata.members(None),
+            last: (metadata.term, metadata.index),
             uncertain: if node.alone() {
                 0
             } else {
@@ -230,11 +250,11 @@ impl DataDirReport {
             torn: found.log.torn,
             state: found.state,
         };
-        Ok((this, place, newest))
+        Ok((this, metadata, newest))
     }
 }
 
-/// A directory that has a member, and the right to it.
+/// Opens and locks a directory that has been initialized.
 fn existing(
     dir: &Path,
     open: fn(&Path) -> io::Result<RealDisk>,

@@ -1,4 +1,6 @@
-use crate::place::{Change, ProposalId, SnapshotMetadata};
+//! Raft log entries: their WAL encoding, and the in-memory `Storage` for raft-rs.
+
+use crate::metadata::{Change, ProposalId, SnapshotMetadata};
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, Result};
 use prost::Message;
@@ -8,49 +10,53 @@ use raft::{
 };
 use std::collections::VecDeque;
 
-/// What one record of the log says. These types are ours, as the ones of the raft library cannot be decoded safely.
+/// The payload of one WAL record: new log entries and the hard state.
+///
+/// This crate has its own wire types, because those of raft-rs cannot be decoded safely.
 #[derive(Clone, PartialEq, Message)]
 pub struct WalRecord {
-    /// Entries, in order. They replace all from the first one's index on.
+    /// The new entries, in order. They replace all existing entries from the first one's index on.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<LogEntry>,
-    /// The newest term this member has seen.
+    /// The latest term that this member has seen.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// For whom it voted in that term; 0: for nobody.
+    /// The member that it voted for in that term, or 0 for none.
     #[prost(uint64, tag = "3")]
     pub vote: u64,
-    /// Up to where entries were known to be committed.
+    /// The highest index known to be committed.
     #[prost(uint64, tag = "4")]
     pub commit: u64,
-    /// How often this member has started.
+    /// The incarnation: the number of times that this member has started.
+    #[doc(alias = "incarnation")]
     #[prost(uint64, tag = "5")]
     pub life: u64,
 }
 
-/// One entry of the raft log.
+/// One entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's index in the log.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term of the leader that appended the entry.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// What `data` is: 0, a command, empty for the entry with which a leader begins; 1, a change of the members. Other kinds are
-    /// a newer version's.
+    /// The type of `data`: 0 for a command, or for a new leader's empty entry, and 1 for a
+    /// membership change. Other values come from newer versions.
     #[prost(uint32, tag = "3")]
     pub kind: u32,
-    /// The command or change.
+    /// The encoded command or membership change.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
-    /// Whose proposal it was, as [`ProposalId`] writes it; empty: nobody's.
+    /// The encoded [`ProposalId`], or empty if the entry has no proposer.
+    #[doc(alias = "proposal_id")]
     #[prost(bytes = "bytes", tag = "5")]
     pub turn: Bytes,
 }
 
-pub(crate) const COMMAND: u32 = 0;
-pub(crate) const CHANGE: u32 = 1;
+pub(crate) const COMMAND_ENTRY: u32 = 0;
+pub(crate) const CONF_CHANGE_ENTRY: u32 = 1;
 
 impl From<Entry> for LogEntry {
     fn from(e: Entry) -> Self {
@@ -58,8 +64,8 @@ impl From<Entry> for LogEntry {
             index: e.index,
             term: e.term,
             kind: match e.entry_type {
-                EntryType::EntryNormal => COMMAND,
-                _ => CHANGE,
+                EntryType::EntryNormal => COMMAND_ENTRY,
+                _ => CONF_CHANGE_ENTRY,
             },
             data: e.data,
             turn: e.context,
@@ -70,27 +76,29 @@ impl From<Entry> for LogEntry {
 impl LogEntry {
     pub(crate) fn check_kind(kind: u32, data: &Bytes) -> Result<()> {
         match kind {
-            COMMAND => Ok(()),
-            CHANGE => Change::read(data).map(drop),
+            COMMAND_ENTRY => Ok(()),
+            CONF_CHANGE_ENTRY => Change::read(data).map(drop),
             _ => Err(Error::new(ErrorKind::Unsupported, "decode")
-                .with_subject("an entry that a newer version wrote")),
+                .with_subject("a log entry written by a newer version")),
         }
     }
 
-    /// Checks what came from a disk or a peer.
+    /// Validates an entry from the disk or from a peer.
     pub(crate) fn check(&self) -> Result<()> {
         Self::check_kind(self.kind, &self.data)?;
-        let turn = ProposalId::decode(&self.turn).map(drop);
-        turn.ok_or_else(|| Error::new(ErrorKind::Corrupt, "decode").with_subject("an entry"))
+        let proposal_id = ProposalId::decode(&self.turn).map(drop);
+        proposal_id.ok_or_else(|| {
+            Error::new(ErrorKind::Corrupt, "decode").with_subject("the proposal ID of a log entry")
+        })
     }
 
-    /// The raft library's entry. Call it on what was checked.
+    /// Converts a validated entry to the raft-rs type.
     pub(crate) fn into_entry(self) -> Entry {
         Entry {
             index: self.index,
             term: self.term,
             entry_type: match self.kind {
-                COMMAND => EntryType::EntryNormal,
+                COMMAND_ENTRY => EntryType::EntryNormal,
                 _ => EntryType::EntryConfChangeV2,
             },
             data: self.data,
@@ -100,59 +108,60 @@ impl LogEntry {
     }
 }
 
-/// The part of the raft log that is in memory: what the raft library reads. The disk has the same, written by whoever drives
-/// the [`Node`](crate::Node).
+/// The in-memory part of the Raft log, which raft-rs reads. The driver of the [`Node`](crate::Node)
+/// writes the same entries to the WAL.
 #[derive(Clone, Debug)]
 pub(crate) struct Entries {
     pub(crate) hard: HardState,
-    /// How often this member has started.
-    pub(crate) life: u64,
-    /// Where the state stands, and who the members are there.
+    /// The number of times that this member has started.
+    pub(crate) incarnation: u64,
+    /// The index and term of the last applied entry. `members` is the configuration at that entry.
     pub(crate) applied: (u64, u64),
     pub(crate) members: ConfState,
-    /// Index and term of the last entry that is not here any more.
-    before: (u64, u64),
+    /// The index and term of the last entry that was dropped from memory.
+    truncated: (u64, u64),
     entries: VecDeque<Entry>,
-    /// Of their data.
+    /// The total [`size`] of `entries`.
     bytes: usize,
 }
 
-/// What an entry takes beside its data, about.
-const OVERHEAD: usize = 128;
+/// Approximate memory use of an entry in addition to its data.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 fn size(e: &Entry) -> usize {
-    e.data.len() + OVERHEAD
+    e.data.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl Entries {
-    /// Nothing after the entry at which `place` stands.
-    pub(crate) fn after(place: &SnapshotMetadata) -> Self {
+    /// Creates an empty log that follows the snapshot `metadata`.
+    pub(crate) fn after(metadata: &SnapshotMetadata) -> Self {
         let hard = HardState {
-            term: place.term,
-            commit: place.index,
+            term: metadata.term,
+            commit: metadata.index,
             ..HardState::default()
         };
         Self {
             hard,
-            life: 0,
-            applied: (place.index, place.term),
-            members: place.conf(),
-            before: (place.index, place.term),
+            incarnation: 0,
+            applied: (metadata.index, metadata.term),
+            members: metadata.conf(),
+            truncated: (metadata.index, metadata.term),
             entries: VecDeque::new(),
             bytes: 0,
         }
     }
 
-    /// Begins anew after a state that came from the leader.
-    pub(crate) fn reset(&mut self, place: &SnapshotMetadata) {
-        let (hard, life) = (self.hard.clone(), self.life);
-        *self = Self::after(place);
-        self.life = life;
+    /// Resets the log after a snapshot from the leader, keeping the term, vote and incarnation.
+    pub(crate) fn reset(&mut self, metadata: &SnapshotMetadata) {
+        let (hard, incarnation) = (self.hard.clone(), self.incarnation);
+        *self = Self::after(metadata);
+        self.incarnation = incarnation;
         self.hard.term = hard.term;
         self.hard.vote = hard.vote;
     }
 
-    /// Adds what a record of the disk says; `superseded`: a state from the leader took the place of its entries.
+    /// Replays a WAL record. If `superseded` is set, a snapshot from the leader has replaced its
+    /// entries.
     pub(crate) fn restore(&mut self, batch: WalRecord, superseded: bool) -> Result<()> {
         let entries = batch.entries.into_iter().filter(|_| !superseded);
         for entry in entries {
@@ -164,11 +173,12 @@ impl Entries {
                 );
                 return Err(Error::new(ErrorKind::Corrupt, "open").with_subject(what));
             }
-            if entry.index > self.before.0 {
+            if entry.index > self.truncated.0 {
                 entry.check()?;
                 self.append(&[entry.into_entry()]);
             } else {
-                // the state has it, but it still overwrites all that earlier records had after it
+                // The checkpoint covers this entry, but it still truncates the later entries of
+                // earlier records.
                 self.entries.clear();
                 self.bytes = 0;
             }
@@ -180,19 +190,19 @@ impl Entries {
             self.hard.term = batch.term;
             self.hard.vote = batch.vote;
         }
-        self.life = self.life.max(batch.life);
+        self.incarnation = self.incarnation.max(batch.life);
         Ok(())
     }
 
     pub(crate) fn last(&self) -> u64 {
-        self.before.0 + self.entries.len() as u64
+        self.truncated.0 + self.entries.len() as u64
     }
 
     pub(crate) fn append(&mut self, new: &[Entry]) {
         if let Some(first) = new.first() {
-            // Invariant: entries follow each other without a gap.
-            assert!((self.before.0 + 1..=self.last() + 1).contains(&first.index));
-            let kept = (first.index - self.before.0 - 1) as usize;
+            // Invariant: the log has no gaps.
+            assert!((self.truncated.0 + 1..=self.last() + 1).contains(&first.index));
+            let kept = (first.index - self.truncated.0 - 1) as usize;
             self.bytes -= self.entries.range(kept..).map(size).sum::<usize>();
             self.entries.truncate(kept);
             self.bytes += new.iter().map(size).sum::<usize>();
@@ -200,13 +210,13 @@ impl Entries {
         }
     }
 
-    /// Drops entries up to `index` as long as the rest takes more than `limit` bytes.
-    pub(crate) fn forget(&mut self, index: u64, limit: usize) {
+    /// Drops entries up to `index` while the log exceeds `limit` bytes.
+    pub(crate) fn compact(&mut self, index: u64, limit: usize) {
         while self.bytes > limit
             && let Some(e) = self.entries.front()
             && e.index <= index
         {
-            self.before = (e.index, e.term);
+            self.truncated = (e.index, e.term);
             self.bytes -= size(e);
             self.entries.pop_front();
         }
@@ -225,19 +235,19 @@ impl Storage for Entries {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.before.0 {
+        if low <= self.truncated.0 {
             return Err(StorageError::Compacted.into());
         }
         if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
-        let at = |index: u64| (index - self.before.0 - 1) as usize;
+        let at = |index: u64| (index - self.truncated.0 - 1) as usize;
         let mut room = max_size.into().unwrap_or(u64::MAX);
         let mut found = Vec::with_capacity((high - low).min(256) as usize);
         for e in self.entries.range(at(low)..at(high)) {
             let size = e.data.len() as u64 + 32;
             if size > room && !found.is_empty() {
-                break; // one at least, however large
+                break; // always return at least one entry
             }
             room = room.saturating_sub(size);
             found.push(e.clone());
@@ -246,11 +256,11 @@ impl Storage for Entries {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.before.0 {
-            return Ok(self.before.1);
+        if index == self.truncated.0 {
+            return Ok(self.truncated.1);
         }
         let at = index
-            .checked_sub(self.before.0 + 1)
+            .checked_sub(self.truncated.0 + 1)
             .ok_or(StorageError::Compacted)?;
         let entry = self
             .entries
@@ -260,14 +270,14 @@ impl Storage for Entries {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.truncated.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
         Ok(self.last())
     }
 
-    /// Says only where the state stands. The state itself is sent in pieces by whoever drives the node.
+    /// Returns only the snapshot's metadata. The node's driver sends the data in chunks.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.applied;
         let metadata = raft::eraftpb::SnapshotMetadata {
@@ -287,7 +297,8 @@ impl Storage for Entries {
 mod tests {
     use super::*;
 
-    /// They would make the log end in an older term than it does, and the member would vote for one that lacks committed entries.
+    /// Such entries would give the log an older last term, so the member could vote for a candidate
+    /// that lacks committed entries.
     #[test]
     fn entries_that_were_overwritten_before_a_checkpoint_do_not_come_back() {
         let mut entries = Entries::after(&SnapshotMetadata {
@@ -299,7 +310,7 @@ mod tests {
             let entry = |index| LogEntry {
                 index,
                 term,
-                kind: COMMAND,
+                kind: COMMAND_ENTRY,
                 ..LogEntry::default()
             };
             let batch = WalRecord {

@@ -1,31 +1,36 @@
+//! The header that every data file starts with, and atomic file creation.
+
 use luthier_env::{Disk, DiskFile};
 use luthier_store::{Error, ErrorKind, Result};
 use std::io;
 
-/// Disks write so much at once, whole or not at all.
-pub(crate) const SECTOR: usize = 512;
-/// Large files are synced after each so many bytes: the sync of a commit waits for all that the disk has been given before.
-pub(crate) const BURST: usize = 64 << 10;
-/// A sector that was never written begins with zero; none of ours does.
+/// The unit that disks write atomically.
+pub(crate) const SECTOR_BYTES: usize = 512;
+/// Bytes written between syncs of a large file, because a commit's sync waits for all earlier
+/// writes to the disk.
+pub(crate) const SYNC_INTERVAL_BYTES: usize = 64 << 10;
+/// The first byte of a header. Non-zero, because an unwritten sector starts with zero.
 const TAG: u8 = 0x48;
-/// The version that is written. Every older one since the second last release is read.
+/// The format version that is written. Every older version since the second-to-last release can be
+/// read.
 const VERSION: u16 = 1;
-/// What a file may need its reader to know, a bit each. There is nothing yet.
+/// The bit set of features that a file may require of its reader. None is defined yet.
 const FEATURES: u32 = 0;
 
-/// The first sector of each file: tag, what it is, version, features, whose it is, which of its kind, length, checksum.
+/// The first sector of every file: tag, file kind, version, features, cluster ID, a number that
+/// depends on the kind, length and checksum.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) kind: [u8; 8],
     pub(crate) cluster: u64,
     pub(crate) number: u64,
-    /// A file that is shorter was cut. 0: nothing is known of that.
+    /// The minimum length of the file, below which it is truncated, or 0 if unknown.
     pub(crate) length: u64,
 }
 
 impl Header {
-    pub(crate) fn encode(&self) -> [u8; SECTOR] {
-        let mut sector = [0; SECTOR];
+    pub(crate) fn encode(&self) -> [u8; SECTOR_BYTES] {
+        let mut sector = [0; SECTOR_BYTES];
         let fields: [&[u8]; 7] = [
             &[TAG],
             &self.kind,
@@ -37,33 +42,36 @@ impl Header {
         ];
         let fields = fields.concat();
         sector[..fields.len()].copy_from_slice(&fields);
-        let sum = crc32fast::hash(&sector[..SECTOR - 4]);
-        sector[SECTOR - 4..].copy_from_slice(&sum.to_le_bytes());
+        let sum = crc32fast::hash(&sector[..SECTOR_BYTES - 4]);
+        sector[SECTOR_BYTES - 4..].copy_from_slice(&sum.to_le_bytes());
         sector
     }
 
-    /// Reads the header of `file`, which must be of `kind`, from a version that is known, and of `cluster` if one is given.
+    /// Reads the header of `file`, and checks its kind, its version and, if given, its cluster.
     pub(crate) fn read(
         file: &dyn DiskFile,
         name: &str,
         kind: [u8; 8],
         cluster: Option<u64>,
     ) -> Result<Self> {
-        let mut s = [0; SECTOR];
+        let mut s = [0; SECTOR_BYTES];
         file.read(0, &mut s)
             .map_err(|e| io_error("open", name, e))?;
         let error = |kind, what: &str| {
             Err(Error::new(kind, "open").with_subject(format!("{name}: {what}")))
         };
         if s[0] != TAG || s[1..9] != kind {
-            return error(ErrorKind::Corrupt, "not what its name says");
+            return error(
+                ErrorKind::Corrupt,
+                "the header does not match the file name",
+            );
         }
-        // before the checksum: a newer version may have its own
+        // Check this before the checksum, which a newer version may compute differently.
         if u16_at(&s, 9) > VERSION || u32_at(&s, 11) & !FEATURES != 0 {
             return error(ErrorKind::Unsupported, "written by a newer version");
         }
-        if u32_at(&s, SECTOR - 4) != crc32fast::hash(&s[..SECTOR - 4]) {
-            return error(ErrorKind::Corrupt, "damaged in its first sector");
+        if u32_at(&s, SECTOR_BYTES - 4) != crc32fast::hash(&s[..SECTOR_BYTES - 4]) {
+            return error(ErrorKind::Corrupt, "the header is corrupt");
         }
         let header = Self {
             kind,
@@ -72,7 +80,10 @@ impl Header {
             length: u64_at(&s, 31),
         };
         if file.len().map_err(|e| io_error("open", name, e))? < header.length {
-            return error(ErrorKind::Corrupt, "shorter than it was made");
+            return error(
+                ErrorKind::Corrupt,
+                "the file is shorter than its header specifies",
+            );
         }
         if cluster.is_some_and(|c| c != header.cluster) {
             return error(
@@ -103,7 +114,7 @@ pub(crate) fn u64_at(b: &[u8], at: usize) -> u64 {
         .fold(0, |n, b| n << 8 | u64::from(*b))
 }
 
-/// What a failure of the disk means to the store.
+/// Converts an I/O error to a store error.
 pub(crate) fn io_error(op: &'static str, name: &str, e: io::Error) -> Error {
     let kind = match e.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::NoSpace,
@@ -112,30 +123,30 @@ pub(crate) fn io_error(op: &'static str, name: &str, e: io::Error) -> Error {
         _ => ErrorKind::Unavailable,
     };
     let subject = match kind {
-        ErrorKind::Unavailable => format!("{name}: {e}"), // no permission, say: nothing else here tells it
+        ErrorKind::Unavailable => format!("{name}: {e}"), // the kind alone is too vague
         _ => name.to_owned(),
     };
     Error::new(kind, op).with_subject(subject).with_source(e)
 }
 
-/// Writes a file so that it has its name only when it is whole and lasts.
+/// Creates a file atomically: it gets its name only when it is complete and durable.
 pub(crate) fn publish(
     disk: &dyn Disk,
     name: &str,
     write: impl FnOnce(&mut dyn DiskFile) -> io::Result<()>,
 ) -> io::Result<Box<dyn DiskFile>> {
-    let half = format!("{name}{HALF}");
-    let mut file = disk.create(&half)?;
+    let temp_name = format!("{name}{TEMP_SUFFIX}");
+    let mut file = disk.create(&temp_name)?;
     let written = write(&mut *file)
         .and_then(|()| file.sync())
-        .and_then(|()| disk.rename(&half, name))
+        .and_then(|()| disk.rename(&temp_name, name))
         .and_then(|()| disk.sync());
     if let Err(e) = written {
-        let _ = disk.remove(&half); // it may be space that is missing
+        let _ = disk.remove(&temp_name); // the disk may be full
         return Err(e);
     }
     Ok(file)
 }
 
-/// The end of the name of a file that is not whole. Whoever opens the directory removes such files.
-pub(crate) const HALF: &str = ".new";
+/// The name suffix of incomplete files, which are removed when the directory is opened.
+pub(crate) const TEMP_SUFFIX: &str = ".new";

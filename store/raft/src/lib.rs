@@ -1,7 +1,9 @@
-//! A [`Store`](luthier_store::Store) that lasts: its commands are on disk before anybody is told of them.
+//! A durable, replicated [`Store`](luthier_store::Store) built on Raft.
 //!
-//! One member on one disk is the embedded default. It is a raft member from the first day: the same data directory grows to three or
-//! five members while it serves, and back.
+//! A write is acknowledged only after a quorum has synced it to the write-ahead log (WAL).
+//!
+//! The embedded default is one member on one disk. It runs Raft from the start, so the same data
+//! directory can grow to three or five members, and shrink again, while it serves.
 //!
 //! ```
 //! use luthier_env::Env;
@@ -10,21 +12,24 @@
 //!
 //! # let dir = tempfile::tempdir().unwrap();
 //! # let dir = dir.path();
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+//! # let mut builder = tokio::runtime::Builder::new_current_thread();
+//! # builder.enable_all().build().unwrap().block_on(async {
 //! let env = Env::real();
 //! let store = RaftStore::open(&env, dir, Options::default()).await?;
-//! store.put("k", "kept").await?;
-//! store.close().await; // or the process is killed
+//! store.put("k", "durable").await?;
+//! store.close().await; // the write would also survive a crash
 //!
 //! let store = RaftStore::open(&env, dir, Options::default()).await?;
-//! assert_eq!(store.get("k").await?.expect("it was acknowledged").value, "kept");
+//! assert_eq!(store.get("k").await?.expect("the key is missing").value, "durable");
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
 //! ```
 //!
-//! # Several members
-//! Give the first one a [`Network`], which says where the others reach it: when it is opened, or [while it runs](RaftStore::connect).
-//! Then open more that [join](Network::with_join) it. Each is a whole store: reads are linearizable wherever they are asked, and whoever does not lead passes writes on. A
-//! majority has to be there for both.
+//! # Clusters
+//!
+//! Give the first member a [`Network`] with its peer address, either when it is opened or [while it
+//! runs](RaftStore::connect). Then open more members that [join](Network::with_join) it. Every
+//! member serves all requests: reads are linearizable on each, and followers forward writes to the
+//! leader. Both need a quorum.
 //!
 //! ```
 //! use luthier_env::{Env, MemoryDisk};
@@ -32,74 +37,87 @@
 //! use luthier_store_raft::{Network, Options, RaftStore, testing::SimulatedNetwork};
 //! use std::sync::Arc;
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+//! # let mut builder = tokio::runtime::Builder::new_current_thread();
+//! # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
 //! let env = Env::simulated(1);
-//! let wires = SimulatedNetwork::new(&env); // a `TcpTransport` between machines
+//! let simulated = SimulatedNetwork::new(&env); // use `TcpTransport` between machines
 //! let open = async |name: &str, join: &[&str]| {
-//!     let machine = env.node(name, None);
-//!     let network = Network::new(wires.at(name), name).with_join(join.iter().copied());
-//!     RaftStore::open_member(&machine, Arc::new(MemoryDisk::new()), Options::default(), network).await
+//!     let (node, disk) = (env.node(name, None), Arc::new(MemoryDisk::new()));
+//!     let network = Network::new(simulated.at(name), name).with_join(join.iter().copied());
+//!     RaftStore::open_member(&node, disk, Options::default(), network).await
 //! };
 //! let first = open("a", &[]).await?;
-//! first.put("k", "written alone").await?;
+//! first.put("k", "replicated").await?;
 //! let (second, third) = (open("b", &["a"]).await?, open("c", &["a"]).await?);
-//! assert_eq!(third.get("k").await?.expect("it is everywhere").value, "written alone");
-//! second.put("k", "by a follower").await?;
+//! assert_eq!(third.get("k").await?.expect("the key is missing").value, "replicated");
+//! second.put("k", "written through a follower").await?;
 //! # Ok::<_, luthier_store::Error>(()) }).unwrap();
 //! ```
 //!
-//! A new member learns first, and [votes](MemberStatus::votes) by itself once it has caught up. One that lost its disk joins again as
-//! another, and takes the place of the one that was found at its address. Members that are all new
-//! [form a cluster together](Network::with_initial_cluster). [`Membership`](luthier_store::Membership) announces, updates, promotes and
-//! removes members through any of them, and moves the leader. The leader refuses a change that would cost the majority.
-//! A member that was removed never is one again: to come back, it starts with an empty directory.
-//! When a majority is lost, any directory that is left can [go on alone](RaftStore::recover), also that of a removed member.
+//! - A new member starts as a learner, and becomes a [voter](MemberStatus::votes) automatically
+//!   once it has caught up.
+//! - A member that lost its disk joins with a new ID, and replaces the old member at its address.
+//! - Members that are all new can [bootstrap a cluster together](Network::with_initial_cluster).
+//! - [`Membership`](luthier_store::Membership) adds, updates, promotes and removes members through
+//!   any member, and transfers leadership. The leader rejects a change that would lose the quorum.
+//! - A removed member's ID is never reused. To rejoin, it must start with an empty directory.
+//! - If the quorum is lost, any remaining directory, even a removed member's, can be [recovered as
+//!   a single-member cluster](RaftStore::recover).
 //!
-//! `docs/store.md` in the repository is about sizing, backups and disasters.
+//! `docs/store.md` in the repository covers sizing, backups and disaster recovery.
 //!
-//! # How it works
-//! A thread of its own drives the [`Node`], which is raft as a pure function: commands that came together are written as one
-//! record with one fdatasync, committed, applied to the state machine of `luthier-store`, and answered. The reads of one that is
-//! alone never go there; those of several ask the leader what is committed, all that came meanwhile with one question. No clock is
-//! trusted for that: a leader that was frozen for a while serves nothing old.
+//! # Design
 //!
-//! When the log has grown, the state is written as a checkpoint beside, while writes go on, and the log before it is removed. A
-//! member that fell behind further than that is sent the state in pieces, beside too.
+//! **Writes.** A dedicated thread drives [`Node`], a Raft state machine that does no I/O.
+//! Concurrent writes share one WAL record and one `fdatasync` (group commit). Committed entries are
+//! applied to the MVCC state machine of `luthier-store`.
 //!
-//! `testing` runs whole clusters under virtual time with faults of every kind, and judges what their clients saw. So do this
-//! crate's tests, and the example `sweep` over as many seeds as one likes.
+//! **Reads** are linearizable. A single member reads locally. In a cluster, concurrent reads share
+//! one ReadIndex request. Leader leases are not used, so a paused leader cannot serve stale data.
 //!
-//! # On disk
-//! | file | what |
+//! **Log compaction.** When the WAL exceeds its limit, a checkpoint is written in the background
+//! and older segments are deleted. A follower that needs deleted entries receives a snapshot in
+//! chunks, also in the background.
+//!
+//! **Testing.** The `testing` module runs whole clusters under virtual time with injected faults,
+//! and checks the client histories. This crate's tests use it, and the `sweep` example runs it over
+//! any range of seeds.
+//!
+//! # Data directory
+//!
+//! | File | Content |
 //! |---|---|
-//! | `identity` | whose the directory is |
-//! | `state-INDEX` | the whole state, history included, as of a place in the log |
-//! | `log-NUMBER` | the commands since, in segments filled with zeros before their first use |
-//! | `lock` | held while the store is open |
+//! | `identity` | The cluster ID and member ID |
+//! | `state-INDEX-SEGMENT` | A checkpoint: the state, including history, as of a log index |
+//! | `log-NUMBER` | A WAL segment with later commands, zero-filled before use |
+//! | `lock` | Locked while the store is open |
 //!
-//! Each begins with what it is, a version, and the features its reader must know. A record that a crash tore was never
-//! acknowledged, and is dropped; one that was acknowledged and has changed is refused.
+//! Each data file starts with its kind, a format version, and the features that a reader must
+//! support. A WAL record torn by a crash was never acknowledged, and is discarded. If an
+//! acknowledged record is corrupt, the store does not open.
 //!
 //! # Bounds
-//! | what | bound | when it is reached |
+//!
+//! | Resource | Bound | At the bound |
 //! |---|---|---|
-//! | commands that wait | 4 MiB, 1024 | the next ones wait before they are taken |
-//! | letters from other members that wait | 4096 | they are dropped, and sent again |
-//! | answers that no majority gives | 10 s | a write is `Indeterminate`, a read `Unavailable` |
-//! | entries kept for members who are behind | half of [`Options::log`], 16 times that while one is sent the state | it is sent the state |
-//! | the log | [`Options::log`], or the size of the state | a checkpoint replaces it |
-//! | state and history | see `luthier_store` | |
+//! | Pending commands | 4 MiB, 1024 | Further commands wait for admission |
+//! | Queued incoming peer messages | 4096 | They are dropped, and later resent |
+//! | Wait for a quorum | 10 s | A write is `Indeterminate`, a read `Unavailable` |
+//! | Entries kept for followers | Half of [`Options::log`], ×16 during a snapshot | Snapshot |
+//! | WAL size | [`Options::log`], or the state's size if larger | A checkpoint replaces it |
+//! | State and history | See `luthier_store` | |
 
 mod checkpoint;
 mod compat;
 mod directory;
 mod entries;
 mod header;
-mod letter;
 mod log;
 mod member;
+mod message;
+mod metadata;
 mod node;
-mod place;
+mod overlay_disk;
 mod proposals;
 mod reads;
 mod store;
@@ -109,16 +127,15 @@ mod tcp;
 pub mod testing;
 mod transfer;
 mod transport;
-mod untouched;
 
 #[allow(deprecated)]
 pub use compat::{Batch, Letter, Place, Remains, Turn};
 pub use directory::DataDirReport;
 pub use entries::{LogEntry, WalRecord};
-pub use letter::PeerMessage;
 pub use luthier_store::MemberStatus;
+pub use message::PeerMessage;
+pub use metadata::{Peer, ProposalId, SnapshotMetadata};
 pub use node::{Input, Node, Output};
-pub use place::{Peer, ProposalId, SnapshotMetadata};
 pub use store::{Options, RaftStore};
 #[cfg(feature = "tcp")]
 pub use tcp::{TcpTransport, Tls};

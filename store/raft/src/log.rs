@@ -1,4 +1,8 @@
-use crate::header::{BURST, HALF, Header, SECTOR, io_error, publish, u32_at, u64_at};
+//! The write-ahead log (WAL).
+
+use crate::header::{
+    Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, publish, u32_at, u64_at,
+};
 use luthier_env::{Disk, DiskFile};
 use luthier_store::{Error, ErrorKind, Result, Revision};
 use std::{
@@ -10,58 +14,62 @@ use std::{
     },
 };
 
-/// The records of a member, in segments on a disk.
+/// A member's write-ahead log, stored as a sequence of segment files.
 ///
-/// A segment is a file filled with zeros before its first use, so that a write changes no metadata and one fdatasync makes it
-/// last. A record begins at a sector, and each of its sectors begins with a tag that is not zero. So a record of which a sector is
-/// still zero was torn by a crash before anyone was told of it, and is dropped; one that is all there but has a wrong
-/// checksum was acknowledged and is damaged, and so is a gap before a later record: then nothing is opened.
+/// A segment is zero-filled before use, so an append changes no file metadata and one fdatasync
+/// makes it durable. A record starts at a sector boundary, and each of its sectors starts with a
+/// non-zero tag.
+///
+/// A record with a sector that is still zero was torn by a crash before it was acknowledged, and is
+/// discarded. A complete record with a bad checksum, or a gap before a later record, means that
+/// acknowledged data is corrupt, and the WAL does not open.
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct Wal {
     disk: Arc<dyn Disk>,
     cluster: u64,
-    /// Full segments, oldest first: number, last index, length.
+    /// The number, last index and length of each full segment, oldest first.
     full: VecDeque<(u64, u64, u64)>,
-    now: Segment,
+    active: Segment,
     last_index: u64,
-    /// Of the last record.
+    /// The revision in the last record.
     revision: Revision,
-    /// The file and the byte at which an unfinished record was dropped when the log was opened.
+    /// The file and byte offset of the torn record that was discarded on open, if any.
     pub(crate) torn: Option<(String, u64)>,
 }
 
-/// The segment that is written to.
+/// The segment that records are appended to.
 #[derive(Debug)]
 struct Segment {
     number: u64,
     file: Box<dyn DiskFile>,
-    /// Where the next record goes.
+    /// The offset of the next record.
     at: u64,
     end: u64,
-    /// What the page of `at` has before it. Pages are written whole, as the system's cache would.
+    /// The bytes of the current page before `at`. Pages are written whole, as the page cache would
+    /// write them.
     page: Vec<u8>,
-    /// Up to here there are remains of a torn record.
+    /// The end offset of the remains of a torn record, or 0.
     torn: u64,
 }
 
-/// A record as it is found.
+/// A record read from the WAL.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// Where the store stood when it was written.
+    /// The store's revision when the record was written.
     pub(crate) revision: Revision,
     pub(crate) body: Vec<u8>,
 }
 
-const KIND: [u8; 8] = *b"LUTHRLOG";
-/// Bytes at most: a new store waits for it.
-const FIRST_SEGMENT: u64 = 2 << 20;
-const PAGE: usize = 4096;
-const FIRST: u8 = 0x5A;
-const NEXT: u8 = 0xA5;
-/// Bytes of a record in each of its sectors; the tag takes one.
-const PART: usize = SECTOR - 1;
-/// Length, revision, checksum of the body, checksum of these.
-const HEAD: usize = 20;
+const MAGIC: [u8; 8] = *b"LUTHRLOG";
+/// Maximum size of the first segment. Small, because a new store waits for it to be filled.
+const MAX_FIRST_SEGMENT_BYTES: u64 = 2 << 20;
+const PAGE_BYTES: usize = 4096;
+const FIRST_SECTOR_TAG: u8 = 0x5A;
+const NEXT_SECTOR_TAG: u8 = 0xA5;
+/// Record bytes per sector, after the one-byte tag.
+const SECTOR_PAYLOAD_BYTES: usize = SECTOR_BYTES - 1;
+/// Size of a record header: length, revision, body checksum and header checksum.
+const RECORD_HEADER_BYTES: usize = 20;
 
 fn name(number: u64) -> String {
     format!("log-{number:016x}")
@@ -71,26 +79,27 @@ fn number_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("log-")?, 16).ok()
 }
 
-/// A new segment, ready for use: its zeros are on the disk. Takes some milliseconds.
+/// Creates a zero-filled, durable segment. Takes a few milliseconds.
 ///
-/// They are synced a little at a time, so that no commit waits behind much of them, until the segment itself is `awaited`.
-fn prepare(
+/// The zeros are synced in small batches, so that no commit waits behind many of them, until
+/// `awaited` signals that the member needs the segment.
+fn create_segment(
     disk: &dyn Disk,
     cluster: u64,
     number: u64,
     size: u64,
     awaited: &AtomicBool,
 ) -> io::Result<Box<dyn DiskFile>> {
-    let zeros = vec![0; BURST.min(size as usize)];
+    let zeros = vec![0; SYNC_INTERVAL_BYTES.min(size as usize)];
     publish(disk, &name(number), |file| {
-        for at in (0..size).step_by(BURST) {
-            file.write_direct(at, &zeros[..BURST.min((size - at) as usize)])?;
-            if !awaited.load(Ordering::Relaxed) && at + (BURST as u64) < size {
+        for at in (0..size).step_by(SYNC_INTERVAL_BYTES) {
+            file.write_direct(at, &zeros[..SYNC_INTERVAL_BYTES.min((size - at) as usize)])?;
+            if !awaited.load(Ordering::Relaxed) && at + (SYNC_INTERVAL_BYTES as u64) < size {
                 file.sync()?;
             }
         }
         let header = Header {
-            kind: KIND,
+            kind: MAGIC,
             cluster,
             number,
             length: size,
@@ -99,73 +108,78 @@ fn prepare(
     })
 }
 
-/// The sectors of a record.
+/// Encodes a record as whole sectors.
 fn frame(revision: Revision, body: &[u8]) -> Vec<u8> {
-    let mut head = Vec::with_capacity(HEAD + body.len());
+    let mut head = Vec::with_capacity(RECORD_HEADER_BYTES + body.len());
     head.extend((body.len() as u32).to_le_bytes());
     head.extend(revision.0.to_le_bytes());
     head.extend(crc32fast::hash(body).to_le_bytes());
     head.extend(crc32fast::hash(&head).to_le_bytes());
     head.extend(body);
-    let mut out = Vec::with_capacity(framed(body.len()) as usize);
-    for part in head.chunks(PART) {
-        out.push(if out.is_empty() { FIRST } else { NEXT });
+    let mut out = Vec::with_capacity(framed_len(body.len()) as usize);
+    for part in head.chunks(SECTOR_PAYLOAD_BYTES) {
+        out.push(if out.is_empty() {
+            FIRST_SECTOR_TAG
+        } else {
+            NEXT_SECTOR_TAG
+        });
         out.extend(part);
-        // the rest of the last sector says nothing, but it is written: sectors are whole
-        out.resize(out.len().next_multiple_of(SECTOR), 0);
+        // Pad the last sector, because only whole sectors are written.
+        out.resize(out.len().next_multiple_of(SECTOR_BYTES), 0);
     }
     out
 }
 
-/// How much of a segment a record of this length takes.
-fn framed(body: usize) -> u64 {
-    ((HEAD + body).div_ceil(PART) * SECTOR) as u64
+/// Returns the on-disk size of a record with a body of this length.
+fn framed_len(body: usize) -> u64 {
+    ((RECORD_HEADER_BYTES + body).div_ceil(SECTOR_PAYLOAD_BYTES) * SECTOR_BYTES) as u64
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
-    Whole(Record, usize),
-    /// Not all of it was written.
+enum ReadResult {
+    Complete(Record, usize),
+    /// The record was not completely written.
     Torn,
-    /// All of it was written, and it is not what was written. The revision, if that much can be read.
-    Damaged(Option<Revision>),
+    /// The record was completely written but fails validation. Has its revision if that is
+    /// readable.
+    Corrupt(Option<Revision>),
 }
 
-fn read(data: &[u8], at: usize) -> Found {
+fn read(data: &[u8], at: usize) -> ReadResult {
     let sectors = &data[at..];
     match sectors.first() {
-        None | Some(0) => return Found::Torn,
-        Some(&FIRST) => {}
-        Some(_) => return Found::Damaged(None),
+        None | Some(0) => return ReadResult::Torn,
+        Some(&FIRST_SECTOR_TAG) => {}
+        Some(_) => return ReadResult::Corrupt(None),
     }
-    let Some(head) = sectors.get(1..=HEAD) else {
-        return Found::Damaged(None);
+    let Some(head) = sectors.get(1..=RECORD_HEADER_BYTES) else {
+        return ReadResult::Corrupt(None);
     };
     if u32_at(head, 16) != crc32fast::hash(&head[..16]) {
-        return Found::Damaged(None);
+        return ReadResult::Corrupt(None);
     }
     let (length, revision) = (u32_at(head, 0) as usize, Revision(u64_at(head, 4)));
-    let Some(sectors) = sectors.get(..framed(length) as usize) else {
-        return Found::Damaged(Some(revision));
+    let Some(sectors) = sectors.get(..framed_len(length) as usize) else {
+        return ReadResult::Corrupt(Some(revision));
     };
-    let tags = || sectors.iter().step_by(SECTOR).skip(1);
+    let tags = || sectors.iter().step_by(SECTOR_BYTES).skip(1);
     if tags().any(|t| *t == 0) {
-        return Found::Torn;
+        return ReadResult::Torn;
     }
-    let mut body = Vec::with_capacity(length + SECTOR);
-    for (i, sector) in sectors.chunks(SECTOR).enumerate() {
-        body.extend_from_slice(&sector[if i == 0 { 1 + HEAD } else { 1 }..]);
+    let mut body = Vec::with_capacity(length + SECTOR_BYTES);
+    for (i, sector) in sectors.chunks(SECTOR_BYTES).enumerate() {
+        body.extend_from_slice(&sector[if i == 0 { 1 + RECORD_HEADER_BYTES } else { 1 }..]);
     }
     body.truncate(length);
-    if tags().any(|t| *t != NEXT) || crc32fast::hash(&body) != u32_at(head, 12) {
-        return Found::Damaged(Some(revision));
+    if tags().any(|t| *t != NEXT_SECTOR_TAG) || crc32fast::hash(&body) != u32_at(head, 12) {
+        return ReadResult::Corrupt(Some(revision));
     }
-    Found::Whole(Record { revision, body }, at + sectors.len())
+    ReadResult::Complete(Record { revision, body }, at + sectors.len())
 }
 
-impl Log {
-    /// Opens the log, or begins one, and gives each record to `each`, with the number of its segment; it returns the last index
-    /// in the record, if there is one.
+impl Wal {
+    /// Opens or creates the WAL, and passes each record with its segment number to `each`, which
+    /// returns the record's last entry index, if any.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         cluster: u64,
@@ -174,144 +188,157 @@ impl Log {
     ) -> Result<Self> {
         let mut numbers = numbers(&*disk).map_err(|e| io_error("open", "log", e))?;
         if numbers.is_empty() {
-            prepare(
+            create_segment(
                 &*disk,
                 cluster,
                 1,
-                size.clamp(Self::needs(0), FIRST_SEGMENT),
+                size.clamp(Self::needs(0), MAX_FIRST_SEGMENT_BYTES),
                 &true.into(),
             )
             .map_err(|e| io_error("open", &name(1), e))?;
             numbers.push(1);
         }
-        let (mut full, mut now) = (VecDeque::new(), None::<Segment>);
+        let (mut full, mut active) = (VecDeque::new(), None::<Segment>);
         let (mut newest, mut last_index) = (Revision(0), 0);
         for number in numbers {
             let name = name(number);
             let failed = |e| io_error("open", &name, e);
             let file = disk.open(&name).map_err(failed)?;
-            let header = Header::read(&*file, &name, KIND, Some(cluster))?;
+            let header = Header::read(&*file, &name, MAGIC, Some(cluster))?;
             if header.number != number {
                 let what = format!("{name}: it is a copy of {}", self::name(header.number));
                 return Err(corrupt(what));
             }
             let mut data = vec![0; file.len().map_err(failed)? as usize];
             file.read(0, &mut data).map_err(failed)?;
-            let mut at = SECTOR;
+            let mut at = SECTOR_BYTES;
             loop {
                 match read(&data, at) {
-                    Found::Whole(record, next) => {
-                        // This record was written when the segment before it was full and all in it lasted.
-                        if let Some(before) = now.take() {
-                            before
-                                .check_followed_by(number, stake(newest, Some(record.revision)))?;
+                    ReadResult::Complete(record, next) => {
+                        // This record was written only after the previous segment was full and
+                        // durable.
+                        if let Some(before) = active.take() {
+                            before.check_followed_by(
+                                number,
+                                lost_revisions(newest, Some(record.revision)),
+                            )?;
                             full.push_back((before.number, last_index, before.end));
                         }
                         newest = record.revision;
                         last_index = each(number, record)?.unwrap_or(last_index);
                         at = next;
                     }
-                    Found::Damaged(revision) => {
-                        return Err(damaged(
+                    ReadResult::Corrupt(revision) => {
+                        return Err(corrupt_record(
                             &name,
                             at,
                             revision.unwrap_or(newest),
-                            later(&data, at),
+                            next_record_revision(&data, at),
                         ));
                     }
-                    Found::Torn => match later(&data, at) {
-                        Some(later) => return Err(damaged(&name, at, newest, Some(later))),
+                    ReadResult::Torn => match next_record_revision(&data, at) {
+                        Some(next_record_revision) => {
+                            return Err(corrupt_record(
+                                &name,
+                                at,
+                                newest,
+                                Some(next_record_revision),
+                            ));
+                        }
                         None => break,
                     },
                 }
             }
-            if now.is_some() {
-                // made ahead and never used; it is made again when it is needed
+            if active.is_some() {
+                // This segment was preallocated but never used. It is recreated when needed.
                 disk.remove(&name).map_err(failed)?;
                 continue;
             }
-            let remains = data[at..].iter().rposition(|b| *b != 0);
-            now = Some(Segment {
+            let last_nonzero = data[at..].iter().rposition(|b| *b != 0);
+            active = Some(Segment {
                 number,
                 file,
                 at: at as u64,
                 end: data.len() as u64,
-                page: data[at / PAGE * PAGE..at].to_vec(),
-                torn: remains.map_or(0, |last| (at + last + 1) as u64),
+                page: data[at / PAGE_BYTES * PAGE_BYTES..at].to_vec(),
+                torn: last_nonzero.map_or(0, |last| (at + last + 1) as u64),
             });
         }
-        let mut now = now.expect("there is a segment");
-        let torn = (now.torn > 0).then(|| (name(now.number), now.at));
+        let mut active = active.expect("at least one segment was opened");
+        let torn = (active.torn > 0).then(|| (name(active.number), active.at));
         if torn.is_some() {
-            // They must not be taken for the rest of a later record.
+            // Zero the remains, so that they cannot be mistaken for part of a later record.
             tracing::info!(
-                segment = now.number,
-                at = now.at,
-                "dropped a record that a crash left unfinished"
+                segment = active.number,
+                at = active.at,
+                "discarded a WAL record that was torn by a crash"
             );
-            let zeros = vec![0; (now.torn - now.at) as usize];
-            let clean = now.file.write(now.at, &zeros);
-            clean.map_err(|e| io_error("open", &name(now.number), e))?;
-            now.torn = 0;
+            let zeros = vec![0; (active.torn - active.at) as usize];
+            let clean = active.file.write(active.at, &zeros);
+            clean.map_err(|e| io_error("open", &name(active.number), e))?;
+            active.torn = 0;
         }
-        // A process that was killed may have left its last record, or the name of a file, in the page cache only.
-        let synced = now.file.sync().and_then(|()| disk.sync());
-        synced.map_err(|e| io_error("open", &name(now.number), e))?;
+        // A killed process may have left its last record, or a file name, only in the page cache.
+        let synced = active.file.sync().and_then(|()| disk.sync());
+        synced.map_err(|e| io_error("open", &name(active.number), e))?;
         Ok(Self {
             disk,
             cluster,
             full,
-            now,
+            active,
             last_index,
             revision: newest,
             torn,
         })
     }
 
-    /// Whether a record of so many bytes has room in the segment.
+    /// Returns whether a record of `length` bytes fits into the active segment.
     pub(crate) fn fits(&self, length: usize) -> bool {
-        self.now.at + framed(length) <= self.now.end
+        self.active.at + framed_len(length) <= self.active.end
     }
 
-    /// How large a segment must be to hold a record of so many bytes.
+    /// Returns the minimum size of a segment that holds a record of `length` bytes.
     pub(crate) fn needs(length: usize) -> u64 {
-        SECTOR as u64 + framed(length)
+        SECTOR_BYTES as u64 + framed_len(length)
     }
 
-    /// Makes the next segment, which is to hold at least `length` bytes. To be called beside, with whether somebody waits for it, and then given to
-    /// [`advance`](Self::advance).
+    /// Returns a job that creates the next segment, with room for at least `length` bytes. Run it
+    /// in the background, with a flag that is set while the member waits for it, and pass the
+    /// result to [`advance`](Self::advance).
     pub(crate) fn next(
         &self,
         size: u64,
         length: usize,
     ) -> impl FnOnce(&AtomicBool) -> io::Result<Box<dyn DiskFile>> + Send + 'static {
-        let (disk, cluster, number) = (self.disk.clone(), self.cluster, self.now.number + 1);
+        let (disk, cluster, number) = (self.disk.clone(), self.cluster, self.active.number + 1);
         let size = size.max(Self::needs(length));
-        move |awaited| prepare(&*disk, cluster, number, size, awaited)
+        move |awaited| create_segment(&*disk, cluster, number, size, awaited)
     }
 
-    /// Goes on in the next segment. One that is left unused gets an empty record, or it would be read as a gap.
+    /// Switches to the next segment. An unused segment first gets an empty record, because it would
+    /// otherwise read as a gap.
     pub(crate) fn advance(&mut self, next: Box<dyn DiskFile>) -> io::Result<()> {
-        if self.now.at == SECTOR as u64 {
+        if self.active.at == SECTOR_BYTES as u64 {
             self.append(self.revision, &[], None)?;
         }
-        let mut page = vec![0; SECTOR];
+        let mut page = vec![0; SECTOR_BYTES];
         next.read(0, &mut page)?;
         let next = Segment {
             page,
-            number: self.now.number + 1,
-            at: SECTOR as u64,
+            number: self.active.number + 1,
+            at: SECTOR_BYTES as u64,
             end: next.len()?,
             file: next,
             torn: 0,
         };
-        let done = std::mem::replace(&mut self.now, next);
+        let done = std::mem::replace(&mut self.active, next);
         self.full
             .push_back((done.number, self.last_index, done.end));
         Ok(())
     }
 
-    /// Goes on in the next segment, and leaves what there is to be [forgotten](Self::forget): another state took its place.
+    /// Switches to the next segment after a snapshot, and marks all earlier segments for
+    /// [`release`](Self::release).
     pub(crate) fn renew(&mut self, next: Box<dyn DiskFile>) -> io::Result<()> {
         self.advance(next)?;
         self.last_index = 0;
@@ -319,39 +346,42 @@ impl Log {
         Ok(())
     }
 
-    /// The number of the oldest segment.
+    /// Returns the number of the oldest segment.
     pub(crate) fn oldest(&self) -> u64 {
-        self.full.front().map_or(self.now.number, |(n, ..)| *n)
+        self.full.front().map_or(self.active.number, |(n, ..)| *n)
     }
 
-    /// The number of the segment that is written to.
+    /// Returns the number of the active segment.
     pub(crate) fn newest(&self) -> u64 {
-        self.now.number
+        self.active.number
     }
 
-    /// Adds a record that [`fits`](Self::fits); it lasts when this returns. After an error nothing may be added.
+    /// Appends and syncs a record that [`fits`](Self::fits). Nothing may be appended after an
+    /// error.
     pub(crate) fn append(
         &mut self,
         revision: Revision,
         body: &[u8],
         last_index: Option<u64>,
     ) -> io::Result<()> {
-        self.now.append(&frame(revision, body))?;
+        self.active.append(&frame(revision, body))?;
         self.revision = revision;
         self.last_index = last_index.unwrap_or(self.last_index);
         Ok(())
     }
 
-    /// Bytes that it takes on the disk, without what is still free.
+    /// Returns the used size of the WAL in bytes.
     pub(crate) fn length(&self) -> u64 {
-        self.full.iter().map(|(.., length)| length).sum::<u64>() + self.now.at
+        self.full.iter().map(|(.., length)| length).sum::<u64>() + self.active.at
     }
 
-    /// Takes out the full segments that hold nothing after `index`. Their files are for [`remove_before`].
+    /// Releases the full segments that have no entry after `index`. [`remove_before`] deletes their
+    /// files.
     ///
-    /// None goes before the newest has a record: the last one says for whom this member voted.
-    pub(crate) fn forget(&mut self, index: u64) {
-        if self.now.at == SECTOR as u64 {
+    /// Nothing is released until the active segment has a record, because the last record holds
+    /// this member's vote.
+    pub(crate) fn release(&mut self, index: u64) {
+        if self.active.at == SECTOR_BYTES as u64 {
             return;
         }
         let done = self
@@ -363,27 +393,28 @@ impl Log {
     }
 }
 
-/// The numbers of the segments on a disk, in order.
+/// Returns the numbers of the segments on a disk, in order.
 fn numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
     let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|n| number_of(n)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-/// Removes the segments before `oldest`, with those that an earlier call failed to. A gap would look like damage, so each goes only
-/// when the removal of all before it lasts.
+/// Deletes all segments before `oldest`, including any that an earlier call left. A gap would read
+/// as corruption, so each deletion waits until the earlier ones are durable.
 pub(crate) fn remove_before(disk: &dyn Disk, oldest: u64) -> io::Result<()> {
     let mut old = numbers(disk)?.into_iter().filter(|n| *n < oldest);
     old.try_for_each(|n| disk.sync().and_then(|()| disk.remove(&name(n))))
 }
 
-/// The revision of the first whole record after `at`: there can be one only if what is at `at` had lasted.
-fn later(data: &[u8], at: usize) -> Option<Revision> {
-    let starts = (at + SECTOR..data.len()).step_by(SECTOR);
+/// Returns the revision of the first complete record after `at`. If there is one, the record at
+/// `at` had been durable.
+fn next_record_revision(data: &[u8], at: usize) -> Option<Revision> {
+    let starts = (at + SECTOR_BYTES..data.len()).step_by(SECTOR_BYTES);
     starts
-        .filter(|at| data[*at] == FIRST)
+        .filter(|at| data[*at] == FIRST_SECTOR_TAG)
         .find_map(|at| match read(data, at) {
-            Found::Whole(r, _) => Some(r.revision),
+            ReadResult::Complete(r, _) => Some(r.revision),
             _ => None,
         })
 }
@@ -392,7 +423,9 @@ impl Segment {
     fn append(&mut self, sectors: &[u8]) -> io::Result<()> {
         let from = self.at - self.page.len() as u64;
         let used = self.page.len() + sectors.len();
-        let length = used.next_multiple_of(PAGE).min((self.end - from) as usize);
+        let length = used
+            .next_multiple_of(PAGE_BYTES)
+            .min((self.end - from) as usize);
         let mut pages = Vec::with_capacity(length);
         pages.extend_from_slice(&self.page);
         pages.extend_from_slice(sectors);
@@ -402,38 +435,38 @@ impl Segment {
         self.at += sectors.len() as u64;
         self.page.clear();
         self.page
-            .extend_from_slice(&pages[used / PAGE * PAGE..used]);
+            .extend_from_slice(&pages[used / PAGE_BYTES * PAGE_BYTES..used]);
         Ok(())
     }
 
-    /// Refuses a segment that did not end in order before segment `next` was written to.
-    fn check_followed_by(&self, next: u64, stake: String) -> Result<()> {
+    /// Checks that this segment ended cleanly and directly precedes segment `next`.
+    fn check_followed_by(&self, next: u64, lost_revisions: String) -> Result<()> {
         let what = if self.number + 1 != next {
             format!("{}: it is missing or empty", name(self.number + 1))
         } else if self.torn > 0 {
             format!(
-                "{} after byte {}: there is neither a record nor zeros",
+                "{} after byte {}: expected a WAL record or zeros",
                 name(self.number),
                 self.at
             )
         } else {
             return Ok(());
         };
-        Err(corrupt(format!("{what}; {stake}")))
+        Err(corrupt(format!("{what}; {lost_revisions}")))
     }
 }
 
-fn damaged(name: &str, at: usize, after: Revision, next: Option<Revision>) -> Error {
-    let stake = stake(after, next);
+fn corrupt_record(name: &str, at: usize, after: Revision, next: Option<Revision>) -> Error {
+    let lost_revisions = lost_revisions(after, next);
     corrupt(format!(
-        "{name} at byte {at}: a record that was written whole has changed; {stake}"
+        "{name} at byte {at}: corrupt WAL record; {lost_revisions}"
     ))
 }
 
-fn stake(after: Revision, next: Option<Revision>) -> String {
+fn lost_revisions(after: Revision, next: Option<Revision>) -> String {
     match next {
-        Some(next) => format!("revisions {} to {next} are at stake", after.next()),
-        None => format!("revisions from {} on are at stake", after.next()),
+        Some(next) => format!("revisions {} to {next} may be lost", after.next()),
+        None => format!("revisions from {} on may be lost", after.next()),
     }
 }
 
@@ -441,10 +474,10 @@ fn corrupt(what: String) -> Error {
     Error::new(ErrorKind::Corrupt, "open").with_subject(what)
 }
 
-/// Removes files that a crash left half-made.
-pub(crate) fn sweep(disk: &dyn Disk) -> io::Result<()> {
-    for half in disk.list()?.iter().filter(|n| n.ends_with(HALF)) {
-        disk.remove(half)?;
+/// Removes the temporary files that a crash left behind.
+pub(crate) fn remove_temp_files(disk: &dyn Disk) -> io::Result<()> {
+    for temp_name in disk.list()?.iter().filter(|n| n.ends_with(TEMP_SUFFIX)) {
+        disk.remove(temp_name)?;
     }
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! A running member, which connects the Raft node to the WAL, the state machine and the network.
+
 mod catch_up;
 mod driver;
 mod joining;
@@ -5,18 +7,18 @@ mod storage;
 
 use crate::{
     Input, Node, Options, Output,
-    checkpoint::Half,
+    checkpoint::PendingCheckpoint,
     header::io_error,
-    letter::PeerMessage,
-    log::Log,
-    place::Peer,
-    transfer::{Incoming, Sending},
+    log::Wal,
+    message::PeerMessage,
+    metadata::Peer,
+    transfer::{IncomingSnapshot, OutgoingSnapshot},
     transport::Network,
 };
 use bytes::Bytes;
-pub(crate) use driver::{Driver, Parked, STREAK};
-use driver::{Pace, TICK};
-use luthier_env::{Cancel, Check, Disk, DiskFile, DiskLock, Env, Impact, Mono, Task};
+use driver::{CommitPace, TICK_INTERVAL};
+pub(crate) use driver::{Driver, INLINE_COMMIT_THRESHOLD, Parked};
+use luthier_env::{Cancel, Check, Disk, DiskFile, DiskLock, Env, Impact, MonotonicTime, Task};
 use luthier_store::{
     ApplyResult, ClusterStatus, Command, Error, ErrorKind, MemberRefusal, Result, State,
     StateMachine,
@@ -33,26 +35,26 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// What the store asks of the member that runs on a thread of its own.
+/// A request from the store to the member's thread.
 #[derive(Debug)]
-pub(crate) enum Ask {
-    /// Order, keep and apply a command.
+pub(crate) enum Request {
+    /// Replicates and applies a command.
     Submit(Proposal),
-    /// Say when all that was committed is applied.
+    /// Replies once everything committed so far is applied.
     Barrier(oneshot::Sender<Result<()>>),
-    /// Change who the members are.
+    /// Changes the membership.
     Change(Change, oneshot::Sender<Result<()>>),
-    /// Use a network from now on. Answered when the state has this member's address.
+    /// Attaches a network. Replies once this member's address is in the applied membership.
     Connect(Box<Network>, oneshot::Sender<Result<()>>),
-    /// Say who the members are, and who leads.
+    /// Returns the cluster status.
     Status(oneshot::Sender<ClusterStatus>),
-    /// Write a checkpoint.
+    /// Writes a checkpoint.
     Checkpoint(oneshot::Sender<Result<()>>),
-    /// Finish what has begun, and stop. Answered when the directory is free again.
+    /// Finishes pending work and stops. Replies once the directory is unlocked.
     Close(oneshot::Sender<()>),
 }
 
-/// A change of the members.
+/// A change of the membership or of the leader.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Add(Peer),
@@ -66,135 +68,139 @@ pub(crate) enum Change {
 pub(crate) struct Proposal {
     pub(crate) command: Command,
     pub(crate) encoded: Bytes,
-    pub(crate) answer: oneshot::Sender<Result<ApplyResult>>,
-    /// Its part of what may wait, given back with the answer.
+    pub(crate) reply: oneshot::Sender<Result<ApplyResult>>,
+    /// The proposal's share of the pending-bytes budget, released with the reply.
     pub(crate) room: OwnedSemaphorePermit,
 }
 
-/// Drives a [`Node`]: writes what it has to write, applies what it commits.
+/// The driver of a [`Node`], which persists its WAL records and applies its committed entries.
 ///
-/// While one batch is being written the next one gathers in the queue, so that one fdatasync serves all who came meanwhile.
-/// New segments and checkpoints are made beside, by threads that take what time is left.
+/// While one batch is written, the next accumulates in the queue, so one fdatasync serves all of
+/// its writers (group commit). Background threads create new segments and checkpoints.
 pub(crate) struct Member {
     env: Env,
     options: Options,
-    files: Files,
+    files: DataDir,
     node: Node,
-    log: Log,
+    log: Wal,
     machine: StateMachine,
     network: Option<Network>,
-    /// Whether this member decides alone, for those who read: see [`Node::alone`].
+    /// Whether this is the only member, shared with readers. See [`Node::alone`].
     alone: Arc<AtomicBool>,
-    /// Whether this member leads, for those who end leases.
+    /// Whether this member is the leader, shared with the lease expiry task.
     leads: Arc<AtomicBool>,
     term: Arc<AtomicU64>,
     /// The last term in which a leader was known.
     led_term: u64,
-    /// Fails while no leader is known.
+    /// The health check that fails while no leader is known.
     quorum: Check,
-    /// What is counted since the start; the rest is filled in for whoever asks.
-    counted: ClusterStatus,
+    /// The counters since startup. The other fields are filled in on request.
+    counters: ClusterStatus,
     next_ticket: u64,
     waiting: BTreeMap<u64, Proposal>,
     reads: BTreeMap<u64, oneshot::Sender<Result<()>>>,
     changes: BTreeMap<u64, oneshot::Sender<Result<()>>>,
-    /// The next segment.
-    ahead: Option<Beside<Box<dyn DiskFile>>>,
-    /// The checkpoint that is being written.
+    /// The task that preallocates the next WAL segment.
+    preallocated: Option<BackgroundTask<Box<dyn DiskFile>>>,
+    /// The task that is writing a checkpoint.
     checkpoint: Option<Task<()>>,
-    /// Those who wait for the next one.
+    /// The callers that wait for the next checkpoint.
     want_checkpoint: Vec<oneshot::Sender<Result<()>>>,
-    /// Where the last one stood: another makes sense only after it.
+    /// The log index of the last checkpoint.
     checkpointed: u64,
-    /// The last one failed: when to try again, and the bytes that the state had.
-    setback: Option<(Mono, u64)>,
-    /// The disk had no room for the next segment.
+    /// After a failed checkpoint: the time of the next attempt, and the state's size at the
+    /// failure.
+    checkpoint_backoff: Option<(MonotonicTime, u64)>,
+    /// Whether creating the next segment failed, usually because the disk is full.
     disk_full: bool,
-    /// The member stands still until the next segment is made.
+    /// Whether the member is blocked until the next segment is ready.
     awaits_segment: Arc<AtomicBool>,
-    /// The removal of what a checkpoint made superfluous.
-    sweep: Option<Beside<()>>,
-    /// Members that are being sent the state.
-    sending: BTreeMap<u64, Sending>,
-    /// A state that comes in.
-    incoming: Option<Incoming>,
-    /// Reads that state back.
+    /// The task that deletes the files which a checkpoint superseded.
+    sweep: Option<BackgroundTask<()>>,
+    /// The snapshots being sent, by recipient.
+    sending: BTreeMap<u64, OutgoingSnapshot>,
+    /// The snapshot being received.
+    incoming: Option<IncomingSnapshot>,
+    /// The task that loads the received snapshot.
     arrival: Option<Task<()>>,
-    /// A state that is whole, until the node says whether it is wanted.
-    arrived: Option<(Half, State)>,
-    /// Members that the state does not know yet.
-    strangers: BTreeMap<u64, Peer>,
-    /// Members that gave another address for themselves than the state had: that one, and theirs. The change may be committed
-    /// without this member knowing, which learns it only if it answers there.
+    /// A loaded snapshot, held until the node accepts or ignores it.
+    arrived: Option<(PendingCheckpoint, State)>,
+    /// Peers that may not be in the applied membership yet.
+    extra_peers: BTreeMap<u64, Peer>,
+    /// Members that advertise a different address than the applied one: the applied address, and
+    /// the advertised peer. The update may already be committed, and this member can learn that
+    /// only by replying to the new address.
     claims: BTreeMap<u64, (String, Peer)>,
-    /// What ended beside.
-    done: mpsc::UnboundedSender<Done>,
-    pace: Pace,
-    /// Of a commit in place, until the thread learns of it.
+    /// The channel for the results of background tasks.
+    done: mpsc::UnboundedSender<TaskResult>,
+    pace: CommitPace,
+    /// The error of an inline commit, held until the member's thread handles it.
     failure: Option<Error>,
-    /// Those who wait for the directory to be free.
+    /// The callers that wait for the directory to be unlocked.
     closing: Vec<oneshot::Sender<()>>,
-    next_tick: Mono,
-    /// When to introduce itself again.
-    next_word: Mono,
-    /// Until then, another member may take over before this one stops.
-    leaving: Option<Mono>,
+    next_tick: MonotonicTime,
+    /// The time at which to announce this member again.
+    next_announcement: MonotonicTime,
+    /// During shutdown, the deadline for the leadership transfer.
+    leaving: Option<MonotonicTime>,
 }
 
-/// What a task of the member came to.
-pub(crate) enum Done {
-    /// With the index at which it stands, and the bytes of its state.
+/// The result of a background task.
+pub(crate) enum TaskResult {
+    /// A checkpoint finished, with its log index and the state's size in bytes.
     Checkpoint(Result<u64>, u64),
-    /// See [`Member::failure`].
+    /// An inline commit failed. See [`Member::failure`].
     Failed,
     Sent(u64, bool),
-    Arrived(Result<Box<(Half, State)>>),
+    Arrived(Result<Box<(PendingCheckpoint, State)>>),
 }
 
-/// The directory, and the right to write there. Whatever runs beside has a clone, so that nobody else comes in before it ends.
+/// The data directory and its lock. Each background task holds a clone, so the directory stays
+/// locked until the task ends.
 #[derive(Clone, Debug)]
-pub(crate) struct Files {
+pub(crate) struct DataDir {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) cluster: u64,
     pub(crate) _lock: Arc<DiskLock>,
-    /// The member stops, and waits for the directory to be free.
-    pub(crate) abandoned: Cancel,
+    /// Cancelled when the member stops and waits for its background tasks.
+    pub(crate) shutdown: Cancel,
 }
 
-impl Files {
-    /// Long work asks between two of its slices.
-    pub(crate) fn still_wanted(&self) -> io::Result<()> {
-        match self.abandoned.is_cancelled() {
+impl DataDir {
+    /// Fails if the member is stopping. Long-running tasks call it between steps.
+    pub(crate) fn check_cancelled(&self) -> io::Result<()> {
+        match self.shutdown.is_cancelled() {
             true => Err(io::Error::other("the store was closed")),
             false => Ok(()),
         }
     }
 }
 
-type Beside<T> = Task<io::Result<T>>;
+type BackgroundTask<T> = Task<io::Result<T>>;
 
-/// Why a member stops that is none any more.
+/// The error kind with which a removed member stops.
 pub(crate) const REMOVED: ErrorKind = ErrorKind::Member(MemberRefusal::Removed);
-/// What a record has beside its commands, for each of them and in all.
-const SLACK: usize = 64;
-/// How long a leader that is closed waits for another to lead.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Allowance for the encoding overhead of a WAL record, charged once per command and once per
+/// record.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+/// Time that a closing leader waits for another member to take over.
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a member is made of.
-pub(crate) struct Parts {
-    pub(crate) files: Files,
+/// The components from which a [`Member`] is built.
+pub(crate) struct MemberParts {
+    pub(crate) files: DataDir,
     pub(crate) node: Node,
-    pub(crate) log: Log,
+    pub(crate) log: Wal,
     pub(crate) machine: StateMachine,
     pub(crate) network: Option<Network>,
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) leads: Arc<AtomicBool>,
     pub(crate) term: Arc<AtomicU64>,
-    pub(crate) done: mpsc::UnboundedSender<Done>,
+    pub(crate) done: mpsc::UnboundedSender<TaskResult>,
 }
 
 impl Member {
-    pub(crate) fn new(env: &Env, options: Options, parts: Parts) -> Self {
+    pub(crate) fn new(env: &Env, options: Options, parts: MemberParts) -> Self {
         Self {
             env: env.clone(),
             options,
@@ -210,15 +216,15 @@ impl Member {
             quorum: env
                 .check("store-quorum", "quorum of the store", Impact::Unready)
                 .with_grace(driver::ELECTION_GRACE),
-            counted: ClusterStatus::default(),
+            counters: ClusterStatus::default(),
             next_ticket: 0,
             waiting: BTreeMap::new(),
             reads: BTreeMap::new(),
             changes: BTreeMap::new(),
-            ahead: None,
+            preallocated: None,
             checkpoint: None,
             checkpointed: 0,
-            setback: None,
+            checkpoint_backoff: None,
             disk_full: false,
             awaits_segment: Arc::default(),
             sweep: None,
@@ -226,15 +232,15 @@ impl Member {
             incoming: None,
             arrived: None,
             arrival: None,
-            strangers: BTreeMap::new(),
+            extra_peers: BTreeMap::new(),
             claims: BTreeMap::new(),
             done: parts.done,
-            pace: Pace::default(),
+            pace: CommitPace::default(),
             failure: None,
             closing: vec![],
             want_checkpoint: vec![],
-            next_tick: env.now() + TICK,
-            next_word: env.now(),
+            next_tick: env.now() + TICK_INTERVAL,
+            next_announcement: env.now(),
             leaving: None,
         }
     }
@@ -250,50 +256,52 @@ impl Member {
         Input::Propose(ticket, encoded)
     }
 
-    async fn take(&mut self, batch: &mut Vec<Ask>) -> Vec<Input> {
+    async fn handle_requests(&mut self, batch: &mut Vec<Request>) -> Vec<Input> {
         if batch.is_empty() {
             return vec![];
         }
-        let sizes = batch.iter().map(|ask| match ask {
-            Ask::Submit(p) => p.encoded.len() + SLACK,
+        let sizes = batch.iter().map(|request| match request {
+            Request::Submit(p) => p.encoded.len() + RECORD_OVERHEAD_BYTES,
             _ => 0,
         });
-        let length = sizes.sum::<usize>() + SLACK;
+        let length = sizes.sum::<usize>() + RECORD_OVERHEAD_BYTES;
         let room = self.make_room(length).await;
         let mut inputs = Vec::with_capacity(batch.len());
-        for ask in batch.drain(..) {
-            match ask {
-                Ask::Submit(p) => match &room {
+        for request in batch.drain(..) {
+            match request {
+                Request::Submit(p) => match &room {
                     Err(e) if !storage::may_use_reserve(&p.command) || !self.log.fits(length) => {
-                        drop(p.answer.send(Err(e.clone())));
+                        drop(p.reply.send(Err(e.clone())));
                     }
                     _ => inputs.push(self.propose(p)),
                 },
-                Ask::Barrier(answer) => {
+                Request::Barrier(reply) => {
                     let ticket = self.ticket();
                     inputs.push(Input::Read(ticket));
-                    self.reads.insert(ticket, answer);
+                    self.reads.insert(ticket, reply);
                 }
-                Ask::Change(change, answer) => {
+                Request::Change(change, reply) => {
                     let ticket = self.ticket();
                     inputs.push(match change {
                         Change::Add(peer) => Input::Add(ticket, peer),
-                        Change::Update(id, address) => Input::Add(ticket, self.moved(id, address)),
+                        Change::Update(id, address) => {
+                            Input::Add(ticket, self.peer_with_address(id, address))
+                        }
                         Change::MoveLeader(id) => Input::MoveLeader(ticket, id),
                         Change::Promote(id) => Input::Promote(ticket, id),
                         Change::Remove(id) => Input::Remove(ticket, id),
                     });
-                    self.changes.insert(ticket, answer);
+                    self.changes.insert(ticket, reply);
                 }
-                Ask::Connect(network, answer) => inputs.extend(self.connect(*network, answer)),
-                Ask::Checkpoint(answer) => self.want_checkpoint.push(answer),
-                Ask::Status(answer) => {
-                    let _ = answer.send(self.status());
+                Request::Connect(network, reply) => inputs.extend(self.connect(*network, reply)),
+                Request::Checkpoint(reply) => self.want_checkpoint.push(reply),
+                Request::Status(reply) => {
+                    let _ = reply.send(self.status());
                 }
-                Ask::Close(answer) => {
-                    self.closing.push(answer);
+                Request::Close(reply) => {
+                    self.closing.push(reply);
                     if !self.node.alone() {
-                        self.leaving = Some(self.env.now() + FAREWELL);
+                        self.leaving = Some(self.env.now() + SHUTDOWN_TRANSFER_TIMEOUT);
                         inputs.push(Input::Resign);
                     }
                 }
@@ -303,112 +311,123 @@ impl Member {
     }
 
     fn status(&self) -> ClusterStatus {
-        let mut status = self.counted.clone();
+        let mut status = self.counters.clone();
         status.member = self.node.id();
-        status.members = self.node.place().members(self.node.leader());
+        status.members = self.node.metadata().members(self.node.leader());
         status.store = self.machine.status();
         status.committed = self.node.committed();
-        status.applied = self.node.place().index;
+        status.applied = self.node.metadata().index;
         status.proposals_pending = self.waiting.len() as u64;
         status
     }
 
-    fn letter(&self, to: u64) -> PeerMessage {
+    fn message(&self, to: u64) -> PeerMessage {
         PeerMessage {
             cluster: self.files.cluster,
             ..PeerMessage::new(self.node.id(), to)
         }
     }
 
-    fn post(&self, letters: Vec<PeerMessage>) {
+    fn send_messages(&self, messages: Vec<PeerMessage>) {
         let Some(network) = &self.network else { return };
-        for mut letter in letters {
-            let known = self.node.place().peer(letter.to);
-            letter.cluster = self.files.cluster;
-            if let Some((disputed, claim)) = self.claims.get(&letter.to)
+        for mut message in messages {
+            let known = self.node.metadata().peer(message.to);
+            message.cluster = self.files.cluster;
+            if let Some((disputed, claim)) = self.claims.get(&message.to)
                 && known.is_some_and(|p| p.address == *disputed)
             {
-                network.transport.send(claim, letter.clone());
+                network.transport.send(claim, message.clone());
             }
-            match known.or_else(|| self.strangers.get(&letter.to)) {
-                Some(peer) => network.transport.send(peer, letter),
-                None => tracing::debug!(to = letter.to, "a member without an address"),
+            match known.or_else(|| self.extra_peers.get(&message.to)) {
+                Some(peer) => network.transport.send(peer, message),
+                None => tracing::debug!(to = message.to, "dropped a message: unknown peer address"),
             }
         }
     }
 
-    /// Takes what is for the driver of the node, and gives the node the rest.
-    async fn read(&mut self, mut letter: Box<PeerMessage>, inputs: &mut Vec<Input>) {
-        let from = letter.from;
-        if let Some(peer) = letter.join {
-            let known = letter.welcome.unwrap_or_default().peers;
-            return self.welcome(letter.cluster, *peer, &known, inputs);
+    /// Handles the parts of a message that concern the driver, and adds the rest to the node's
+    /// `inputs`.
+    async fn handle_message(&mut self, mut message: Box<PeerMessage>, inputs: &mut Vec<Input>) {
+        let from = message.from;
+        if let Some(peer) = message.join {
+            let known = message.member_list.unwrap_or_default().peers;
+            return self.handle_join(message.cluster, *peer, &known, inputs);
         }
-        if letter.cluster != self.files.cluster {
-            return tracing::warn!(from, "a letter from another cluster");
+        if message.cluster != self.files.cluster {
+            return tracing::warn!(from, "dropped a message from another cluster");
         }
-        if letter.to != self.node.id() {
-            return tracing::debug!(from, "a letter for a former member at this address");
+        if message.to != self.node.id() {
+            return tracing::debug!(
+                from,
+                "dropped a message for a former member at this address"
+            );
         }
-        if let Some(welcome) = letter.welcome.take() {
-            self.learn_addresses(from, welcome.peers);
-            self.dismiss_if_removed(from);
+        if let Some(member_list) = message.member_list.take() {
+            self.learn_addresses(from, member_list.peers);
+            self.notify_if_removed(from);
         }
-        if let Some(piece) = letter.piece.take() {
-            self.piece(from, *piece);
+        if let Some(chunk) = message.chunk.take() {
+            self.receive_chunk(from, *chunk);
         }
-        if let Some(received) = letter.received.take()
+        if let Some(ack) = message.ack.take()
             && let Some(sending) = self.sending.get(&from)
-            && (sending.term, sending.index) == (received.term, received.index)
+            && (sending.term, sending.index) == (ack.term, ack.index)
         {
-            let _ = sending.answers.try_send(received);
+            let _ = sending.acks.try_send(ack);
         }
-        if letter.raft.is_none() && letter.forward.is_none() && letter.removed.is_none() {
+        if message.raft.is_none() && message.forward.is_none() && message.removed.is_none() {
             return;
         }
-        let proposals = letter.forward.iter().flat_map(|f| &f.proposals);
-        let length: usize = proposals.map(|p| p.data.len() + SLACK).sum();
-        if length > 0 && self.make_room(length + SLACK).await.is_err() {
-            tracing::warn!(from, "no room for the puts of another member");
-            if let Some(forward) = &mut letter.forward {
+        let proposals = message.forward.iter().flat_map(|f| &f.proposals);
+        let length: usize = proposals
+            .map(|p| p.data.len() + RECORD_OVERHEAD_BYTES)
+            .sum();
+        if length > 0
+            && self
+                .make_room(length + RECORD_OVERHEAD_BYTES)
+                .await
+                .is_err()
+        {
+            tracing::warn!(from, "no WAL space for forwarded puts");
+            if let Some(forward) = &mut message.forward {
                 self.keep_deletions(&mut forward.proposals);
             }
         }
-        inputs.push(Input::Letter(letter));
+        inputs.push(Input::Letter(message));
     }
 
-    /// Steps the node until it has nothing more to do.
-    async fn turn(&mut self, mut inputs: Vec<Input>) -> Result<()> {
+    /// Steps the node until it is idle.
+    async fn drive(&mut self, mut inputs: Vec<Input>) -> Result<()> {
         loop {
             let out = self.node.step(inputs.drain(..));
             let idle = out.idle;
-            self.act(out, &mut inputs).await?;
+            self.handle_output(out, &mut inputs).await?;
             if idle {
                 return Ok(());
             }
         }
     }
 
-    async fn act(&mut self, out: Output, inputs: &mut Vec<Input>) -> Result<()> {
+    async fn handle_output(&mut self, out: Output, inputs: &mut Vec<Input>) -> Result<()> {
         let alone = self.node.alone();
         if !alone {
-            // before anybody else can be told of something that is not applied here
+            // Disable local reads before a peer can acknowledge an entry that is not applied here.
             self.alone.store(false, Ordering::Release);
         }
         self.term.store(self.node.term(), Ordering::Relaxed);
         self.leads.store(self.node.leads(), Ordering::Release);
         if self.node.leader().is_some() && self.led_term != self.node.term() {
             self.led_term = self.node.term();
-            self.counted.leader_changes += 1;
+            self.counters.leader_changes += 1;
         }
-        self.post(out.letters);
-        for (to, place) in out.behind {
-            self.send_state(to, place);
+        self.send_messages(out.letters);
+        for (to, metadata) in out.behind {
+            self.send_snapshot(to, metadata);
         }
-        if let Some(place) = &out.install {
-            self.install(place).await?;
+        if let Some(metadata) = &out.install {
+            self.install(metadata).await?;
         }
-        self.arrived = None; // it is in use, or nobody wants it
+        self.arrived = None; // installed or not needed
         if let Some((number, batch)) = out.write {
             let body = batch.encode_to_vec();
             let failed = |e| io_error("write", "the log", e);
@@ -420,26 +439,26 @@ impl Member {
             let began = self.env.now();
             self.log.append(revision, &body, last).map_err(failed)?;
             let now = self.env.now();
-            self.counted.log_syncs.record(now - began);
+            self.counters.log_syncs.record(now - began);
             self.pace.record(now);
-            self.look_ahead(0);
+            self.preallocate_if_needed(0);
             inputs.push(Input::Written(number));
         }
-        if let Some(place) = out.install {
-            self.sweep(place.index);
+        if let Some(metadata) = out.install {
+            self.sweep(metadata.index);
         }
-        self.post(out.replies);
+        self.send_messages(out.replies);
         for (ticket, command) in out.committed {
             self.apply(ticket, command)?;
         }
         for (ticket, done) in out.changed {
-            if let Some(answer) = self.changes.remove(&ticket) {
-                let _ = answer.send(done);
+            if let Some(reply) = self.changes.remove(&ticket) {
+                let _ = reply.send(done);
             }
         }
         for ticket in out.readable {
-            if let Some(answer) = self.reads.remove(&ticket) {
-                let _ = answer.send(Ok(()));
+            if let Some(reply) = self.reads.remove(&ticket) {
+                let _ = reply.send(Ok(()));
             }
         }
         for (ticket, kind) in out.failed {
@@ -455,76 +474,76 @@ impl Member {
         Ok(())
     }
 
-    /// Applies a committed command, and answers whoever waits for it here.
+    /// Applies a committed command, and replies to its local proposer, if any.
     fn apply(&mut self, ticket: Option<u64>, command: Bytes) -> Result<()> {
         if let Some(p) = ticket.and_then(|t| self.waiting.remove(&t)) {
-            drop(p.room); // before the writer can come again
-            let _ = p.answer.send(self.machine.apply(&p.command));
+            drop(p.room); // release before the writer can submit again
+            let _ = p.reply.send(self.machine.apply(&p.command));
             return Ok(());
         }
-        // what failed when it was first applied fails again
+        // An error repeats the command's original result.
         let _ = self.machine.apply(&Command::decode(command)?);
         Ok(())
     }
 
-    /// Tells whoever waits that nothing came in time.
+    /// Fails the request with this ticket, which has timed out.
     fn fail(&mut self, ticket: u64, kind: ErrorKind) {
-        let why =
-            |op| Error::new(kind.clone(), op).with_subject("no majority of the members answers");
+        let cause =
+            |op| Error::new(kind.clone(), op).with_subject("timed out waiting for a quorum");
         if let Some(p) = self.waiting.remove(&ticket) {
-            self.counted.proposals_failed += 1;
-            let _ = p.answer.send(Err(why("write")));
-        } else if let Some(answer) = self.reads.remove(&ticket) {
-            let _ = answer.send(Err(why("read")));
-        } else if let Some(answer) = self.changes.remove(&ticket) {
-            let _ = answer.send(Err(why("change members")));
+            self.counters.proposals_failed += 1;
+            let _ = p.reply.send(Err(cause("write")));
+        } else if let Some(reply) = self.reads.remove(&ticket) {
+            let _ = reply.send(Err(cause("read")));
+        } else if let Some(reply) = self.changes.remove(&ticket) {
+            let _ = reply.send(Err(cause("change members")));
         }
     }
 
-    /// Tells everybody who waits, and frees the directory.
+    /// Fails all pending requests and unlocks the directory.
     async fn stop(
         mut self: Box<Self>,
-        mut unserved: Vec<Ask>,
-        mut asks: mpsc::Receiver<Ask>,
-        why: Option<Error>,
+        mut unserved: Vec<Request>,
+        mut requests: mpsc::Receiver<Request>,
+        cause: Option<Error>,
     ) {
         let ended = Error::new(ErrorKind::Unavailable, "write");
-        let ended = match why {
+        let ended = match cause {
             None => ended.with_subject("the store was closed"),
-            Some(why) => {
-                tracing::error!(error = %why, "the store has failed and takes no more writes");
-                ended.with_source(why)
+            Some(cause) => {
+                tracing::error!(error = %cause, "the store failed and rejects all further writes");
+                ended.with_source(cause)
             }
         };
         for p in std::mem::take(&mut self.waiting).into_values() {
             let unknown = Error::new(ErrorKind::Indeterminate, "write").with_source(ended.clone());
-            let _ = p.answer.send(Err(unknown));
+            let _ = p.reply.send(Err(unknown));
         }
         let reads = std::mem::take(&mut self.reads).into_values();
-        for waits in reads.chain(std::mem::take(&mut self.changes).into_values()) {
-            let _ = waits.send(Err(ended.clone()));
+        for waiter in reads.chain(std::mem::take(&mut self.changes).into_values()) {
+            let _ = waiter.send(Err(ended.clone()));
         }
         self.machine.end(ended.clone());
-        asks.close();
+        requests.close();
         let mut closing = std::mem::take(&mut self.closing);
-        while let Some(ask) = asks.recv().await {
-            unserved.push(ask);
+        while let Some(request) = requests.recv().await {
+            unserved.push(request);
         }
-        for ask in unserved {
-            match ask {
-                Ask::Submit(p) => drop(p.answer.send(Err(ended.clone()))),
-                Ask::Barrier(answer)
-                | Ask::Change(_, answer)
-                | Ask::Connect(_, answer)
-                | Ask::Checkpoint(answer) => {
-                    let _ = answer.send(Err(ended.clone()));
+        for request in unserved {
+            match request {
+                Request::Submit(p) => drop(p.reply.send(Err(ended.clone()))),
+                Request::Barrier(reply)
+                | Request::Change(_, reply)
+                | Request::Connect(_, reply)
+                | Request::Checkpoint(reply) => {
+                    let _ = reply.send(Err(ended.clone()));
                 }
-                Ask::Status(answer) => drop(answer),
-                Ask::Close(answer) => closing.push(answer),
+                Request::Status(reply) => drop(reply),
+                Request::Close(reply) => closing.push(reply),
             }
         }
-        self.end_work_beside().await;
-        (self.incoming, self.arrived) = (None, None); // their files go before the lock does
+        self.join_background_tasks().await;
+        (self.incoming, self.arrived) = (None, None); // delete their files before unlocking
         drop(self);
         for closed in closing {
             let _ = closed.send(());

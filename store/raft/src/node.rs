@@ -1,10 +1,12 @@
+//! The Raft state machine of one member, without I/O.
+
 mod members;
 mod receive;
 
 use crate::{
-    entries::{CHANGE, COMMAND, Entries, LogEntry, WalRecord},
-    letter::{Forward, PeerMessage},
-    place::{Change, Peer, ProposalId, SnapshotMetadata},
+    entries::{COMMAND_ENTRY, CONF_CHANGE_ENTRY, Entries, LogEntry, WalRecord},
+    message::{Forward, PeerMessage},
+    metadata::{Change, Peer, ProposalId, SnapshotMetadata},
     proposals::Proposals,
     reads::Reads,
 };
@@ -17,127 +19,153 @@ use raft::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One member's part in raft as a pure function: inputs in, outputs out. It has no clock, disk or network, and its chance is
-/// given; whoever drives it has those, a thread in production and tests.
+/// The Raft state machine of one member, which maps inputs to outputs.
+///
+/// It has no clock, disk or network, and its random number generator is injected. Its driver, a
+/// thread in production or a test, provides them.
 ///
 /// # Expected flow
-/// Call [`step`](Self::step) with everything that has come in. Then, in this order: send [`letters`](Output::letters) and the
-/// state to those who are [`behind`](Output::behind), put the state of [`install`](Output::install) in place, write
-/// [`write`](Output::write) so that it lasts, send [`replies`](Output::replies), apply [`committed`](Output::committed), answer
-/// the others. If there was something to write or to install, or the output was not [`idle`](Output::idle), step again, with
-/// [`Input::Written`].
+///
+/// Call [`step`](Self::step) with all pending inputs. Then handle the [`Output`] in this order:
+///
+/// 1. Send [`letters`](Output::letters), and a snapshot to each member in
+///    [`behind`](Output::behind).
+/// 2. Install the snapshot in [`install`](Output::install).
+/// 3. Write and sync [`write`](Output::write).
+/// 4. Send [`replies`](Output::replies).
+/// 5. Apply [`committed`](Output::committed), and respond to the remaining tickets.
+///
+/// If there was something to write or install, or the output was not [`idle`](Output::idle), step
+/// again, with [`Input::Written`].
 ///
 /// # Guarantees
-/// - A proposal is applied once or never, on every member, whoever leads meanwhile, and its ticket comes back with it.
-/// - Nothing that another member sends makes it panic.
+///
+/// - A proposal is applied at most once on every member, across leader changes, and its ticket is
+///   returned with it.
+/// - No message from another member causes a panic.
 #[expect(
     missing_debug_implementations,
-    reason = "the raft library's node has none"
+    reason = "`RawNode` does not implement Debug"
 )]
 pub struct Node {
     raft: RawNode<Entries>,
-    chance: Rng,
-    /// The election timeout of a role in a term. The library draws its own from a source that no seed decides.
+    rng: Rng,
+    /// The election timeout drawn for a term and role. raft-rs would draw its own from an unseeded
+    /// source.
     timeout: (u64, StateRole, usize),
-    /// Where the state stands.
-    place: SnapshotMetadata,
+    /// The applied log position and membership.
+    metadata: SnapshotMetadata,
     proposals: Proposals,
-    /// Proposals of other members for this one, who leads.
+    /// Proposals that other members forwarded to this leader.
     forwarded: Vec<(ProposalId, Entry)>,
-    /// Those that it has appended in that term, until they are committed. They are told again when that takes long.
+    /// A term, and the forwarded proposals appended in it that are not committed yet. Followers
+    /// resend them if the commit is slow.
     appended: (u64, BTreeSet<ProposalId>),
     reads: Reads,
-    /// A state that came in, until it is known to last: the number of its output, and its index.
+    /// The output number and log index of a snapshot that is being installed, until it is durable.
     installing: Option<(u64, u64)>,
-    /// Bytes of entries that are kept for members who are a little behind; others are sent the state.
-    kept: usize,
-    /// Somebody is being sent the state, and needs the entries after it: more of them are kept.
+    /// Bytes of entries retained for slow followers. Followers that lag further get a snapshot.
+    retained_bytes: usize,
+    /// Whether a snapshot is being sent. Its recipient needs the entries after it, so more are
+    /// retained.
     pinned: bool,
     ticks: u64,
-    /// For how many ticks it has led.
-    led: u64,
-    /// The tick at which each member was last heard.
-    heard: BTreeMap<u64, u64>,
-    handovers: Vec<members::Handover>,
+    /// The number of ticks for which this member has been the leader.
+    ticks_as_leader: u64,
+    /// The tick of the last message from each member.
+    last_heard: BTreeMap<u64, u64>,
+    transfers: Vec<members::LeaderTransfer>,
 }
 
-/// What a node can be told.
+/// An input to [`Node::step`].
+///
+/// A ticket is a number chosen by the caller that identifies a request in the [`Output`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// A twentieth of a second has passed.
+    /// Advances the logical clock by one tick of 50 ms.
     Tick,
-    /// Stand for election now, without waiting for a leader to be silent.
+    /// Starts an election now, without waiting for the election timeout.
     Campaign,
-    /// Let another member lead, if this one does.
+    /// Transfers leadership to another member, if this member is the leader.
     Resign,
-    /// Have this member lead. The ticket, which comes first, is answered in [`Output::changed`].
+    /// Transfers leadership, given a ticket and a member ID. The result is in [`Output::changed`].
     MoveLeader(u64, u64),
-    /// Have this command ordered. The ticket names it in the output.
+    /// Proposes a command, given a ticket and the encoded command.
     Propose(u64, Bytes),
-    /// Have a member added, or what is known of it changed.
+    /// Adds a member or updates its details, given a ticket and the peer.
     Add(u64, Peer),
-    /// Have a learner vote.
+    /// Promotes a learner to a voter, given a ticket and a member ID.
     Promote(u64, u64),
-    /// Have a member removed.
+    /// Removes a member, given a ticket and a member ID.
     Remove(u64, u64),
-    /// Say when everything that was committed before is applied here.
+    /// Starts a ReadIndex request with this ticket. It completes when everything committed before
+    /// it is applied here.
     Read(u64),
-    /// From another member.
+    /// Delivers a message from another member.
+    #[doc(alias = "Message")]
     Letter(Box<PeerMessage>),
-    /// What the output of this number had to write or to install lasts.
+    /// Reports that the record or snapshot of the output with this number is durable.
     Written(u64),
-    /// The state that this member was sent has come in, or has not.
+    /// Reports whether the snapshot for this member was delivered.
     Sent(u64, bool),
-    /// A state came from this member, who leads in this term. It may come back in [`Output::install`].
+    /// Reports a received snapshot, with the leader's ID and term. If the node accepts it, it
+    /// appears in [`Output::install`].
     Arrived(u64, u64, SnapshotMetadata),
 }
 
-/// What a node wants done, in the order of [`Node`]'s expected flow.
+/// The work that a [`Node`] requests of its driver, like `Ready` in raft-rs. See [`Node`] for the
+/// order.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Output {
-    /// To be sent at once.
+    /// Messages to send immediately.
+    #[doc(alias = "messages")]
     pub letters: Vec<PeerMessage>,
-    /// These members need the state as it is now, before `committed` is applied, and where it stands.
+    /// Members that need a snapshot of the current state, taken before `committed` is applied, with
+    /// its metadata.
     pub behind: Vec<(u64, SnapshotMetadata)>,
-    /// The state that came in for this place is to take the place of the one there is.
+    /// The metadata of a received snapshot that must replace the current state.
     pub install: Option<SnapshotMetadata>,
-    /// To be written, and then reported with [`Input::Written`] and this number.
+    /// A record to write to the WAL, and the number to report afterwards in [`Input::Written`].
     pub write: Option<(u64, WalRecord)>,
-    /// To be sent once that is written.
+    /// Messages to send once `write` is durable.
+    #[doc(alias = "persisted_messages")]
     pub replies: Vec<PeerMessage>,
-    /// To be applied, in order: commands, with the ticket of those proposed here.
+    /// Commands to apply in order, each with its ticket if it was proposed here.
     pub committed: Vec<(Option<u64>, Bytes)>,
-    /// Changes of the members that were proposed here and are done, or cannot be.
+    /// The results of the membership changes and leadership transfers that were requested here.
     pub changed: Vec<(u64, Result<()>)>,
-    /// Reads that may go on once `committed` is applied.
+    /// The tickets of reads that may proceed once `committed` is applied.
     pub readable: Vec<u64>,
-    /// Proposals and reads of which nothing came in time. [`ErrorKind::Indeterminate`]: it may still be applied.
+    /// Proposals and reads that timed out. After [`ErrorKind::Indeterminate`], a proposal may still
+    /// be applied.
     pub failed: Vec<(u64, ErrorKind)>,
-    /// This is no member any more.
+    /// Whether this member has been removed from the cluster.
     pub removed: bool,
-    /// There is nothing more to do until something comes in.
+    /// Whether the node has nothing to do until the next input.
     pub idle: bool,
 }
 
-/// Ticks without a leader before an election, at least; twice that at most.
-const ELECTION: usize = 10;
-/// Ticks after which whoever waits is told that nothing came.
-const PATIENCE: u64 = 200;
-/// So many proposals are appended at once, however many others are not yet committed.
-const WORTH_A_SYNC: usize = 64;
-/// So many times more bytes of entries are kept while a member is being sent the state.
-const PINNED: usize = 16;
+/// Minimum election timeout. The maximum is twice as long.
+const ELECTION_TICKS: usize = 10;
+/// Timeout of proposals, reads and leadership transfers.
+const REQUEST_TIMEOUT_TICKS: u64 = 200;
+/// Number of queued proposals that are appended immediately, however many others are still
+/// uncommitted.
+const EAGER_APPEND_PROPOSALS: usize = 64;
+/// Factor by which more entries are retained while a snapshot is being sent.
+const PINNED_RETENTION_FACTOR: usize = 16;
 
 impl Node {
-    /// Member `id`, with the log that it has on disk, after the state at `place`. It keeps so many bytes of entries for others.
+    /// Creates the node of member `id` from a checkpoint's `metadata` and the `entries` after it.
+    /// It retains `retained_bytes` of entries for slow followers.
     pub(crate) fn new(
         id: u64,
-        place: SnapshotMetadata,
+        metadata: SnapshotMetadata,
         entries: Entries,
-        kept: usize,
-        chance: Rng,
+        retained_bytes: usize,
+        rng: Rng,
     ) -> Result<Self> {
         if entries.hard.commit > entries.last() {
             let what = format!(
@@ -149,9 +177,9 @@ impl Node {
         }
         let config = Config {
             id,
-            election_tick: ELECTION,
+            election_tick: ELECTION_TICKS,
             heartbeat_tick: 2,
-            applied: place.index,
+            applied: metadata.index,
             max_size_per_msg: 1 << 20,
             max_inflight_msgs: 256,
             max_uncommitted_size: 64 << 20,
@@ -159,76 +187,77 @@ impl Node {
             pre_vote: true,
             ..Config::default()
         };
-        let life = entries.life;
-        let logger = slog::Logger::root(Tracing, slog::o!());
+        let incarnation = entries.incarnation;
+        let logger = slog::Logger::root(TracingDrain, slog::o!());
         let raft = RawNode::new(&config, entries, &logger)
             .map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))?;
         Ok(Self {
             raft,
-            chance,
-            timeout: (0, StateRole::Follower, ELECTION),
-            place,
-            proposals: Proposals::new(id, life),
+            rng,
+            timeout: (0, StateRole::Follower, ELECTION_TICKS),
+            metadata,
+            proposals: Proposals::new(id, incarnation),
             forwarded: vec![],
             appended: Default::default(),
-            reads: Reads::new(id, life),
+            reads: Reads::new(id, incarnation),
             installing: None,
-            kept,
+            retained_bytes,
             pinned: false,
             ticks: 0,
-            led: 0,
-            heard: BTreeMap::new(),
-            handovers: vec![],
+            ticks_as_leader: 0,
+            last_heard: BTreeMap::new(),
+            transfers: vec![],
         })
     }
 
-    /// Its number.
+    /// Returns the member ID.
     pub fn id(&self) -> u64 {
         self.raft.raft.id
     }
 
-    /// Whether this member decides alone: there is no other.
+    /// Returns whether this is the only member of the cluster.
     pub fn alone(&self) -> bool {
-        self.place.voters == [self.id()] && self.place.learners.is_empty()
+        self.metadata.voters == [self.id()] && self.metadata.learners.is_empty()
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
+    #[doc(alias = "is_leader")]
     pub fn leads(&self) -> bool {
         self.raft.raft.state == StateRole::Leader
     }
 
-    /// Who leads, as far as this member knows.
+    /// Returns the ID of the leader, if one is known.
     pub fn leader(&self) -> Option<u64> {
         let leader = self.raft.raft.leader_id;
         (leader != raft::INVALID_ID).then_some(leader)
     }
 
-    /// The term it is in.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.raft.raft.term
     }
 
-    /// The index of the last entry that it knows to be committed.
+    /// Returns the commit index.
     pub fn committed(&self) -> u64 {
         self.raft.raft.raft_log.committed
     }
 
-    /// Where the state stands once everything that was given out is applied.
-    pub fn place(&self) -> &SnapshotMetadata {
-        &self.place
+    /// Returns the log position and membership after all outputs so far are applied.
+    pub fn metadata(&self) -> &SnapshotMetadata {
+        &self.metadata
     }
 
-    /// Whether somebody waits for proposals or reads.
+    /// Returns whether proposals or reads are pending.
     pub fn busy(&self) -> bool {
         !self.proposals.is_empty() || !self.reads.is_empty()
     }
 
-    /// Whether somebody is being sent the state: until it is there, more entries after it are kept.
+    /// Sets whether a snapshot is being sent, during which more entries are retained.
     pub fn pin(&mut self, pinned: bool) {
         self.pinned = pinned;
     }
 
-    /// What each record of the log says beside its entries.
+    /// Returns a WAL record with the current hard state and no entries.
     pub(crate) fn hard(&self) -> WalRecord {
         let store = self.raft.store();
         WalRecord {
@@ -236,62 +265,62 @@ impl Node {
             term: store.hard.term,
             vote: store.hard.vote,
             commit: store.hard.commit,
-            life: store.life,
+            life: store.incarnation,
         }
     }
 
-    /// Takes everything that has come in, and says what is to be done.
+    /// Processes `inputs` and returns the resulting work.
     pub fn step(&mut self, inputs: impl IntoIterator<Item = Input>) -> Output {
         let mut out = Output::default();
         for input in inputs {
-            self.take(input, &mut out);
-            self.own_timeout();
+            self.handle_input(input, &mut out);
+            self.set_election_timeout();
         }
         self.propose(&mut out);
-        self.ask_reads();
-        self.settle_handovers(&mut out);
+        self.request_read_index();
+        self.settle_transfers(&mut out);
         if self.raft.has_ready() {
             self.ready(&mut out);
         } else {
             out.idle = true;
         }
-        out.readable.extend(self.reads.ready(self.place.index));
+        out.readable.extend(self.reads.ready(self.metadata.index));
         out
     }
 
-    fn take(&mut self, input: Input, out: &mut Output) {
+    fn handle_input(&mut self, input: Input, out: &mut Output) {
         let now = self.ticks;
         match input {
             Input::Tick => self.tick(out),
-            Input::Campaign => self.tell(Message {
+            Input::Campaign => self.step_local(Message {
                 msg_type: MessageType::MsgHup,
                 ..Message::default()
             }),
             Input::Resign => self.resign(),
             Input::MoveLeader(ticket, id) => self.move_leader(ticket, id, out),
-            Input::Propose(ticket, data) => self.proposals.add(ticket, COMMAND, data, now),
+            Input::Propose(ticket, data) => self.proposals.add(ticket, COMMAND_ENTRY, data, now),
             Input::Add(ticket, peer) => self.change(ticket, &Change::add(peer)),
             Input::Promote(ticket, id) => self.change(ticket, &Change::promote(id)),
             Input::Remove(ticket, id) => self.change(ticket, &Change::remove(id)),
             Input::Read(ticket) => self.reads.add(ticket, now),
-            Input::Letter(letter) => self.receive(*letter, out),
+            Input::Letter(message) => self.receive(*message, out),
             Input::Written(number) => self.written(number),
-            Input::Sent(to, whole) => self.raft.report_snapshot(
+            Input::Sent(to, complete) => self.raft.report_snapshot(
                 to,
-                if whole {
+                if complete {
                     SnapshotStatus::Finish
                 } else {
                     SnapshotStatus::Failure
                 },
             ),
-            Input::Arrived(from, term, place) => self.arrived(from, term, place),
+            Input::Arrived(from, term, metadata) => self.arrived(from, term, metadata),
         }
     }
 
     fn tick(&mut self, out: &mut Output) {
         self.ticks += 1;
         self.raft.tick();
-        let since = self.ticks.saturating_sub(PATIENCE);
+        let since = self.ticks.saturating_sub(REQUEST_TIMEOUT_TICKS);
         let late = |tried| match tried {
             true => ErrorKind::Indeterminate,
             false => ErrorKind::Unavailable,
@@ -303,17 +332,18 @@ impl Node {
         out.failed
             .extend(reads.map(|t| (t, ErrorKind::Unavailable)));
         if self.leads() {
-            self.led += 1;
+            self.ticks_as_leader += 1;
             self.promote();
         } else {
-            self.led = 0;
+            self.ticks_as_leader = 0;
         }
     }
 
-    /// Stale and senseless messages are part of a network's life; the library says why it drops them.
-    fn tell(&mut self, m: Message) {
+    /// Steps raft-rs with a locally built message. Stale or invalid messages are normal, so errors
+    /// are only logged.
+    fn step_local(&mut self, m: Message) {
         if let Err(e) = self.raft.raft.step(m) {
-            tracing::debug!(error = %e, "raft did not take a message");
+            tracing::debug!(error = %e, "raft dropped a message");
         }
     }
 
@@ -324,59 +354,65 @@ impl Node {
         }
     }
 
-    fn own_timeout(&mut self) {
+    fn set_election_timeout(&mut self) {
         let raft = &mut self.raft.raft;
         if (self.timeout.0, self.timeout.1) != (raft.term, raft.state) {
-            let drawn = ELECTION + self.chance.below(ELECTION as u64) as usize;
+            let drawn = ELECTION_TICKS + self.rng.below(ELECTION_TICKS as u64) as usize;
             self.timeout = (raft.term, raft.state, drawn);
         }
         raft.set_randomized_election_timeout(self.timeout.2);
     }
 
-    /// Tells the leader of the proposals made here; it may be this member.
+    /// Sends the local proposals to the leader, or appends them if this member is the leader.
     fn propose(&mut self, out: &mut Output) {
         self.append_forwarded();
         let (id, term) = (self.id(), self.term());
         let Some(leader) = self.leader().filter(|_| !self.proposals.is_empty()) else {
             return;
         };
-        let life = self.proposals.life();
-        let proposals: Vec<_> = self.proposals.untold(term, leader, self.ticks).collect();
+        let incarnation = self.proposals.incarnation();
+        let proposals: Vec<_> = self.proposals.unsent(term, leader, self.ticks).collect();
         if proposals.is_empty() {
             return;
         }
         if leader != id {
-            self.proposals.told(proposals.len());
+            self.proposals.mark_sent(proposals.len());
             out.letters.push(PeerMessage {
-                forward: Some(Forward { life, proposals }),
+                forward: Some(Forward {
+                    incarnation,
+                    proposals,
+                }),
                 ..PeerMessage::new(id, leader)
             });
             return;
         }
-        if proposals.len() < self.proposals.in_flight().min(WORTH_A_SYNC) {
-            return; // they wait for those, or for more: each batch costs every member a sync
+        if proposals.len() < self.proposals.in_flight().min(EAGER_APPEND_PROPOSALS) {
+            return; // wait for a larger batch: each costs every member a sync
         }
         let mut new = Vec::with_capacity(proposals.len());
         for p in proposals {
-            let turn = p.turn(id, life);
-            if p.kind == CHANGE {
+            let proposal_id = p.proposal_id(id, incarnation);
+            if p.kind == CONF_CHANGE_ENTRY {
                 if new.is_empty() {
-                    new.extend(self.review(&p.data).map(|data| entry(CHANGE, data, turn)));
+                    new.extend(
+                        self.review_change(&p.data)
+                            .map(|data| entry(CONF_CHANGE_ENTRY, data, proposal_id)),
+                    );
                 }
-                break; // a change goes alone, and the order of the numbers is kept
+                break; // a membership change is appended alone, and in order
             }
-            new.push(entry(p.kind, p.data, turn));
+            new.push(entry(p.kind, p.data, proposal_id));
         }
         let count = new.len();
         if count > 0 && self.append(new) {
-            self.proposals.told(count);
+            self.proposals.mark_sent(count);
         }
     }
 
-    /// Adds entries as the leader; whether they were taken.
+    /// Appends entries as the leader, and returns whether raft-rs accepted them.
     fn append(&mut self, entries: Vec<Entry>) -> bool {
         if !self.leads() {
-            return false; // not any more: the library would pass them on
+            return false; // raft-rs would forward them to the new leader
         }
         if self.must_yield() {
             return false;
@@ -390,13 +426,17 @@ impl Node {
         self.raft.raft.step(m).is_ok()
     }
 
-    /// A leader can only vouch for reads once it has committed something in its term, and drops them before without a word.
-    fn ask_reads(&mut self) {
+    /// Sends a ReadIndex request for the pending reads. A leader waits until it has committed an
+    /// entry in its term, because raft-rs silently drops earlier requests.
+    fn request_read_index(&mut self) {
         let raft = &self.raft.raft;
         if raft.leader_id == raft::INVALID_ID || self.leads() && !raft.commit_to_current_term() {
             return;
         }
-        if let Some(round) = self.reads.ask(raft.term, raft.leader_id, self.ticks) {
+        if let Some(round) = self
+            .reads
+            .next_request(raft.term, raft.leader_id, self.ticks)
+        {
             self.raft.read_index(round);
         }
     }
@@ -405,31 +445,31 @@ impl Node {
         let mut ready = self.raft.ready();
         for m in ready.take_messages() {
             if m.msg_type == MessageType::MsgSnapshot {
-                out.behind.push((m.to, self.place.clone()));
+                out.behind.push((m.to, self.metadata.clone()));
             } else {
-                out.letters.push(PeerMessage::of_raft(m));
+                out.letters.push(PeerMessage::from_raft(m));
             }
         }
-        // one that has just ceased to lead has no state to send any more
+        // A leader that has just been deposed must not send snapshots.
         let replies = ready.take_persisted_messages().into_iter();
         let replies = replies.filter(|m| m.msg_type != MessageType::MsgSnapshot);
-        out.replies.extend(replies.map(PeerMessage::of_raft));
+        out.replies.extend(replies.map(PeerMessage::from_raft));
         for read in ready.take_read_states() {
-            self.reads.answered(&read.request_ctx, read.index);
+            self.reads.on_response(&read.request_ctx, read.index);
         }
         let committed = ready.take_committed_entries();
         let (entries, number, sync) = (ready.take_entries(), ready.number(), ready.must_sync());
-        // That a change of the members is committed must last before anybody learns it: a removed member leaves, and one that forgot
-        // would wait for its vote for ever.
+        // The commit of a membership change must be durable before any peer learns of it. A removed
+        // member leaves, and a member that forgot the commit would wait for its vote forever.
         let changed = ready.hs().is_some() && committed.iter().any(is_change);
         if changed {
             out.replies.append(&mut out.letters);
         }
         let store = self.raft.mut_store();
         if !ready.snapshot().is_empty() {
-            store.reset(&self.place);
-            self.installing = Some((number, self.place.index));
-            out.install = Some(self.place.clone());
+            store.reset(&self.metadata);
+            self.installing = Some((number, self.metadata.index));
+            out.install = Some(self.metadata.clone());
         }
         if let Some(hard) = ready.hs() {
             store.hard = hard.clone();
@@ -454,49 +494,50 @@ impl Node {
             for e in committed {
                 self.commit(e, out);
             }
-            self.raft.mut_store().applied = (self.place.index, self.place.term);
+            self.raft.mut_store().applied = (self.metadata.index, self.metadata.term);
             self.raft.advance_apply_to(last);
-            self.forget();
+            self.compact();
         }
     }
 
-    /// What became of proposals that the new state may have in it, only their answers would tell.
+    /// Fails the proposals that the installed snapshot may include, because their results are
+    /// unknown.
     fn installed(&mut self, out: &mut Output) {
         let id = self.id();
-        if let Some(turn) = self.place.turns.iter().find(|t| t.member == id) {
-            let unknown = self.proposals.unknown(*turn).into_iter();
+        if let Some(proposal_id) = self.metadata.turns.iter().find(|t| t.member == id) {
+            let unknown = self.proposals.unknown(*proposal_id).into_iter();
             out.failed
                 .extend(unknown.map(|(t, _)| (t, ErrorKind::Indeterminate)));
         }
     }
 
     fn commit(&mut self, entry: Entry, out: &mut Output) {
-        (self.place.index, self.place.term) = (entry.index, entry.term);
-        let turn = ProposalId::decode(&entry.context).unwrap_or_default();
-        let taken = self.place.take(turn);
-        self.appended.1.remove(&turn);
-        let ticket = self.proposals.settle(turn, taken);
+        (self.metadata.index, self.metadata.term) = (entry.index, entry.term);
+        let proposal_id = ProposalId::decode(&entry.context).unwrap_or_default();
+        let accepted = self.metadata.accept(proposal_id);
+        self.appended.1.remove(&proposal_id);
+        let ticket = self.proposals.settle(proposal_id, accepted);
         if is_change(&entry) {
-            if taken {
-                let member = self.place.has(self.id());
+            if accepted {
+                let member = self.metadata.has(self.id());
                 let done = self.commit_change(&entry.data);
-                out.removed |= member && !self.place.has(self.id());
+                out.removed |= member && !self.metadata.has(self.id());
                 out.changed.extend(ticket.map(|t| (t, done)));
             }
-        } else if taken && !entry.data.is_empty() {
+        } else if accepted && !entry.data.is_empty() {
             out.committed.push((ticket, entry.data));
         }
     }
 
-    /// Entries that nobody will ask for go.
-    fn forget(&mut self) {
+    /// Drops the applied entries that exceed the retention limit.
+    fn compact(&mut self) {
         let limit = match (self.alone(), self.pinned) {
             (true, _) => 0,
-            (_, true) => self.kept * PINNED,
-            _ => self.kept,
+            (_, true) => self.retained_bytes * PINNED_RETENTION_FACTOR,
+            _ => self.retained_bytes,
         };
-        let applied = self.place.index;
-        self.raft.mut_store().forget(applied, limit);
+        let applied = self.metadata.index;
+        self.raft.mut_store().compact(applied, limit);
     }
 }
 
@@ -504,22 +545,22 @@ fn is_change(entry: &Entry) -> bool {
     entry.entry_type != EntryType::EntryNormal
 }
 
-fn entry(kind: u32, data: Bytes, turn: ProposalId) -> Entry {
+fn entry(kind: u32, data: Bytes, proposal_id: ProposalId) -> Entry {
     Entry {
         entry_type: match kind {
-            CHANGE => EntryType::EntryConfChangeV2,
+            CONF_CHANGE_ENTRY => EntryType::EntryConfChangeV2,
             _ => EntryType::EntryNormal,
         },
         data,
-        context: turn.encode().into(),
+        context: proposal_id.encode().into(),
         ..Entry::default()
     }
 }
 
-/// The raft library's log lines, as ours.
-struct Tracing;
+/// An adapter that forwards the `slog` records of raft-rs to `tracing`.
+struct TracingDrain;
 
-impl slog::Drain for Tracing {
+impl slog::Drain for TracingDrain {
     type Ok = ();
     type Err = slog::Never;
     fn log(

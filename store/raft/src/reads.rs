@@ -1,36 +1,37 @@
 use std::collections::VecDeque;
 
-/// Reads that wait for the leader's word that nothing newer is committed than what they will see.
+/// Linearizable reads that wait for the leader's ReadIndex response.
 ///
-/// All that come while one round is under way share the next.
+/// All reads that arrive during one round share the next round.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     member: u64,
-    life: u64,
-    /// Not asked for yet, each with the tick at which it came.
+    incarnation: u64,
+    /// The ticket and arrival tick of each read that is not in a round yet.
     new: Vec<(u64, u64)>,
-    /// The round under way.
+    /// The round in flight: its number and its reads.
     round: Option<(u64, Vec<(u64, u64)>)>,
-    /// The leader that was asked last, with its term, and the tick.
-    asked: ((u64, u64), u64),
+    /// The term and leader of the last request, and its tick.
+    last_request: ((u64, u64), u64),
     rounds: u64,
-    /// Questions that were [stamped](Self::stamp).
+    /// The number of requests that were [stamped](Self::stamp).
     stamps: u64,
-    /// Allowed once the state has come to that index.
-    allowed: VecDeque<(u64, Vec<(u64, u64)>)>,
+    /// Confirmed rounds, each with the index that must be applied before its reads proceed.
+    confirmed: VecDeque<(u64, Vec<(u64, u64)>)>,
 }
 
-/// Ticks after which the leader is asked again: it may have lost the question, or not have been able to answer.
-const AGAIN: u64 = 3;
+/// Delay before a request is repeated. It may have been lost, or the leader may have been unable to
+/// serve it.
+const RETRY_TICKS: u64 = 3;
 
-/// Bytes of the name of a round.
-const NAME: usize = 24;
+/// Length of a round's ID.
+const ROUND_ID_BYTES: usize = 24;
 
 impl Reads {
-    pub(crate) fn new(member: u64, life: u64) -> Self {
+    pub(crate) fn new(member: u64, incarnation: u64) -> Self {
         Self {
             member,
-            life,
+            incarnation,
             ..Self::default()
         }
     }
@@ -40,13 +41,14 @@ impl Reads {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.new.is_empty() && self.round.is_none() && self.allowed.is_empty()
+        self.new.is_empty() && self.round.is_none() && self.confirmed.is_empty()
     }
 
-    /// What to ask the leader of that term, if something is to be asked: the name of a round, which nobody else and no other life
-    /// ever uses.
-    pub(crate) fn ask(&mut self, term: u64, leader: u64, now: u64) -> Option<Vec<u8>> {
-        let again = self.asked.0 != (term, leader) || now >= self.asked.1 + AGAIN;
+    /// Returns the context of the ReadIndex request to send to `leader`, if one is due. It starts
+    /// with the round's ID, which is unique across members and incarnations.
+    pub(crate) fn next_request(&mut self, term: u64, leader: u64, now: u64) -> Option<Vec<u8>> {
+        let again =
+            self.last_request.0 != (term, leader) || now >= self.last_request.1 + RETRY_TICKS;
         if self.round.is_none() && !self.new.is_empty() {
             self.rounds += 1;
             self.round = Some((self.rounds, std::mem::take(&mut self.new)));
@@ -54,41 +56,43 @@ impl Reads {
             return None;
         }
         let (round, _) = self.round.as_ref()?;
-        self.asked = ((term, leader), now);
-        Some(self.stamp(&self.name(*round)))
+        self.last_request = ((term, leader), now);
+        Some(self.stamp(&self.round_id(*round)))
     }
 
-    /// Makes a question unlike all before, even if it is a repetition. The raft library takes the confirmation of one for that of
-    /// all that came earlier: a late confirmation of the first copy would vouch for reads that began after it was given.
-    pub(crate) fn stamp(&mut self, question: &[u8]) -> Vec<u8> {
+    /// Makes a request context unique, even for a retry.
+    ///
+    /// raft-rs treats the confirmation of one request as confirming all earlier ones. A delayed
+    /// confirmation of the first copy would otherwise confirm reads that started after it was sent.
+    pub(crate) fn stamp(&mut self, context: &[u8]) -> Vec<u8> {
         self.stamps += 1;
         [
-            &question[..NAME.min(question.len())],
+            &context[..ROUND_ID_BYTES.min(context.len())],
             &self.stamps.to_le_bytes(),
         ]
         .concat()
     }
 
-    fn name(&self, round: u64) -> Vec<u8> {
-        [self.member, self.life, round]
+    fn round_id(&self, round: u64) -> Vec<u8> {
+        [self.member, self.incarnation, round]
             .map(u64::to_le_bytes)
             .concat()
     }
 
-    /// The leader answers a round: what is committed up to `index` has to be seen.
-    pub(crate) fn answered(&mut self, name: &[u8], index: u64) {
-        let current = self.round.as_ref().map(|(round, _)| self.name(*round));
-        if current.is_some_and(|current| name.starts_with(&current))
+    /// Handles the leader's response to a round, whose reads must see everything up to `index`.
+    pub(crate) fn on_response(&mut self, round_id: &[u8], index: u64) {
+        let current = self.round.as_ref().map(|(round, _)| self.round_id(*round));
+        if current.is_some_and(|current| round_id.starts_with(&current))
             && let Some((_, tickets)) = self.round.take()
         {
-            self.allowed.push_back((index, tickets));
+            self.confirmed.push_back((index, tickets));
         }
     }
 
-    /// The tickets of the reads that may go on with a state that stands at `index`.
+    /// Removes and returns the tickets of the reads that may proceed once `index` is applied.
     pub(crate) fn ready(&mut self, index: u64) -> Vec<u64> {
         let mut ready = vec![];
-        self.allowed.retain_mut(|(needed, tickets)| {
+        self.confirmed.retain_mut(|(needed, tickets)| {
             if *needed > index {
                 return true;
             }
@@ -98,18 +102,18 @@ impl Reads {
         ready
     }
 
-    /// Takes out those that wait since before the tick `since`.
+    /// Removes and returns the tickets of the reads that arrived before tick `since`.
     pub(crate) fn expire(&mut self, since: u64) -> Vec<u64> {
-        let mut gone = vec![];
+        let mut expired = vec![];
         let round = self.round.iter_mut().map(|(_, tickets)| tickets);
-        let allowed = self.allowed.iter_mut().map(|(_, tickets)| tickets);
-        for tickets in round.chain(allowed).chain([&mut self.new]) {
-            tickets.retain(|(ticket, came)| {
-                let late = *came < since;
-                gone.extend(late.then_some(*ticket));
+        let confirmed = self.confirmed.iter_mut().map(|(_, tickets)| tickets);
+        for tickets in round.chain(confirmed).chain([&mut self.new]) {
+            tickets.retain(|(ticket, added)| {
+                let late = *added < since;
+                expired.extend(late.then_some(*ticket));
                 !late
             });
         }
-        gone
+        expired
     }
 }

@@ -1,11 +1,11 @@
 mod membership;
 
 use crate::{
-    directory::{self, DataDirReport, New},
+    directory::{self, DataDirReport, NewMember},
     header::io_error,
-    letter::PeerMessage,
-    member::{Ask, Driver, Member, Parked, Parts, Proposal, STREAK},
-    place::SnapshotMetadata,
+    member::{Driver, INLINE_COMMIT_THRESHOLD, Member, MemberParts, Parked, Proposal, Request},
+    message::PeerMessage,
+    metadata::SnapshotMetadata,
     transport::{Inbox, Network},
 };
 use async_trait::async_trait;
@@ -25,43 +25,81 @@ use std::{
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// A [`Store`] whose state is in memory and whose commands are on disk before anybody is told of them.
+/// A [`Store`] that holds its state in memory, and syncs each command to the WAL before it
+/// acknowledges it.
 ///
 /// # Guarantees
-/// - What was acknowledged is there after `kill -9` and after a power cut, with its revision.
-/// - A data directory has one process at a time; a second one is told so.
-/// - Damage to what was acknowledged is noticed at the start, and nothing is opened: the error names the revisions at stake.
+///
+/// - An acknowledged write survives `kill -9` and power loss, and keeps its revision.
+/// - Only one process at a time can open a data directory. A second one gets an error.
+/// - Corruption of acknowledged data is detected on open. The store does not open, and the error
+///   names the revisions that may be lost.
 ///
 /// # Assumptions
-/// The disk writes 512-byte sectors whole, and an fdatasync that returned has written.
+///
+/// The disk writes 512-byte sectors atomically, and data is durable once fdatasync returns.
 ///
 /// # Errors
-/// When the disk is full, writes are answered [`NoSpace`](ErrorKind::NoSpace) while deletions and compactions go on for a while.
-/// After any other failed write the store takes no more of them, since nobody can know what is on the disk; reads go on. Open
-/// it again.
+///
+/// On a full disk, writes fail with [`NoSpace`](ErrorKind::NoSpace), but deletions and compactions
+/// work until a reserve is used up. After any other disk write error, the WAL's content is unknown,
+/// so the store rejects all writes until it is reopened. Reads still work.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_env::{Env, MemoryDisk};
+/// use luthier_store::StoreExt;
+/// use luthier_store_raft::{Options, RaftStore};
+/// use std::sync::Arc;
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
+/// let (env, disk) = (Env::simulated(1), Arc::new(MemoryDisk::new()));
+/// let store = RaftStore::open_on(&env, disk.clone(), Options::default()).await?;
+/// let revision = store.put("k", "v").await?;
+/// store.close().await;
+///
+/// let store = RaftStore::open_on(&env, disk, Options::default()).await?;
+/// assert_eq!(store.get("k").await?.unwrap().modified, revision);
+/// # Ok::<_, luthier_store::Error>(()) }).unwrap();
+/// ```
 #[derive(Debug)]
 pub struct RaftStore {
-    store: LocalStore<Ordered>,
+    store: LocalStore<RaftSequencer>,
     cluster: u64,
     member: u64,
     env: Env,
 }
 
-/// How to open a [`RaftStore`].
+/// The options for opening a [`RaftStore`].
+///
+/// ```
+/// use luthier_store::Limits;
+/// use luthier_store_raft::Options;
+///
+/// let options = Options::default().with_limits(Limits::default().with_quota(2 << 30));
+/// assert_eq!((options.limits.quota, options.segment), (Some(2 << 30), 8 << 20));
+/// ```
 #[derive(Copy, Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// What the store takes at most.
+    /// The size limits of the store.
     pub limits: Limits,
-    /// The cluster that the directory must belong to; `None`: any. A new directory is given it, or a number of its own.
+    /// The cluster ID that the directory must have, or `None` to accept any. A new directory gets
+    /// this ID, or a random one.
     pub cluster: Option<u64>,
-    /// Bytes of one file of the log. 8 MiB unless changed.
+    /// The size of a WAL segment in bytes. Defaults to 8 MiB.
     pub segment: u64,
-    /// A checkpoint is written when the log has so many bytes, and as many as the state. 32 MiB unless changed.
+    /// The WAL size in bytes that triggers a checkpoint, provided that the WAL is also as large as
+    /// the state. Defaults to 32 MiB.
     pub log: u64,
-    /// Whether the only writer of the only member may commit on its own thread, which about doubles its rate. That blocks the thread
-    /// for one fdatasync, and happens only while nearly all commits come within 2 ms of the last. Turn it off for a runtime that must not
-    /// stand still when a fast disk suddenly hangs. On unless changed.
+    /// Whether the only writer of a single-member store may commit on its own thread, which about
+    /// doubles its throughput. Defaults to `true`.
+    ///
+    /// Such a commit blocks the thread for one fdatasync. It happens only while nearly all commits
+    /// complete within 2 ms of the previous one. Disable it if the runtime must not block when a
+    /// fast disk suddenly stalls.
     pub commit_in_place: bool,
 }
 
@@ -78,7 +116,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Sets what the store takes at most.
+    /// Sets the size limits of the store.
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
@@ -88,12 +126,12 @@ impl Options {
         self.commit_in_place = allowed;
         self
     }
-    /// Requires a cluster.
+    /// Requires the directory to belong to this cluster.
     pub fn with_cluster(mut self, cluster: u64) -> Self {
         self.cluster = Some(cluster);
         self
     }
-    /// Sets the size of the log's files, and of the log before a checkpoint, in bytes.
+    /// Sets the WAL segment size and the WAL size that triggers a checkpoint, in bytes.
     pub fn with_log(mut self, segment: u64, log: u64) -> Self {
         self.segment = segment;
         self.log = log;
@@ -102,12 +140,15 @@ impl Options {
 }
 
 impl RaftStore {
-    /// Opens the store in `dir`, or makes one there. Call it inside a tokio runtime.
+    /// Opens the store in `dir`, or creates one. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// [`InUse`](ErrorKind::InUse) if another process has it, [`Foreign`](ErrorKind::Foreign) if it belongs to another cluster,
-    /// [`Corrupt`](ErrorKind::Corrupt) if what was acknowledged is damaged, [`Unsupported`](ErrorKind::Unsupported) if a newer version
-    /// wrote it, and those of the file system.
+    ///
+    /// - [`InUse`](ErrorKind::InUse) if another process has the directory open.
+    /// - [`Foreign`](ErrorKind::Foreign) if it belongs to another cluster.
+    /// - [`Corrupt`](ErrorKind::Corrupt) if acknowledged data is corrupt.
+    /// - [`Unsupported`](ErrorKind::Unsupported) if a newer version wrote it.
+    /// - Any file system error.
     pub async fn open(env: &Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         let dir = dir.as_ref();
         let disk =
@@ -121,19 +162,22 @@ impl RaftStore {
         })
     }
 
-    /// [`open`](Self::open) on any disk, such as one that fails on purpose.
+    /// Opens the store on any [`Disk`], such as one that injects faults.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    ///
+    /// The same as for [`open`](Self::open).
     pub async fn open_on(env: &Env, disk: Arc<dyn Disk>, options: Options) -> Result<Self> {
         Self::begin(env, disk, options, None).await
     }
 
-    /// Opens the store as one that has others beside it, or will have: see [`Network`]. It returns when this member knows all that
-    /// was written so far, and so not before a majority of the members is there.
+    /// Opens the store as a member of a cluster; see [`Network`]. Returns once this member has
+    /// applied all earlier writes, which requires a quorum.
     ///
     /// # Errors
-    /// As [`open`](Self::open), and [`Removed`](luthier_store::MemberRefusal::Removed): only with an empty directory can it join again.
+    ///
+    /// The same as for [`open`](Self::open), and [`Removed`](luthier_store::MemberRefusal::Removed)
+    /// if this member was removed. It can rejoin only with an empty directory.
     pub async fn open_member(
         env: &Env,
         disk: Arc<dyn Disk>,
@@ -159,36 +203,34 @@ impl RaftStore {
         options: Options,
         network: Option<Network>,
     ) -> Result<Self> {
-        let chance = env.rng("raft");
-        let (letters, mut post) = mpsc::channel(POST);
+        let rng = env.rng("raft");
+        let (messages, mut inbox) = mpsc::channel(MAX_INBOX_MESSAGES);
         if let Some(network) = &network {
-            network.transport.open(Inbox(letters.downgrade()));
+            network.transport.open(Inbox(messages.downgrade()));
         }
         let joins = network.as_ref().filter(|n| !n.join.is_empty());
         let joined = match joins {
             Some(network) if directory::is_new(&*disk)? => {
-                membership::join(env, network, &mut post).await?
+                membership::join(env, network, &mut inbox).await?
             }
             _ => None,
         };
-        let new = joined.unwrap_or_else(|| New {
-            cluster: options
-                .cluster
-                .unwrap_or_else(|| new_number(env, "cluster")),
+        let new = joined.unwrap_or_else(|| NewMember {
+            cluster: options.cluster.unwrap_or_else(|| random_id(env, "cluster")),
             member: 1,
-            place: SnapshotMetadata::first(1),
+            metadata: SnapshotMetadata::first(1),
         });
-        let load = move || directory::load(disk, &new, &options, chance);
+        let load = move || directory::load(disk, &new, &options, rng);
         let loaded = env.blocking(load).await;
         let (files, node, log, machine) =
             loaded.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))??;
         let (cluster, member) = (files.cluster, node.id());
         let alone = Arc::new(AtomicBool::new(node.alone()));
         let (connected, leads) = (network.is_some(), Arc::new(AtomicBool::new(false)));
-        let (asks, taken) = mpsc::channel(1024);
+        let (requests, request_receiver) = mpsc::channel(1024);
         let term = Arc::new(AtomicU64::new(node.term()));
-        let (done, ended) = mpsc::unbounded_channel();
-        let parts = Parts {
+        let (done, task_results) = mpsc::unbounded_channel();
+        let parts = MemberParts {
             done,
             term: term.clone(),
             files,
@@ -199,44 +241,47 @@ impl RaftStore {
             alone: alone.clone(),
             leads: leads.clone(),
         };
-        let driver = Driver::new(taken, post, ended);
+        let driver = Driver::new(request_receiver, inbox, task_results);
         let parked = driver.parked();
         let run = driver.run(Box::new(Member::new(env, options, parts)));
         let running = env.thread("store", run);
-        let ordered = Ordered {
-            asks,
+        let sequencer = RaftSequencer {
+            requests,
             parked,
-            lone: AtomicU32::new(0),
-            room: Arc::new(Semaphore::new(ROOM)),
+            serial_streak: AtomicU32::new(0),
+            room: Arc::new(Semaphore::new(MAX_PENDING_BYTES)),
             machine: machine.clone(),
             alone,
             connected: connected.into(),
             leads,
             term,
-            letters,
+            messages,
         };
-        // everything in the log is applied, and what the others have beyond it
-        while let Err(e) = ordered.read_index().await {
-            if ordered.asks.is_closed() {
-                let _ = running.await; // and the directory is free
-                return Err(source(&e).unwrap_or(e));
+        // Wait until the local log, and any later entries from the other members, are applied.
+        while let Err(e) = sequencer.read_index().await {
+            if sequencer.requests.is_closed() {
+                let _ = running.await; // this unlocks the directory
+                return Err(root_cause(&e).unwrap_or(e));
             }
             tracing::info!(error = %e, "waiting for the other members of the store");
         }
         running.detach();
         Ok(Self {
-            store: LocalStore::with(env, machine, ordered, options.limits),
+            store: LocalStore::with(env, machine, sequencer, options.limits),
             cluster,
             member,
             env: env.clone(),
         })
     }
 
-    /// Begins a data directory with a state, such as one that [`State::load`] made of a backup. The cluster is a new one, unless
-    /// the options name it. Then [`open`](Self::open) it.
+    /// Initializes a data directory from `state`, such as a backup loaded with [`State::load`].
+    /// Call [`open`](Self::open) afterwards.
+    ///
+    /// The directory gets a new cluster ID, unless `options` specifies one.
     ///
     /// # Errors
-    /// [`InUse`](ErrorKind::InUse) if there is a store already, and those of the file system.
+    ///
+    /// [`InUse`](ErrorKind::InUse) if the directory is not empty, and any file system error.
     pub async fn restore(
         env: &Env,
         dir: impl AsRef<Path>,
@@ -244,171 +289,189 @@ impl RaftStore {
         state: State,
     ) -> Result<()> {
         let dir = dir.as_ref().to_owned();
-        let cluster = options
-            .cluster
-            .unwrap_or_else(|| new_number(env, "cluster"));
+        let cluster = options.cluster.unwrap_or_else(|| random_id(env, "cluster"));
         let write = move || {
             let failed = |e| io_error("restore", &dir.display().to_string(), e);
             let disk = RealDisk::new(&dir).map_err(failed)?;
             let _lock = disk.lock().map_err(failed)?;
             if !disk.list().map_err(failed)?.is_empty() {
-                let what = format!("{}: there are files already", dir.display());
+                let what = format!("{}: the directory is not empty", dir.display());
                 return Err(Error::new(ErrorKind::InUse, "restore").with_subject(what));
             }
             let disk: Arc<dyn Disk> = Arc::new(disk);
-            let new = New {
+            let new = NewMember {
                 cluster,
                 member: 1,
-                place: SnapshotMetadata::first(1),
+                metadata: SnapshotMetadata::first(1),
             };
-            directory::begin(&disk, &new, &state).map_err(failed)
+            directory::initialize(&disk, &new, &state).map_err(failed)
         };
         let written = env.blocking(write).await;
         written.map_err(|e| Error::new(ErrorKind::Corrupt, "restore").with_source(e))?
     }
 
-    /// Reads all that a member has in `dir`, while it does not run, and changes nothing there.
+    /// Reads and verifies the data directory of a stopped member, without modifying it.
     ///
     /// # Errors
-    /// As [`open`](Self::open): what is damaged, and where.
+    ///
+    /// The same as for [`open`](Self::open). The error names what is corrupt, and where.
     pub async fn read(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
         let read = env.blocking(move || DataDirReport::read(&dir)).await;
         read.map_err(|e| Error::new(ErrorKind::Corrupt, "read").with_source(e))?
     }
 
-    /// Makes the member in `dir` the only one of its cluster, for when a majority of the members is lost for good. Then
-    /// [`open`](Self::open) it, and let others join.
+    /// Makes the member in `dir` the only member of its cluster, after a permanent loss of quorum.
+    /// Then [`open`](Self::open) it, and let new members join.
     ///
     /// # Expected flow
-    /// [Read](Self::read) what each member that is left has, and take the one whose [`last`](DataDirReport::last) is the greatest.
+    ///
+    /// [Read](Self::read) each surviving directory, and recover the one with the greatest
+    /// [`last`](DataDirReport::last).
     ///
     /// # Guarantees
-    /// All that this member ever took is there, whether or not a majority had it. The next revision is a billion later, and what was before
-    /// cannot be watched: so whoever had seen what is lost lists again. A former member that comes back is told that it is none.
+    ///
+    /// - Every entry in this member's log is applied, whether or not it was committed.
+    /// - The revision advances by one billion and all earlier history is compacted, so clients that
+    ///   saw lost writes list again.
+    /// - A former member that returns is notified that it was removed.
     ///
     /// # Caveats
-    /// What the others had acknowledged and this member did not have is lost.
+    ///
+    /// Acknowledged writes that had not reached this member are lost.
     ///
     /// # Errors
-    /// As [`open`](Self::open); then nothing has changed.
+    ///
+    /// The same as for [`open`](Self::open). On error, nothing has changed.
+    #[doc(alias = "force_new_cluster")]
     pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
         let recovered = env.blocking(move || DataDirReport::recover(&dir)).await;
         recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
     }
 
-    /// The number of the cluster that the data belongs to.
+    /// Returns the cluster ID.
     pub fn cluster(&self) -> u64 {
         self.cluster
     }
 
-    /// The number of this member.
+    /// Returns this member's ID.
     pub fn member(&self) -> u64 {
         self.member
     }
 
-    /// Who the members are, as far as this one knows.
+    /// Returns this member's local view of the membership.
     ///
     /// # Errors
-    /// [`Unavailable`](ErrorKind::Unavailable) once the store has stopped.
+    ///
+    /// [`Unavailable`](ErrorKind::Unavailable) if the store has stopped.
     pub async fn members(&self) -> Result<Vec<MemberStatus>> {
         Ok(self.cluster_status().await?.members)
     }
 
-    /// Writes a checkpoint now, while writes go on, so that the next start has less of the log to read.
+    /// Writes a checkpoint now, without blocking writes, so that the next start replays less of the
+    /// WAL.
     ///
     /// # Errors
-    /// Those of the file system; the log then still has everything.
+    ///
+    /// Any file system error. The WAL is then still complete.
     pub async fn checkpoint(&self) -> Result<()> {
-        let (answer, told) = oneshot::channel();
-        self.ask(Ask::Checkpoint(answer), "checkpoint").await?;
-        told.await.map_err(|_| closed("checkpoint"))?
+        let (reply, receiver) = oneshot::channel();
+        self.request(Request::Checkpoint(reply), "checkpoint")
+            .await?;
+        receiver.await.map_err(|_| closed("checkpoint"))?
     }
 
-    async fn ask(&self, ask: Ask, op: &'static str) -> Result<()> {
-        let asks = &self.store.sequencer().asks;
-        asks.send(ask).await.map_err(|_| closed(op))
+    async fn request(&self, request: Request, op: &'static str) -> Result<()> {
+        let requests = &self.store.sequencer().requests;
+        requests.send(request).await.map_err(|_| closed(op))
     }
 
-    /// Waits until the store takes no more requests, and says why: it was closed, its disk has failed, or the others have
-    /// [removed](luthier_store::MemberRefusal::Removed) it.
+    /// Waits until the store stops, and returns the reason: it was closed, its disk failed, or the
+    /// member was [removed](luthier_store::MemberRefusal::Removed).
     pub async fn stopped(&self) -> Error {
-        self.store.sequencer().asks.closed().await;
-        let told = self.store.machine().watch(WatchRequest::new("")).err();
-        let told = told.unwrap_or_else(|| closed("watch"));
-        source(&told).unwrap_or(told)
+        self.store.sequencer().requests.closed().await;
+        let error = self.store.machine().watch(WatchRequest::new("")).err();
+        let error = error.unwrap_or_else(|| closed("watch"));
+        root_cause(&error).unwrap_or(error)
     }
 
-    /// Finishes the writes that have begun and frees the directory; if this member leads, another one does from then on. Later calls get
-    /// [`Unavailable`](ErrorKind::Unavailable). A checkpoint that needs more than another second is given up.
+    /// Finishes the pending writes, transfers leadership if this member is the leader, and unlocks
+    /// the directory.
+    ///
+    /// Later requests fail with [`Unavailable`](ErrorKind::Unavailable). A checkpoint that needs
+    /// more than another second is cancelled.
     pub async fn close(&self) {
-        let (answer, told) = oneshot::channel();
-        if self.ask(Ask::Close(answer), "close").await.is_ok() {
-            let _ = told.await;
+        let (reply, receiver) = oneshot::channel();
+        if self.request(Request::Close(reply), "close").await.is_ok() {
+            let _ = receiver.await;
         }
     }
 }
 
-fn new_number(env: &Env, name: &str) -> u64 {
+fn random_id(env: &Env, name: &str) -> u64 {
     let mut number = [0; 8];
     env.secret(name, &mut number);
     u64::from_le_bytes(number).max(2)
 }
 
-/// Bytes of commands that may wait at a time; whoever brings more waits before it is taken.
-const ROOM: usize = 4 << 20;
-/// Bytes of a command, whatever the [limits](luthier_store::Limits) say: it has to fit into a letter, with others.
-const LARGEST: usize = 32 << 20;
-/// Letters that may wait. Beyond, they are lost, and sent again.
-const POST: usize = 4096;
+/// Maximum total size of pending commands. Further commands wait for admission.
+const MAX_PENDING_BYTES: usize = 4 << 20;
+/// Maximum size of a command, regardless of the [limits](luthier_store::Limits), because it must
+/// fit into a peer message along with others.
+const MAX_COMMAND_BYTES: usize = 32 << 20;
+/// Capacity of the queue of incoming peer messages. Excess messages are dropped, and later resent.
+const MAX_INBOX_MESSAGES: usize = 4096;
 
-/// Has commands ordered by the member.
+/// A [`Sequencer`] that orders commands through Raft.
 #[derive(Debug)]
-struct Ordered {
-    asks: mpsc::Sender<Ask>,
+struct RaftSequencer {
+    requests: mpsc::Sender<Request>,
     parked: Parked,
-    /// So many commands in a row came while no other was under way.
-    lone: AtomicU32,
+    /// The number of consecutive commands that were submitted while no other was pending.
+    serial_streak: AtomicU32,
     room: Arc<Semaphore>,
     machine: StateMachine,
-    /// There is no other member: what this one has not applied, nobody was told.
+    /// Whether this is the only member, so that every acknowledged write is applied here.
     alone: Arc<AtomicBool>,
-    /// It has a network.
+    /// Whether the member has a network.
     connected: AtomicBool,
     leads: Arc<AtomicBool>,
     term: Arc<AtomicU64>,
-    /// As long as it is there, letters are taken.
-    letters: mpsc::Sender<Box<PeerMessage>>,
+    /// The strong sender that keeps the [`Inbox`] open.
+    messages: mpsc::Sender<Box<PeerMessage>>,
 }
 
-impl Ordered {
-    /// Whether commands come one after the other, the caller's with its `size` included.
+impl RaftSequencer {
+    /// Returns whether commands are being submitted one at a time, including the caller's of `size`
+    /// bytes.
     async fn is_serial(&self, size: u32) -> bool {
-        if self.room.available_permits() + size as usize != ROOM
+        if self.room.available_permits() + size as usize != MAX_PENDING_BYTES
             || !self.alone.load(Ordering::Relaxed)
         {
-            self.lone.store(0, Ordering::Relaxed);
+            self.serial_streak.store(0, Ordering::Relaxed);
             return false;
         }
-        if self.lone.fetch_add(1, Ordering::Relaxed) % STREAK == STREAK - 1 {
-            tokio::task::yield_now().await; // commits in place would hide the other writers of this thread
+        if self.serial_streak.fetch_add(1, Ordering::Relaxed) % INLINE_COMMIT_THRESHOLD
+            == INLINE_COMMIT_THRESHOLD - 1
+        {
+            tokio::task::yield_now().await; // inline commits would starve other writers
         }
-        self.lone.load(Ordering::Relaxed) >= STREAK
+        self.serial_streak.load(Ordering::Relaxed) >= INLINE_COMMIT_THRESHOLD
     }
 
     async fn read_index(&self) -> Result<()> {
-        let (answer, told) = oneshot::channel();
-        self.asks
-            .send(Ask::Barrier(answer))
+        let (reply, receiver) = oneshot::channel();
+        self.requests
+            .send(Request::Barrier(reply))
             .await
             .map_err(|_| closed("read"))?;
-        told.await.unwrap_or_else(|_| Err(closed("read")))
+        receiver.await.unwrap_or_else(|_| Err(closed("read")))
     }
 }
 
-/// What has ended the store, if that is why something failed.
-fn source(e: &Error) -> Option<Error> {
+/// Returns the store error that caused `e`, if there is one.
+fn root_cause(e: &Error) -> Option<Error> {
     std::error::Error::source(e)?.downcast_ref().cloned()
 }
 
@@ -417,7 +480,7 @@ fn closed(op: &'static str) -> Error {
 }
 
 #[async_trait]
-impl Sequencer for Ordered {
+impl Sequencer for RaftSequencer {
     async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if let Command::Txn(txn) = &command
             && !txn.writes()
@@ -425,22 +488,23 @@ impl Sequencer for Ordered {
             if !txn.may_be_stale() {
                 self.barrier().await?;
             }
-            return self.machine.apply(&command); // nothing to keep
+            return self.machine.apply(&command); // read-only: nothing to log
         }
         let encoded = command.encode();
-        if encoded.len() > LARGEST {
-            let subject = format!("of more than {LARGEST} bytes, which members cannot pass on");
+        if encoded.len() > MAX_COMMAND_BYTES {
+            let subject =
+                format!("of more than {MAX_COMMAND_BYTES} bytes, the limit for replication");
             return Err(Error::new(ErrorKind::TooLarge, "write").with_subject(subject));
         }
-        let size = encoded.len().clamp(1, ROOM) as u32;
+        let size = encoded.len().clamp(1, MAX_PENDING_BYTES) as u32;
         let room = self.room.clone().acquire_many_owned(size).await;
         let serial = self.is_serial(size).await;
-        let queue = self.asks.reserve().await.map_err(|_| closed("write"))?;
-        let (answer, told) = oneshot::channel();
+        let queue = self.requests.reserve().await.map_err(|_| closed("write"))?;
+        let (reply, receiver) = oneshot::channel();
         let proposal = Proposal {
             command,
             encoded,
-            answer,
+            reply,
             room: room.map_err(|_| closed("write"))?,
         };
         let left = if serial {
@@ -449,10 +513,11 @@ impl Sequencer for Ordered {
             Some(proposal)
         };
         match left {
-            Some(proposal) => queue.send(Ask::Submit(proposal)),
+            Some(proposal) => queue.send(Request::Submit(proposal)),
             None => drop(queue),
         }
-        told.await
+        receiver
+            .await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Indeterminate, "write")))
     }
 
@@ -475,7 +540,7 @@ impl Sequencer for Ordered {
 
 #[async_trait]
 impl Store for RaftStore {
-    // the frequent ones without a second box around the future
+    // Forward the hot methods directly, to avoid boxing their futures twice.
     fn range<'s: 'f, 'f>(&'s self, request: RangeRequest) -> BoxFuture<'f, Result<RangeResponse>>
     where
         Self: 'f,

@@ -20,42 +20,46 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Letters over TCP, inside TLS in which both sides show who they are.
+/// A [`Transport`] over TCP with mutual TLS.
 ///
-/// A member makes one connection to each other member and writes to it; it reads from those that others make. Letters for somebody
-/// who cannot be reached are dropped.
+/// A member writes to one outgoing connection per peer, and reads from the connections that peers
+/// open. Messages for an unreachable peer are dropped.
 ///
 /// # Guarantees
-/// Nobody is heard who does not show a certificate that [`Tls::server`] accepts and [`Tls::is_member`] knows for a member's, and
-/// nobody is spoken to who does not show one of [`Tls::name`] that [`Tls::client`] accepts.
+///
+/// - Messages are received only from clients whose certificate passes [`Tls::server`] and
+///   [`Tls::is_member`].
+/// - Messages are sent only to servers whose certificate passes [`Tls::client`] for [`Tls::name`].
 #[derive(Debug)]
 pub struct TcpTransport {
     env: Env,
-    /// Where sockets work: members send from threads on which they do not.
+    /// The runtime for sockets. Members send from threads that have no I/O driver.
     runtime: Handle,
     tls: Tls,
     address: SocketAddr,
     listener: Mutex<Option<TcpListener>>,
-    ways: Mutex<BTreeMap<String, mpsc::Sender<PeerMessage>>>,
+    queues: Mutex<BTreeMap<String, mpsc::Sender<PeerMessage>>>,
     stop: Cancel,
 }
 
-/// What the members of one cluster know each other by.
+/// The TLS configuration with which members authenticate each other.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Tls {
-    /// For those who connect: it has to verify the certificates of clients.
+    /// The configuration for incoming connections. It must verify client certificates.
     pub server: Arc<ServerConfig>,
-    /// For connecting: it has to show a certificate.
+    /// The configuration for outgoing connections. It must present a client certificate.
     pub client: Arc<ClientConfig>,
-    /// What the certificate of every member's server is for; `None`: the host in its address.
+    /// The name that every member's server certificate must have, or `None` to use the host in its
+    /// address.
     pub name: Option<ServerName<'static>>,
-    /// Whether a certificate, which is verified, is a member's: the same authority may sign others.
+    /// Returns whether a verified certificate belongs to a member. The same CA may sign other
+    /// certificates.
     pub is_member: fn(&CertificateDer<'_>) -> bool,
 }
 
 impl Tls {
-    /// See the fields.
+    /// Creates a configuration from its fields.
     pub fn new(
         server: Arc<ServerConfig>,
         client: Arc<ClientConfig>,
@@ -77,26 +81,30 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// The longest letter there is. What claims to be longer comes from no member.
-const LONGEST: usize = 64 << 20;
-/// Letters that wait for a connection; more are dropped.
-const QUEUE: usize = 4096;
-/// So many bytes are written at a time, about.
-const BUFFER: usize = 256 << 10;
-/// A handshake that takes longer, or bytes that nobody confirms for so long, end a connection.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Before a member that could not be reached is tried again.
-const PAUSE: Duration = Duration::from_millis(200);
-/// A peer to which nothing was sent for so long is no longer reported: it may have been removed.
+/// Maximum size of a peer message. No member sends a larger one.
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
+/// Maximum number of queued messages per peer. Excess messages are dropped.
+const MAX_QUEUED_MESSAGES: usize = 4096;
+/// Approximate number of bytes per socket write.
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
+/// Timeout for connecting, for the TLS handshake, and for unacknowledged TCP data.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before reconnecting to an unreachable peer.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// A peer to which nothing was sent for this long is no longer reported as unreachable, because it
+/// may have been removed.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// Handshakes at a time. The oldest makes way, so that strangers neither use up the file descriptors nor keep members waiting.
-const HANDSHAKES: usize = 128;
+/// Maximum number of concurrent handshakes. The oldest is evicted, so that unauthenticated clients
+/// can neither exhaust file descriptors nor delay members.
+const MAX_HANDSHAKES: usize = 128;
 
 impl TcpTransport {
-    /// Listens at `address`; port 0 takes one that is free. Call it inside a tokio runtime that has its network enabled.
+    /// Listens on `address`. Port 0 picks a free port. Must be called inside a tokio runtime with
+    /// I/O enabled.
     ///
     /// # Errors
-    /// Those of the socket.
+    ///
+    /// Any socket error.
     pub async fn bind(env: &Env, address: SocketAddr, tls: Tls) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind(address).await?;
         Ok(Arc::new(Self {
@@ -105,12 +113,12 @@ impl TcpTransport {
             tls,
             address: listener.local_addr()?,
             listener: Mutex::new(Some(listener)),
-            ways: Mutex::default(),
+            queues: Mutex::default(),
             stop: Cancel::new(),
         }))
     }
 
-    /// Where it listens.
+    /// Returns the local listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -130,7 +138,7 @@ impl Transport for TcpTransport {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         let Some(listener) = listener else {
-            return tracing::error!("a transport serves one member, once");
+            return tracing::error!("a transport can be opened only once");
         };
         let (env, tls, stop) = (self.env.clone(), self.tls.clone(), self.stop.clone());
         let accept = async move {
@@ -143,21 +151,22 @@ impl Transport for TcpTransport {
                 let (stream, from) = match stream {
                     Ok(accepted) => accepted,
                     Err(e) => {
-                        tracing::warn!(error = %e, "cannot take connections of other members");
-                        env.sleep(PAUSE).await; // no file handles left, say
+                        tracing::warn!(error = %e, "failed to accept a peer connection");
+                        env.sleep(RECONNECT_DELAY).await; // file descriptors may be exhausted
                         continue;
                     }
                 };
-                let (place, evicted) = oneshot::channel();
-                newest.push_front(place);
-                newest.truncate(HANDSHAKES);
-                let hear = hear(env.clone(), tls.clone(), stream, inbox.clone(), evicted);
+                let (eviction, evicted) = oneshot::channel();
+                newest.push_front(eviction);
+                newest.truncate(MAX_HANDSHAKES);
+                let receive_messages =
+                    receive_messages(env.clone(), tls.clone(), stream, inbox.clone(), evicted);
                 let stop = stop.clone();
                 let work = async move {
                     luthier_env::select! {
                         () = stop.cancelled() => {}
-                        heard = hear => if let Err(e) = heard {
-                            tracing::debug!(error = %e, %from, "a connection of another member has ended");
+                        result = receive_messages => if let Err(e) = result {
+                            tracing::debug!(error = %e, %from, "an incoming peer connection ended");
                         }
                     }
                 };
@@ -167,35 +176,36 @@ impl Transport for TcpTransport {
         self.env.spawn("store peers", accept).detach();
     }
 
-    fn send(&self, to: &Peer, letter: PeerMessage) {
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        let way = ways.entry(to.address.clone()).or_insert_with(|| {
-            let (way, letters) = mpsc::channel(QUEUE);
-            let speak = speak(
+    fn send(&self, to: &Peer, message: PeerMessage) {
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let queue = queues.entry(to.address.clone()).or_insert_with(|| {
+            let (queue, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
+            let run_sender = run_sender(
                 self.env.clone(),
                 self.tls.clone(),
                 to.address.clone(),
-                letters,
+                messages,
             );
             let _inside = self.runtime.enter();
-            self.env.spawn("store peer out", speak).detach();
-            way
+            self.env.spawn("store peer out", run_sender).detach();
+            queue
         });
-        let _ = way.try_send(letter); // one who does not keep up loses some
+        let _ = queue.try_send(message); // dropped if the queue is full
     }
 }
 
-async fn in_time<T>(env: &Env, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(env: &Env, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-    env.timeout(PATIENCE, work).await.map_err(late)?
+    env.timeout(CONNECTION_TIMEOUT, work).await.map_err(late)?
 }
 
-/// Has the kernel end a connection whose other side is gone within [`PATIENCE`], an idle one too.
+/// Configures the socket so that the kernel detects a dead peer within [`CONNECTION_TIMEOUT`], even
+/// on an idle connection.
 fn configure(stream: &TcpStream) -> io::Result<()> {
     setsockopt(
         stream,
         sockopt::TcpUserTimeout,
-        &(PATIENCE.as_millis() as u32),
+        &(CONNECTION_TIMEOUT.as_millis() as u32),
     )?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
     setsockopt(stream, sockopt::TcpKeepIdle, &1)?;
@@ -203,8 +213,8 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
-/// Reads letters until the connection ends.
-async fn hear(
+/// Authenticates an incoming connection, and delivers its messages until it ends.
+async fn receive_messages(
     env: Env,
     tls: Tls,
     stream: TcpStream,
@@ -214,26 +224,29 @@ async fn hear(
     configure(&stream)?;
     let accept = TlsAcceptor::from(tls.server.clone()).accept(stream);
     let mut stream = luthier_env::select! {
-        accepted = in_time(&env, accept) => accepted?,
+        accepted = with_timeout(&env, accept) => accepted?,
         _ = evicted => return Err(io::Error::other("too many handshakes")),
     };
-    let shown = stream.get_ref().1.peer_certificates();
-    let member = shown.and_then(|c| c.first()).is_some_and(tls.is_member);
+    let certificates = stream.get_ref().1.peer_certificates();
+    let member = certificates
+        .and_then(|c| c.first())
+        .is_some_and(tls.is_member);
     if !member {
-        let what = "whoever connects is no member of the cluster";
+        let what = "peer certificate does not belong to a cluster member";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
     }
     while !inbox.is_closed() {
-        let Some(letter) = read(&mut stream).await? else {
+        let Some(message) = read(&mut stream).await? else {
             return Ok(());
         };
-        let letter = PeerMessage::decode(letter).map_err(io::Error::other)?;
-        inbox.deliver(letter);
+        let message = PeerMessage::decode(message).map_err(io::Error::other)?;
+        inbox.deliver(message);
     }
     Ok(())
 }
 
-/// The next frame; `None`: that was the last one. Memory is taken as bytes arrive, not as a length promises.
+/// Reads the next frame, or returns `None` at the end of the stream. Memory is allocated as bytes
+/// arrive, not from the declared length.
 pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
     let mut length = [0; 4];
     match stream.read_exact(&mut length).await {
@@ -241,13 +254,13 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
         read => read?,
     };
     let length = u32::from_le_bytes(length) as usize;
-    if length > LONGEST {
+    if length > MAX_MESSAGE_BYTES {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "a letter too long",
+            "peer message is too large",
         ));
     }
-    let mut frame = BytesMut::with_capacity(length.min(BUFFER));
+    let mut frame = BytesMut::with_capacity(length.min(WRITE_BUFFER_BYTES));
     let mut rest = stream.take(length as u64);
     while frame.len() < length {
         if rest.read_buf(&mut frame).await? == 0 {
@@ -257,10 +270,15 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     Ok(Some(frame.freeze()))
 }
 
-/// Writes letters to an address, over one connection after the other.
-async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<PeerMessage>) {
+/// Sends messages to one address, reconnecting as needed.
+async fn run_sender(
+    env: Env,
+    tls: Tls,
+    address: String,
+    mut messages: mpsc::Receiver<PeerMessage>,
+) {
     let (mut batch, mut warned) = (Vec::new(), false);
-    // The others may still have a quorum, so one lost peer fails no endpoint.
+    // The other members may still have a quorum, so one lost peer fails no health endpoint.
     let new_check = || {
         env.check(
             "store-peer",
@@ -270,9 +288,12 @@ async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<
     };
     let mut check = new_check();
     loop {
-        // a connection is made when there is something to say
+        // Connect only when there is a message to send.
         match env
-            .timeout(FORGET_AFTER, letters.recv_many(&mut batch, QUEUE))
+            .timeout(
+                FORGET_AFTER,
+                messages.recv_many(&mut batch, MAX_QUEUED_MESSAGES),
+            )
             .await
         {
             Ok(0) => return,
@@ -282,10 +303,11 @@ async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<
                 continue;
             }
         }
-        let spoken = converse(&env, &tls, &address, &check, &mut batch, &mut letters).await;
-        match spoken {
+        let result =
+            send_over_connection(&env, &tls, &address, &check, &mut batch, &mut messages).await;
+        match result {
             Ok(()) => return,
-            // how rustls reports a certificate that either side refuses
+            // rustls returns `InvalidData` when either side rejects a certificate.
             Err(e) if e.kind() == io::ErrorKind::InvalidData && !warned => {
                 warned = true;
                 tracing::warn!(error = %e, address, "TLS with another member fails");
@@ -293,20 +315,20 @@ async fn speak(env: Env, tls: Tls, address: String, mut letters: mpsc::Receiver<
             Err(e) => check.failed(format_args!("unreachable: {e}")),
         }
         batch.clear();
-        env.sleep(PAUSE).await;
-        while letters.try_recv().is_ok() {} // what was said meanwhile is old
+        env.sleep(RECONNECT_DELAY).await;
+        while messages.try_recv().is_ok() {} // discard stale messages
     }
 }
 
-async fn converse(
+async fn send_over_connection(
     env: &Env,
     tls: &Tls,
     address: &str,
     check: &Check,
     batch: &mut Vec<PeerMessage>,
-    letters: &mut mpsc::Receiver<PeerMessage>,
+    messages: &mut mpsc::Receiver<PeerMessage>,
 ) -> io::Result<()> {
-    let stream = in_time(env, TcpStream::connect(address)).await?;
+    let stream = with_timeout(env, TcpStream::connect(address)).await?;
     configure(&stream)?;
     let name = match &tls.name {
         Some(name) => name.clone(),
@@ -317,15 +339,15 @@ async fn converse(
         }
     };
     let connect = TlsConnector::from(tls.client.clone()).connect(name, stream);
-    let mut stream = in_time(env, connect).await?;
-    let mut buffer = Vec::with_capacity(BUFFER);
-    let mut settled = env.sleep(PAUSE).fuse();
+    let mut stream = with_timeout(env, connect).await?;
+    let mut buffer = Vec::with_capacity(WRITE_BUFFER_BYTES);
+    let mut settled = env.sleep(RECONNECT_DELAY).fuse();
     loop {
-        for letter in batch.drain(..) {
-            let letter = letter.encode();
-            buffer.extend((letter.len() as u32).to_le_bytes());
-            buffer.extend(letter);
-            if buffer.len() >= BUFFER {
+        for message in batch.drain(..) {
+            let message = message.encode();
+            buffer.extend((message.len() as u32).to_le_bytes());
+            buffer.extend(message);
+            if buffer.len() >= WRITE_BUFFER_BYTES {
                 stream.write_all(&buffer).await?;
                 buffer.clear();
             }
@@ -333,12 +355,14 @@ async fn converse(
         stream.write_all(&buffer).await?;
         stream.flush().await?;
         buffer.clear();
-        // Followers write to each other only in elections: a connection that ended unnoticed would swallow the next votes
+        // Detect a closed connection while idle. Followers send to each other only in elections, so
+        // an unnoticed close would lose the next votes.
         let count = loop {
             luthier_env::select! {
                 read = stream.read_u8() => return read.and(Err(io::ErrorKind::ConnectionReset.into())),
-                count = letters.recv_many(batch, QUEUE) => break count,
-                // Not at the handshake: TLS 1.3 reports a rejected client certificate after it.
+                count = messages.recv_many(batch, MAX_QUEUED_MESSAGES) => break count,
+                // Not right after the handshake, because TLS 1.3 reports a rejected client
+                // certificate later.
                 () = &mut settled => check.passed(),
             }
         };

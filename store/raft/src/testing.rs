@@ -1,7 +1,8 @@
-//! Whole clusters of the store under virtual time, and checkers that judge what their clients saw.
+//! Deterministic simulation of whole clusters, and checkers for client histories.
 //!
-//! [`Simulation`] runs members, clients, watchers and faults from one seed; the same seed gives the same history. [`check`] judges a
-//! [`History`], which may come from anywhere: a store over a real network too.
+//! [`Simulation`] runs members, clients, watchers and faults under virtual time. The same seed
+//! produces the same history. [`check`] verifies a [`History`] from any source, including a store
+//! on a real network.
 //!
 //! ```
 //! use luthier_store_raft::testing::{Simulation, check};
@@ -11,36 +12,40 @@
 //! assert!(linearization.revisions() > 50);
 //! ```
 //!
-//! # What is judged
-//! - Transactions and ranges: there is one order of all of them that fits every answer, in which none comes before another that
-//!   had ended when it began. Those of unknown outcome happened once or never.
-//! - Watches: every change of their keys once, in order, all of one revision together, with the right previous values, across
-//!   resumptions at other members; and progress only over what was told.
-//! - In a simulation also: one vote a member and one leader in each term, no panic, no damaged directory, and a full recovery.
+//! # Checked properties
 //!
-//! `docs/store-testing.md` in the repository has the rest.
+//! - Transactions and ranges are linearizable: one total order explains every response and respects
+//!   real-time order. An operation with an unknown outcome took effect at most once.
+//! - A watch delivers every change to its keys once, in order, grouped by revision, and with
+//!   correct previous values, also when it resumes on another member. Progress notifications cover
+//!   only delivered changes.
+//! - In a simulation, each member votes at most once per term, each term has at most one leader,
+//!   nothing panics, no directory is corrupted, and the cluster recovers fully.
+//!
+//! See `docs/store-testing.md` in the repository for details.
 
 mod elections;
 mod history;
+mod injected_bug;
 mod linearizable;
 mod model;
 mod network;
-mod planted;
 mod simulation;
 mod watches;
 
 #[allow(deprecated)]
 pub use crate::compat::testing::{Answer, Planted, Seen, Watched};
 pub use history::{History, Observation, Operation, Request, Response, WatchHistory};
+pub use injected_bug::InjectedBug;
 pub use linearizable::{Linearization, Violation};
 pub use network::SimulatedNetwork;
-pub use planted::InjectedBug;
 pub use simulation::{Fault, Simulation};
 
-/// Judges what clients and watchers saw.
+/// Verifies the operations and watches in `history`.
 ///
 /// # Errors
-/// What cannot have happened in a store that keeps its promises.
+///
+/// A [`Violation`] if no correct store could have produced the history.
 pub fn check(history: &History) -> Result<Linearization, Violation> {
     if let Some((at, failure)) = history.failures.first() {
         return Err(Violation(format!("at {at}, {failure}")));

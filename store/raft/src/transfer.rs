@@ -1,12 +1,14 @@
-//! How a state gets to a member that fell behind: piece by piece, each one asked for by the answer to the one before, while both
-//! members go on.
+//! Snapshot transfer to a lagging member.
+//!
+//! Chunks are sent one at a time, each after the previous one is acknowledged, while both members
+//! keep running.
 
 use crate::{
-    checkpoint::{ARRIVING, Half, Writer},
-    header::HALF,
-    letter::{PeerMessage, Piece, Received},
-    member::Files,
-    place::{Peer, SnapshotMetadata},
+    checkpoint::{PendingCheckpoint, SNAPSHOT_SYNC_INTERVAL_BYTES, Writer},
+    header::TEMP_SUFFIX,
+    member::DataDir,
+    message::{PeerMessage, SnapshotAck, SnapshotChunk},
+    metadata::{Peer, SnapshotMetadata},
     transport::Network,
 };
 use bytes::Bytes;
@@ -16,53 +18,54 @@ use luthier_store::{BackupStream, Result, State};
 use std::{io, time::Duration};
 use tokio::sync::mpsc;
 
-/// A state on its way to a member.
+/// The handle of a snapshot that is being sent.
 #[derive(Debug)]
-pub(crate) struct Sending {
+pub(crate) struct OutgoingSnapshot {
     pub(crate) term: u64,
     pub(crate) index: u64,
-    pub(crate) answers: mpsc::Sender<Received>,
+    pub(crate) acks: mpsc::Sender<SnapshotAck>,
 }
 
-/// Who sends what to whom.
+/// The sending side of a snapshot transfer.
 #[derive(Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct SnapshotTransfer {
     pub(crate) network: Network,
     pub(crate) cluster: u64,
     pub(crate) from: u64,
     pub(crate) to: Peer,
     pub(crate) term: u64,
-    pub(crate) place: SnapshotMetadata,
+    pub(crate) metadata: SnapshotMetadata,
 }
 
-/// An answer that takes longer is asked for again,
-const AGAIN: Duration = Duration::from_secs(1);
-/// and so often in vain. Longer than reading a large state back from a disk takes.
-const TRIES: u32 = 120;
+/// Time after which an unacknowledged chunk is resent.
+const CHUNK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of attempts per chunk. Together they take longer than loading a large snapshot
+/// from disk.
+const MAX_CHUNK_ATTEMPTS: u32 = 120;
 
-impl Parcel {
-    /// Sends all of it; whether the other has it in use.
+impl SnapshotTransfer {
+    /// Sends all chunks, and returns whether the recipient installed the snapshot.
     pub(crate) async fn send(
         self,
         env: Env,
         state: BackupStream,
-        mut answers: mpsc::Receiver<Received>,
+        mut acks: mpsc::Receiver<SnapshotAck>,
     ) -> bool {
-        let pieces = state.chain(stream::iter([Ok(Bytes::new())]));
-        let mut pieces = stream::iter(0..).zip(pieces);
-        while let Some((number, Ok(data))) = pieces.next().await {
-            let piece = Piece {
+        let chunks = state.chain(stream::iter([Ok(Bytes::new())]));
+        let mut chunks = stream::iter(0..).zip(chunks);
+        while let Some((number, Ok(data))) = chunks.next().await {
+            let chunk = SnapshotChunk {
                 term: self.term,
-                place: Some(self.place.clone()),
+                metadata: Some(self.metadata.clone()),
                 number,
                 data,
             };
-            let letter = PeerMessage {
+            let message = PeerMessage {
                 cluster: self.cluster,
-                piece: Some(piece.into()),
+                chunk: Some(chunk.into()),
                 ..PeerMessage::new(self.from, self.to.id)
             };
-            match self.deliver(&env, letter, number, &mut answers).await {
+            match self.deliver(&env, message, number, &mut acks).await {
                 Some(true) => return true,
                 Some(false) => {}
                 None => return false,
@@ -71,111 +74,122 @@ impl Parcel {
         false
     }
 
-    /// Sends one piece until it is answered: whether the state is in use. `None`: the other has given up, or is gone.
+    /// Sends one chunk until it is acknowledged. Returns whether the snapshot is installed, or
+    /// `None` if the recipient has aborted or is unreachable.
     async fn deliver(
         &self,
         env: &Env,
-        letter: PeerMessage,
+        message: PeerMessage,
         number: u64,
-        answers: &mut mpsc::Receiver<Received>,
+        acks: &mut mpsc::Receiver<SnapshotAck>,
     ) -> Option<bool> {
-        for _ in 0..TRIES {
-            self.network.transport.send(&self.to, letter.clone());
-            let answer = async {
+        for _ in 0..MAX_CHUNK_ATTEMPTS {
+            self.network.transport.send(&self.to, message.clone());
+            let reply = async {
                 loop {
-                    match answers.recv().await? {
+                    match acks.recv().await? {
                         a if a.done => return Some(true),
-                        // further, if an earlier attempt has sent the same pieces
+                        // It may be further ahead if an earlier transfer sent the same chunks.
                         a if a.next > number => return Some(false),
                         a if a.next == 0 && number > 0 => return None,
-                        _ => {} // an old one
+                        _ => {} // a stale acknowledgement
                     }
                 }
             };
-            if let Ok(answer) = env.timeout(AGAIN, answer).await {
-                return answer;
+            if let Ok(reply) = env.timeout(CHUNK_RETRY_INTERVAL, reply).await {
+                return reply;
             }
         }
         None
     }
 }
 
-/// A state that comes in.
+/// The receiving side of a snapshot transfer.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSnapshot {
     pub(crate) from: u64,
     pub(crate) term: u64,
     index: u64,
     next: u64,
-    /// `None`: all of it is here, and being read back.
+    /// `None` once all chunks have arrived and the snapshot is being loaded.
     writer: Option<Writer>,
 }
 
-/// What is to be done about a piece.
+/// The action to take after receiving a chunk.
 #[derive(Debug)]
-pub(crate) enum Then {
-    Ack(Received),
-    /// That was the last one.
+pub(crate) enum ChunkAction {
+    Ack(SnapshotAck),
+    /// Load the snapshot, because the last chunk has arrived.
     Finish(Box<Writer>),
     Wait,
 }
 
-impl Incoming {
-    /// Takes a piece that belongs to it, or to a new one in its place.
+impl IncomingSnapshot {
+    /// Handles a chunk of the current transfer, or starts a new transfer that replaces it.
     pub(crate) fn take(
         this: &mut Option<Self>,
-        files: &Files,
+        files: &DataDir,
         from: u64,
-        piece: Piece,
-    ) -> io::Result<Then> {
-        let place = piece.place.unwrap_or_default();
-        let answer = |next| {
-            Then::Ack(Received {
-                term: piece.term,
-                index: place.index,
+        chunk: SnapshotChunk,
+    ) -> io::Result<ChunkAction> {
+        let metadata = chunk.metadata.unwrap_or_default();
+        let reply = |next| {
+            ChunkAction::Ack(SnapshotAck {
+                term: chunk.term,
+                index: metadata.index,
                 next,
                 done: false,
             })
         };
-        let same = |i: &Self| (i.from, i.term, i.index) == (from, piece.term, place.index);
+        let same = |i: &Self| (i.from, i.term, i.index) == (from, chunk.term, metadata.index);
         if !this.as_ref().is_some_and(same) {
             if this.as_ref().is_some_and(|i| i.writer.is_none()) {
-                return Ok(Then::Wait); // one after the other
+                return Ok(ChunkAction::Wait); // the previous snapshot is still loading
             }
-            if piece.number > 0 {
-                return Ok(answer(0)); // what came before is lost: from the beginning
+            if chunk.number > 0 {
+                return Ok(reply(0)); // earlier chunks are lost: restart
             }
-            let name = format!("arriving-{from:016x}-{:016x}{HALF}", place.index);
+            let name = format!("arriving-{from:016x}-{:016x}{TEMP_SUFFIX}", metadata.index);
             *this = None;
-            let writer = Writer::new(files.disk.clone(), name, files.cluster, &place, ARRIVING)?;
+            let writer = Writer::new(
+                files.disk.clone(),
+                name,
+                files.cluster,
+                &metadata,
+                SNAPSHOT_SYNC_INTERVAL_BYTES,
+            )?;
             *this = Some(Self {
                 from,
-                term: piece.term,
-                index: place.index,
+                term: chunk.term,
+                index: metadata.index,
                 next: 0,
                 writer: Some(writer),
             });
         }
         let Some((i, writer)) = this.as_mut().and_then(|i| i.writer.take().map(|w| (i, w))) else {
-            return Ok(Then::Wait);
+            return Ok(ChunkAction::Wait);
         };
-        if piece.number == i.next && piece.data.is_empty() {
-            return Ok(Then::Finish(Box::new(writer)));
+        if chunk.number == i.next && chunk.data.is_empty() {
+            return Ok(ChunkAction::Finish(Box::new(writer)));
         }
         let writer = i.writer.insert(writer);
-        if piece.number == i.next {
-            writer.add(&piece.data)?;
+        if chunk.number == i.next {
+            writer.add(&chunk.data)?;
             i.next += 1;
         }
-        Ok(answer(i.next))
+        Ok(reply(i.next))
     }
 }
 
-/// Has a whole state last, and reads it back.
-pub(crate) async fn finish(env: &Env, files: &Files, writer: Writer) -> Result<(Half, State)> {
-    let half = writer
+/// Syncs a complete snapshot to disk and loads it.
+pub(crate) async fn finish(
+    env: &Env,
+    files: &DataDir,
+    writer: Writer,
+) -> Result<(PendingCheckpoint, State)> {
+    let pending = writer
         .finish()
-        .map_err(|e| crate::header::io_error("write", "a state", e))?;
-    let state = half.read(env, files).await?;
-    Ok((half, state))
+        .map_err(|e| crate::header::io_error("write", "a received snapshot", e))?;
+    let state = pending.read(env, files).await?;
+    Ok((pending, state))
 }

@@ -1,58 +1,104 @@
-use crate::{letter::PeerMessage, place::Peer};
+use crate::{message::PeerMessage, metadata::Peer};
 use std::{fmt::Debug, sync::Arc};
 use tokio::sync::mpsc;
 
-/// Carries letters between the members of a cluster.
+/// The network that delivers [`PeerMessage`]s between the members of a cluster.
 ///
-/// # What it has to give
-/// A letter arrives as it was sent, or not at all. It may be late, come twice, and be overtaken by others. Only members of the
-/// cluster can bring one in: whoever can is believed.
+/// # Requirements
+///
+/// Messages may be dropped, delayed, duplicated or reordered, but must not be corrupted. The
+/// transport must authenticate peers: every delivered message is trusted.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_store_raft::{Inbox, Network, Peer, PeerMessage, Transport};
+/// use std::{collections::BTreeMap, sync::{Arc, Mutex}};
+///
+/// /// A transport between members in one process.
+/// #[derive(Debug)]
+/// struct InProcess {
+///     address: String,
+///     inboxes: Arc<Mutex<BTreeMap<String, Inbox>>>,
+/// }
+///
+/// impl Transport for InProcess {
+///     fn open(&self, inbox: Inbox) {
+///         self.inboxes.lock().unwrap().insert(self.address.clone(), inbox);
+///     }
+///     fn send(&self, to: &Peer, message: PeerMessage) {
+///         if let Some(inbox) = self.inboxes.lock().unwrap().get(&to.address) {
+///             inbox.deliver(message);
+///         }
+///     }
+/// }
+///
+/// let transport = InProcess { address: "a".to_owned(), inboxes: Arc::default() };
+/// assert_eq!(Network::new(Arc::new(transport), "a").address, "a");
+/// ```
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Gives what arrives to `inbox`, until that is [closed](Inbox::is_closed).
+    /// Starts delivering incoming messages to `inbox`, until it is [closed](Inbox::is_closed).
     fn open(&self, inbox: Inbox);
-    /// Sends a letter, if that can be done without waiting.
-    fn send(&self, to: &Peer, letter: PeerMessage);
+    /// Sends a message without blocking, or drops it.
+    fn send(&self, to: &Peer, message: PeerMessage);
 }
 
-/// Where a member's letters go.
+/// A member's queue of incoming messages.
 #[derive(Clone, Debug)]
 pub struct Inbox(pub(crate) mpsc::WeakSender<Box<PeerMessage>>);
 
 impl Inbox {
-    /// Hands over a letter; whether it was taken. One who does not keep up loses some, which raft is made for.
-    pub fn deliver(&self, letter: PeerMessage) -> bool {
+    /// Enqueues a message and returns whether it was accepted. A full queue drops messages, which
+    /// Raft tolerates.
+    pub fn deliver(&self, message: PeerMessage) -> bool {
         let inbox = self.0.upgrade();
-        inbox.is_some_and(|inbox| inbox.try_send(letter.into()).is_ok())
+        inbox.is_some_and(|inbox| inbox.try_send(message.into()).is_ok())
     }
 
-    /// Whether the member is gone.
+    /// Returns whether the member has stopped.
     pub fn is_closed(&self) -> bool {
         self.0.upgrade().is_none_or(|inbox| inbox.is_closed())
     }
 }
 
-/// How a member finds the others.
+/// A member's transport, peer address and discovery settings.
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store_raft::{Network, testing::SimulatedNetwork};
+///
+/// # let mut builder = tokio::runtime::Builder::new_current_thread();
+/// # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
+/// let transport = SimulatedNetwork::new(&Env::simulated(1)).at("b");
+/// let network = Network::new(transport, "b").with_join(["a"]).as_learner();
+/// assert!(network.learns && network.join == ["a"]);
+/// # });
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Network {
-    /// What carries the letters.
+    /// The transport for peer messages.
     pub transport: Arc<dyn Transport>,
-    /// Where the others reach this member.
+    /// The peer address at which other members reach this one.
     pub address: String,
-    /// Addresses of members to ask when this one is none yet. Without any, a new directory is a new cluster.
+    /// The addresses of members to contact in order to join. If empty, a new directory starts a new
+    /// cluster.
     pub join: Vec<String>,
-    /// A new member is to learn only, until it is [promoted](luthier_store::Membership::promote_member).
+    /// Whether a new member remains a learner until it is
+    /// [promoted](luthier_store::Membership::promote_member).
+    #[doc(alias = "is_learner")]
     pub learns: bool,
-    /// See [`with_initial_cluster`](Self::with_initial_cluster).
+    /// Whether this member may bootstrap the cluster. See
+    /// [`with_initial_cluster`](Self::with_initial_cluster).
     pub bootstrap: bool,
-    /// This member's name in lists of members.
+    /// This member's name in the member list.
     pub name: String,
-    /// Where clients reach this member, for lists of members.
+    /// This member's client URLs in the member list.
     pub client_urls: Vec<String>,
 }
 
 impl Network {
-    /// This member is reached at `address`.
+    /// Creates the settings for a member that is reachable at `address`.
     pub fn new(transport: Arc<dyn Transport>, address: impl Into<String>) -> Self {
         Self {
             transport,
@@ -65,22 +111,24 @@ impl Network {
         }
     }
 
-    /// Keeps a new member from voting until it is [promoted](luthier_store::Membership::promote_member).
+    /// Keeps a new member a learner until it is
+    /// [promoted](luthier_store::Membership::promote_member).
     pub fn as_learner(mut self) -> Self {
         self.learns = true;
         self
     }
 
-    /// Becomes a member of the cluster that has one at one of these addresses.
+    /// Joins the cluster that has a member at one of `addresses`.
     pub fn with_join(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.join = addresses.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Forms a new cluster with the members at these addresses, which are all given the same list, or joins the one they have.
+    /// Bootstraps a cluster with the members at `addresses`, or joins their existing cluster. All
+    /// members must get the same list.
     ///
-    /// The member with the least address begins it, once all others have said that they are new too: so one that lost its disk
-    /// never begins a second cluster.
+    /// The member with the lowest address bootstraps the cluster, after all others have confirmed
+    /// that they are new too. A member that lost its disk therefore never starts a second cluster.
     pub fn with_initial_cluster(
         mut self,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -95,13 +143,13 @@ impl Network {
         self
     }
 
-    /// Sets where clients reach this member.
+    /// Sets this member's client URLs.
     pub fn with_client_urls(mut self, urls: impl IntoIterator<Item = String>) -> Self {
         self.client_urls = urls.into_iter().collect();
         self
     }
 
-    /// What the others should know of this member, given what they know.
+    /// Returns `known`, the cluster's description of this member, updated with these settings.
     pub(crate) fn describe(&self, mut known: Peer) -> Peer {
         if known.former_address != self.address {
             known.address.clone_from(&self.address);
@@ -115,8 +163,8 @@ impl Network {
         }
     }
 
-    /// Sends a letter to whoever is at each address of [`join`](Self::join), and at those of `known`.
-    pub(crate) fn knock(&self, letter: &PeerMessage, known: &[Peer]) {
+    /// Sends a message to each address in [`join`](Self::join) and in `known`.
+    pub(crate) fn send_to_seeds(&self, message: &PeerMessage, known: &[Peer]) {
         let known = known
             .iter()
             .map(|p| &p.address)
@@ -131,7 +179,7 @@ impl Network {
                 address: address.clone(),
                 ..Peer::default()
             };
-            self.transport.send(&at, letter.clone());
+            self.transport.send(&at, message.clone());
         }
     }
 }

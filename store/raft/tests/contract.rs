@@ -1,4 +1,5 @@
-//! The store keeps the contract, on a disk that loses its power and on a real one.
+//! Runs the `Store` contract on a simulated disk with power loss, on three members, and on a real
+//! disk.
 
 use async_trait::async_trait;
 use luthier_env::{Env, MemoryDisk, Rng};
@@ -17,27 +18,27 @@ fn small() -> Options {
 }
 
 #[derive(Debug)]
-struct Simulated {
+struct SimulatedDisk {
     env: Env,
     now: Mutex<(Env, MemoryDisk)>,
 }
 
-impl Simulated {
+impl SimulatedDisk {
     async fn start(&self, disk: MemoryDisk) -> Arc<dyn Store> {
         let node = self.env.node("next", None);
-        *self.now.lock().expect("not poisoned") = (node.clone(), disk.clone());
+        *self.now.lock().expect("mutex poisoned") = (node.clone(), disk.clone());
         let store = RaftStore::open_on(&node, Arc::new(disk), small()).await;
-        Arc::new(store.expect("opens"))
+        Arc::new(store.expect("failed to open the store"))
     }
 }
 
 #[async_trait]
-impl Fixture for Simulated {
+impl Fixture for SimulatedDisk {
     async fn open(&self) -> Arc<dyn Store> {
         self.start(MemoryDisk::new()).await
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
-        let (node, disk) = self.now.lock().expect("not poisoned").clone();
+        let (node, disk) = self.now.lock().expect("mutex poisoned").clone();
         node.kill();
         let left = disk.after_crash(&mut Rng::new(1));
         Some(self.start(left).await)
@@ -47,33 +48,33 @@ impl Fixture for Simulated {
     }
 }
 
-/// Three members; the one that is asked is the last that joined, which does not lead.
+/// A three-member cluster, accessed through the last member to join, which is a follower.
 #[derive(Debug)]
-struct Three {
+struct ThreeMembers {
     env: Env,
     now: Mutex<(Vec<Env>, Vec<MemoryDisk>)>,
 }
 
-impl Three {
+impl ThreeMembers {
     async fn start(&self, disks: Vec<MemoryDisk>) -> Arc<dyn Store> {
         let node = |i| self.env.node(&format!("member {i}"), None);
         let nodes: Vec<_> = (0..3).map(node).collect();
-        *self.now.lock().expect("not poisoned") = (nodes.clone(), disks.clone());
+        *self.now.lock().expect("mutex poisoned") = (nodes.clone(), disks.clone());
         let network = SimulatedNetwork::new(&self.env);
         let open = async |(i, disk): (usize, MemoryDisk)| {
             let name = i.to_string();
             let network = Network::new(network.at(&name), name);
             let network = network.with_join((i > 0).then_some("0"));
             let store = RaftStore::open_member(&nodes[i], Arc::new(disk), small(), network).await;
-            store.expect("opens")
+            store.expect("failed to open the store")
         };
         let opened = disks.into_iter().enumerate().map(open);
         let mut stores = futures::future::join_all(opened).await;
-        let asked = stores.pop().expect("three");
-        while asked
+        let follower = stores.pop().expect("no member was opened");
+        while follower
             .members()
             .await
-            .expect("answers")
+            .expect("request failed")
             .iter()
             .filter(|m| m.votes)
             .count()
@@ -81,18 +82,18 @@ impl Three {
         {
             self.env.sleep(Duration::from_millis(100)).await;
         }
-        // the others run as long as their node does
+        // Keep the other members alive for as long as their node runs.
         let keep = async move {
             std::future::pending::<()>().await;
             drop(stores);
         };
         nodes[0].spawn("others", keep).detach();
-        Arc::new(asked)
+        Arc::new(follower)
     }
 }
 
 #[async_trait]
-impl Fixture for Three {
+impl Fixture for ThreeMembers {
     async fn open(&self) -> Arc<dyn Store> {
         self.start(vec![
             MemoryDisk::new(),
@@ -102,10 +103,10 @@ impl Fixture for Three {
         .await
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
-        let (nodes, disks) = self.now.lock().expect("not poisoned").clone();
+        let (nodes, disks) = self.now.lock().expect("mutex poisoned").clone();
         nodes.iter().for_each(Env::kill);
-        let mut chance = Rng::new(1);
-        let left = disks.iter().map(|d| d.after_crash(&mut chance));
+        let mut rng = Rng::new(1);
+        let left = disks.iter().map(|d| d.after_crash(&mut rng));
         Some(self.start(left.collect()).await)
     }
     async fn advance(&self, time: Duration) {
@@ -114,12 +115,12 @@ impl Fixture for Three {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_members_keep_the_contract_through_one_that_follows() {
+async fn three_members_pass_the_contract_through_a_follower() {
     let env = Env::simulated(1);
     let now = Mutex::default();
-    let report = testing::run(&Three { env, now }).await;
-    for (clause, verdict) in &report.verdicts {
-        tell_of("raft, three members", clause, verdict);
+    let report = testing::run(&ThreeMembers { env, now }).await;
+    for (case, result) in &report.verdicts {
+        print_result_for("raft, three members", case, result);
     }
     assert!(
         report
@@ -130,30 +131,31 @@ async fn three_members_keep_the_contract_through_one_that_follows() {
     );
 }
 
-fn tell(clause: &testing::TestCase, verdict: &TestResult) {
-    tell_of("raft", clause, verdict);
+fn print_result(case: &testing::TestCase, result: &TestResult) {
+    print_result_for("raft", case, result);
 }
 
-/// For `cargo xtask contract --table`.
-fn tell_of(implementation: &str, clause: &testing::TestCase, verdict: &TestResult) {
-    let verdict = match verdict {
+/// Prints a result in the format that `cargo xtask contract --table` parses.
+fn print_result_for(implementation: &str, case: &testing::TestCase, result: &TestResult) {
+    let result = match result {
         TestResult::Passed => "yes",
         TestResult::Skipped(_) => "-",
         _ => "NO",
     };
-    eprintln!(
-        "CLAUSE Store | {implementation} | {verdict} | {}",
-        clause.name
-    );
+    eprintln!("CLAUSE Store | {implementation} | {result} | {}", case.name);
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_keeps_the_contract_on_a_disk_that_loses_its_power() {
+async fn single_member_passes_the_contract_with_power_loss() {
     let env = Env::simulated(1);
     let now = Mutex::new((env.node("0", None), MemoryDisk::new()));
-    let report = testing::run(&Simulated { env, now }).await;
-    for (clause, verdict) in &report.verdicts {
-        tell(clause, verdict);
+    let fixture = SimulatedDisk { env, now };
+    testing::verify(&fixture).await.assert_passed();
+
+    // `run` also returns the test cases, which the table needs.
+    let report = testing::run(&fixture).await;
+    for (case, result) in &report.verdicts {
+        print_result(case, result);
     }
     assert!(
         report
@@ -164,34 +166,34 @@ async fn it_keeps_the_contract_on_a_disk_that_loses_its_power() {
     );
 }
 
-/// On the machine's disk, with its clock and with a thread of its own.
+/// A store with a real disk, clock and thread.
 #[derive(Debug)]
-struct Real {
+struct RealDirectory {
     env: Env,
     now: Mutex<Option<(tempfile::TempDir, Arc<RaftStore>)>>,
 }
 
 #[async_trait]
-impl Fixture for Real {
+impl Fixture for RealDirectory {
     async fn open(&self) -> Arc<dyn Store> {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create the directory");
         let store = RaftStore::open(&self.env, dir.path(), small()).await;
-        let store = Arc::new(store.expect("opens"));
-        *self.now.lock().expect("not poisoned") = Some((dir, store.clone()));
+        let store = Arc::new(store.expect("failed to open the store"));
+        *self.now.lock().expect("mutex poisoned") = Some((dir, store.clone()));
         store
     }
-    /// Not a crash but an orderly end: crashes of real processes are tested beside.
+    /// Closes the store cleanly. The `crashes` tests cover crashes of real processes.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
         let (dir, store) = self
             .now
             .lock()
-            .expect("not poisoned")
+            .expect("mutex poisoned")
             .take()
-            .expect("opened");
+            .expect("no store is open");
         store.close().await;
         let store = RaftStore::open(&self.env, dir.path(), small()).await;
-        let store = Arc::new(store.expect("opens"));
-        *self.now.lock().expect("not poisoned") = Some((dir, store.clone()));
+        let store = Arc::new(store.expect("failed to open the store"));
+        *self.now.lock().expect("mutex poisoned") = Some((dir, store.clone()));
         Some(store)
     }
     async fn advance(&self, time: Duration) {
@@ -200,18 +202,18 @@ impl Fixture for Real {
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract_on_a_real_disk() {
-    let fixture = Real {
+async fn single_member_passes_the_contract_on_a_real_disk() {
+    let fixture = RealDirectory {
         env: Env::real(),
         now: Mutex::default(),
     };
-    // leases are a matter of time, not of disks, and time on a loaded machine is nothing to test by
-    for clause in testing::test_cases()
+    // Skip leases: they do not depend on the disk, and real time is unreliable on a loaded machine.
+    for case in testing::test_cases()
         .iter()
         .filter(|c| c.level != Level::Leases)
     {
-        let verdict = testing::run_test_case(&fixture, clause).await;
-        tell(clause, &verdict);
-        assert_eq!(verdict, TestResult::Passed, "{}", clause.name);
+        let result = testing::run_test_case(&fixture, case).await;
+        print_result(case, &result);
+        assert_eq!(result, TestResult::Passed, "{}", case.name);
     }
 }

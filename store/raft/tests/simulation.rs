@@ -1,13 +1,14 @@
-//! Clusters under faults keep every promise, and the checkers notice those that do not. `cargo xtask sweep` runs more seeds.
+//! Tests that simulated clusters keep their guarantees under faults, and that the checkers detect
+//! injected bugs. `cargo xtask sweep` runs more seeds.
 
 use luthier_store_raft::testing::{Fault, History, InjectedBug, Observation, Simulation, check};
 use std::collections::BTreeSet;
 
-/// With the system's allocator, a fifth of the time goes there.
+/// The system allocator would take a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn keep_their_promises(seeds: impl IntoIterator<Item = u64>) {
+fn check_seeds(seeds: impl IntoIterator<Item = u64>) {
     for seed in seeds {
         let history = Simulation::mixed(seed).run();
         if let Err(e) = check(&history) {
@@ -21,25 +22,25 @@ fn keep_their_promises(seeds: impl IntoIterator<Item = u64>) {
 }
 
 #[test]
-fn clusters_keep_their_promises_under_seeds_below_1500() {
-    keep_their_promises(0..1500);
+fn simulation_passes_for_seeds_below_1500() {
+    check_seeds(0..1500);
 }
 
 #[test]
-fn clusters_keep_their_promises_under_seeds_from_1500() {
-    keep_their_promises(1500..3000);
+fn simulation_passes_for_seeds_from_1500() {
+    check_seeds(1500..3000);
 }
 
-/// Those of `docs/store-testing.md` that the ranges above leave out.
+/// Regression seeds outside the ranges above.
 #[test]
-fn seeds_that_once_failed_pass() {
-    keep_their_promises([
+fn simulation_passes_for_regression_seeds() {
+    check_seeds([
         5959, 20_616, 22_856, 26_132, 97_002, 100_246, 100_596, 101_191,
     ]);
 }
 
 #[test]
-fn a_seed_gives_one_history_and_others_give_others() {
+fn same_seed_gives_the_same_history_and_different_seeds_differ() {
     let mut distinct = BTreeSet::new();
     for seed in 0..20 {
         let [first, again] = [seed; 2].map(|seed| Simulation::mixed(seed).run());
@@ -48,9 +49,9 @@ fn a_seed_gives_one_history_and_others_give_others() {
     }
 }
 
-/// A simulation in which nothing goes wrong, or nothing goes right, would pass too.
+/// Guards against a simulation that passes trivially, because nothing fails or nothing succeeds.
 #[test]
-fn histories_have_every_fault_and_every_outcome() {
+fn histories_cover_every_fault_and_every_outcome() {
     let all: Vec<History> = (0..20).map(|seed| Simulation::mixed(seed).run()).collect();
     let faults: BTreeSet<_> = all.iter().flat_map(|h| h.faults.clone()).collect();
     assert_eq!(faults, Fault::ALL.into());
@@ -65,7 +66,7 @@ fn histories_have_every_fault_and_every_outcome() {
 }
 
 #[test]
-fn planted_faults_are_caught_within_200_seeds() {
+fn injected_bugs_are_detected_within_200_seeds() {
     for fault in InjectedBug::ALL {
         let caught = (0..200).find(|seed| {
             let history = Simulation::mixed(*seed).with_injected_bug(fault).run();

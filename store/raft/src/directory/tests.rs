@@ -1,8 +1,8 @@
 use super::*;
 use crate::{
     LogEntry, Peer,
-    entries::{CHANGE, COMMAND},
-    place::Change,
+    entries::{COMMAND_ENTRY, CONF_CHANGE_ENTRY},
+    metadata::Change,
 };
 use luthier_env::MemoryDisk;
 use luthier_fuzz::fuzz;
@@ -15,7 +15,7 @@ fn record() -> Vec<u8> {
         ..Peer::default()
     };
     let changes = [Change::add(peer), Change::promote(2), Change::remove(2)];
-    let changes = changes.map(|c| (CHANGE, c.encode_to_vec().into()));
+    let changes = changes.map(|c| (CONF_CHANGE_ENTRY, c.encode_to_vec().into()));
     let entry = |(index, (kind, data))| LogEntry {
         index,
         term: 2,
@@ -24,7 +24,7 @@ fn record() -> Vec<u8> {
         ..LogEntry::default()
     };
     let entries = (2..)
-        .zip(changes.into_iter().chain([(COMMAND, put)]))
+        .zip(changes.into_iter().chain([(COMMAND_ENTRY, put)]))
         .map(entry)
         .collect();
     WalRecord {
@@ -37,18 +37,19 @@ fn record() -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// A directory whose log has this record, with checksums that are right.
+/// Returns a directory whose WAL holds `record`, with valid checksums.
 fn directory(record: &[u8]) -> MemoryDisk {
     let memory = MemoryDisk::new();
     let disk: Arc<dyn Disk> = Arc::new(memory.clone());
-    let new = New {
+    let new = NewMember {
         cluster: 7,
         member: 1,
-        place: SnapshotMetadata::first(1),
+        metadata: SnapshotMetadata::first(1),
     };
-    begin(&disk, &new, &State::new()).expect("space");
-    let mut log = Log::open(disk, 7, Log::needs(record.len()), |_, _| Ok(None)).expect("new");
-    log.append(Revision(1), record, None).expect("space");
+    initialize(&disk, &new, &State::new()).expect("write failed");
+    let mut log = Wal::open(disk, 7, Wal::needs(record.len()), |_, _| Ok(None))
+        .expect("failed to create the WAL");
+    log.append(Revision(1), record, None).expect("write failed");
     memory
 }
 
@@ -63,16 +64,16 @@ fn fuzz_records() {
     });
 }
 
-/// The first byte chooses the file that the others replace.
+/// The first input byte selects a file, and the rest replaces its content.
 #[test]
 fn fuzz_files() {
     let whole = directory(&record());
-    let names = whole.list().expect("lists");
+    let names = whole.list().expect("list failed");
     let seed = |(n, name): (u8, &String)| {
         let mut seed = vec![n];
         whole
             .damage(name, |data| seed.extend(&*data))
-            .expect("there");
+            .expect("the file is missing");
         seed
     };
     fuzz("files", (0..).zip(&names).map(seed).collect(), |bytes| {
@@ -80,7 +81,7 @@ fn fuzz_files() {
         if let [n, content @ ..] = bytes {
             let name = &names[usize::from(*n) % names.len()];
             disk.damage(name, |data| *data = content.to_vec())
-                .expect("there");
+                .expect("the file is missing");
         }
         replay(disk).map(|_| "read".to_owned())
     });

@@ -1,127 +1,128 @@
-//! Sending the state to a member that fell behind, and taking one in.
+//! Sending a snapshot to a lagging member, and receiving one.
 
-use super::{Done, Member};
+use super::{Member, TaskResult};
 use crate::{
     Input, PeerMessage, SnapshotMetadata, checkpoint,
     header::io_error,
-    letter::Received,
-    transfer::{self, Incoming, Parcel, Sending, Then},
+    message::SnapshotAck,
+    transfer::{self, ChunkAction, IncomingSnapshot, OutgoingSnapshot, SnapshotTransfer},
 };
 use luthier_store::{Error, ErrorKind, Result};
 use tokio::sync::mpsc;
 
 impl Member {
-    pub(super) fn piece(&mut self, from: u64, piece: crate::letter::Piece) {
-        let index = piece.place.as_ref().map_or(0, |p| p.index);
-        let received = if index <= self.node.place().index {
-            Received {
-                term: piece.term,
+    pub(super) fn receive_chunk(&mut self, from: u64, chunk: crate::message::SnapshotChunk) {
+        let index = chunk.metadata.as_ref().map_or(0, |p| p.index);
+        let ack = if index <= self.node.metadata().index {
+            SnapshotAck {
+                term: chunk.term,
                 index,
                 next: 0,
                 done: true,
             }
         } else {
-            match Incoming::take(&mut self.incoming, &self.files, from, piece) {
-                Ok(Then::Ack(received)) => received,
-                Ok(Then::Wait) => return,
-                Ok(Then::Finish(writer)) => return self.finish(*writer),
+            match IncomingSnapshot::take(&mut self.incoming, &self.files, from, chunk) {
+                Ok(ChunkAction::Ack(ack)) => ack,
+                Ok(ChunkAction::Wait) => return,
+                Ok(ChunkAction::Finish(writer)) => return self.finish(*writer),
                 Err(e) => {
                     self.incoming = None;
-                    return tracing::warn!(error = %e, "a state that comes in cannot be written");
+                    return tracing::warn!(error = %e, "failed to write an incoming snapshot");
                 }
             }
         };
-        let letter = PeerMessage {
-            received: Some(received),
-            ..self.letter(from)
+        let message = PeerMessage {
+            ack: Some(ack),
+            ..self.message(from)
         };
-        self.post(vec![letter]);
+        self.send_messages(vec![message]);
     }
 
     fn finish(&mut self, writer: checkpoint::Writer) {
         let (env, files) = (self.env.clone(), self.files.clone());
         let work = async move {
-            Done::Arrived(transfer::finish(&env, &files, writer).await.map(Box::new))
+            TaskResult::Arrived(transfer::finish(&env, &files, writer).await.map(Box::new))
         };
-        self.arrival = Some(self.report("arrival", work, |e| Done::Arrived(Err(e))));
+        self.arrival = Some(self.spawn_reporting("arrival", work, |e| TaskResult::Arrived(Err(e))));
     }
 
-    pub(super) fn done(&mut self, done: Done) -> Vec<Input> {
+    pub(super) fn handle_task_result(&mut self, done: TaskResult) -> Vec<Input> {
         match done {
-            Done::Failed => vec![],
-            Done::Checkpoint(written, bytes) => {
+            TaskResult::Failed => vec![],
+            TaskResult::Checkpoint(written, bytes) => {
                 self.checkpointed(written, bytes);
                 vec![]
             }
-            Done::Sent(to, whole) => {
+            TaskResult::Sent(to, complete) => {
                 self.sending.remove(&to);
                 self.node.pin(!self.sending.is_empty());
-                vec![Input::Sent(to, whole)]
+                vec![Input::Sent(to, complete)]
             }
-            Done::Arrived(Err(e)) => {
-                tracing::warn!(error = %e, "a state that came in cannot be used");
+            TaskResult::Arrived(Err(e)) => {
+                tracing::warn!(error = %e, "failed to load a received snapshot");
                 self.incoming = None;
                 vec![]
             }
-            Done::Arrived(Ok(whole)) => {
-                let (half, state) = *whole;
+            TaskResult::Arrived(Ok(complete)) => {
+                let (pending, state) = *complete;
                 let Some(incoming) = self.incoming.take() else {
                     return vec![];
                 };
-                let place = half.place.clone();
-                self.arrived = Some((half, state));
-                vec![Input::Arrived(incoming.from, incoming.term, place)]
+                let metadata = pending.metadata.clone();
+                self.arrived = Some((pending, state));
+                vec![Input::Arrived(incoming.from, incoming.term, metadata)]
             }
         }
     }
 
-    /// Sends the state as it is now, beside.
-    pub(super) fn send_state(&mut self, to: u64, place: SnapshotMetadata) {
-        let known = place.peer(to).or_else(|| self.strangers.get(&to)).cloned();
+    /// Sends a snapshot of the current state in the background.
+    pub(super) fn send_snapshot(&mut self, to: u64, metadata: SnapshotMetadata) {
+        let known = metadata
+            .peer(to)
+            .or_else(|| self.extra_peers.get(&to))
+            .cloned();
         let (Some(network), Some(peer)) = (&self.network, known) else {
-            return drop(self.done.send(Done::Sent(to, false)));
+            return drop(self.done.send(TaskResult::Sent(to, false)));
         };
-        let (term, index) = (self.node.term(), place.index);
-        tracing::info!(to, index, "a member is sent the state");
-        let parcel = Parcel {
+        let (term, index) = (self.node.term(), metadata.index);
+        tracing::info!(to, index, "sending a snapshot");
+        let snapshot_transfer = SnapshotTransfer {
             network: network.clone(),
             cluster: self.files.cluster,
             from: self.node.id(),
             to: peer,
             term,
-            place,
+            metadata,
         };
-        let (answers, told) = mpsc::channel(16);
-        let sending = Sending {
-            term,
-            index,
-            answers,
-        };
+        let (acks, ack_receiver) = mpsc::channel(16);
+        let sending = OutgoingSnapshot { term, index, acks };
         if self.sending.insert(to, sending).is_some() {
-            return; // the end of the one before is still to come, and begins another
+            return; // the previous transfer's result triggers a new one
         }
         self.node.pin(true);
         let (env, state) = (self.env.clone(), self.machine.state().stream(&self.env));
-        let work = async move { Done::Sent(to, parcel.send(env, state, told).await) };
-        self.report("transfer", work, move |_| Done::Sent(to, false))
+        let work = async move {
+            TaskResult::Sent(to, snapshot_transfer.send(env, state, ack_receiver).await)
+        };
+        self.spawn_reporting("transfer", work, move |_| TaskResult::Sent(to, false))
             .detach();
     }
 
-    /// Puts the state that arrived in place of the one there is, with a log that begins there.
-    pub(super) async fn install(&mut self, place: &SnapshotMetadata) -> Result<()> {
-        let failed = |e| io_error("write", "the state of another member", e);
-        let (half, state) = self.arrived.take().ok_or_else(|| {
-            Error::new(ErrorKind::Corrupt, "receive").with_subject("a state that never came")
+    /// Replaces the state with the received snapshot, and restarts the WAL after it.
+    pub(super) async fn install(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
+        let failed = |e| io_error("write", "a received snapshot", e);
+        let (pending, state) = self.arrived.take().ok_or_else(|| {
+            Error::new(ErrorKind::Corrupt, "receive").with_subject("a snapshot that was not loaded")
         })?;
         let next = self.make_segment(0).await.map_err(failed)?;
-        half.publish(self.log.newest() + 1).map_err(failed)?;
+        pending.publish(self.log.newest() + 1).map_err(failed)?;
         self.log.renew(next).map_err(failed)?;
         let former = self.machine.replace(state);
         self.env
             .thread("store discard", async { drop(former) })
             .detach();
-        self.next_word = self.env.now();
-        tracing::info!(index = place.index, "took over the state of another member");
+        self.next_announcement = self.env.now();
+        tracing::info!(index = metadata.index, "installed a snapshot");
         Ok(())
     }
 }

@@ -1,13 +1,14 @@
-//! Who runs a member: its own thread, and between two events a lone writer.
+//! The member's event loop, and inline commits by a single writer.
 //!
-//! Waking the thread and being woken by it takes as long as the fdatasync of a fast disk. Many writers share that cost; one who
-//! writes again and again by itself would spend half its time on it. So the thread puts the member down while it waits, and such a writer
-//! commits in place, as the leader of a write group does in RocksDB.
+//! Waking the member's thread and being woken by it takes as long as an fdatasync on a fast disk.
+//! Concurrent writers share that cost, but a single sequential writer would spend half its time on
+//! it. The thread therefore parks the member while it waits, and such a writer commits on its own
+//! thread, like the leader of a write group in RocksDB.
 
-use super::{Ask, Done, Member, Proposal, SLACK};
+use super::{Member, Proposal, RECORD_OVERHEAD_BYTES, Request, TaskResult};
 use crate::{Input, PeerMessage};
 use futures::{FutureExt, future::FusedFuture};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_store::{Error, ErrorKind, Result};
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -15,74 +16,76 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// So many asks and letters are taken at a time.
-const BATCH: usize = 1024;
-/// See [`Input::Tick`]. An election is ten to twenty of them away, which is how long nobody can write when a leader dies.
-pub(super) const TICK: Duration = Duration::from_millis(50);
+/// Maximum number of requests or messages received in one call.
+const MAX_BATCH_ITEMS: usize = 1024;
+/// Interval of [`Input::Tick`]. The election timeout is 10 to 20 ticks, during which no write
+/// succeeds after a leader fails.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// An election takes up to 1 s, so a member that has had no leader for this long lacks a quorum.
 pub(super) const ELECTION_GRACE: Duration = Duration::from_secs(3);
-/// Records that last within this time of each other show a fast disk and a writer in a hurry,
-const QUICK: Duration = Duration::from_millis(2);
-/// if there are so many of them. A slow one undoes half as many.
-pub(crate) const STREAK: u32 = 16;
+/// A commit counts as fast if it completes within this interval of the previous one.
+const FAST_COMMIT_INTERVAL: Duration = Duration::from_millis(2);
+/// Number of fast commits after which a single writer commits on its own thread. A slow commit
+/// lowers the count by half this value.
+pub(crate) const INLINE_COMMIT_THRESHOLD: u32 = 16;
 
 type Slot = Mutex<Option<Box<Member>>>;
 
-/// Waits for what a member has to act on.
+/// The event loop of a member.
 pub(crate) struct Driver {
-    asks: mpsc::Receiver<Ask>,
-    letters: mpsc::Receiver<Box<PeerMessage>>,
-    done: mpsc::UnboundedReceiver<Done>,
-    /// Has the member during the wait.
+    requests: mpsc::Receiver<Request>,
+    messages: mpsc::Receiver<Box<PeerMessage>>,
+    done: mpsc::UnboundedReceiver<TaskResult>,
+    /// Holds the member while the loop waits.
     slot: Arc<Slot>,
 }
 
-/// The member, whenever its thread has nothing to do.
+/// A handle to the member that is usable while its thread is idle.
 #[derive(Debug)]
 pub(crate) struct Parked(Weak<Slot>);
 
-/// What came during one wait.
+/// The events received during one wait.
 #[derive(Default)]
-struct Arrivals {
-    asks: Vec<Ask>,
+struct Events {
+    requests: Vec<Request>,
     #[expect(
         clippy::vec_box,
-        reason = "a letter keeps its box from the inbox to the node"
+        reason = "a message keeps its box from the inbox to the node"
     )]
-    letters: Vec<Box<PeerMessage>>,
-    done: Option<Done>,
+    messages: Vec<Box<PeerMessage>>,
+    done: Option<TaskResult>,
 }
 
-/// How quickly records have followed each other.
+/// A tracker of how quickly commits follow each other.
 #[derive(Default)]
-pub(super) struct Pace {
-    last: Mono,
+pub(super) struct CommitPace {
+    last: MonotonicTime,
     streak: u32,
 }
 
-impl Pace {
-    pub(super) fn record(&mut self, now: Mono) {
-        self.streak = match now < self.last + QUICK {
-            true => (self.streak + 1).min(STREAK + STREAK / 2),
-            false => self.streak.saturating_sub(STREAK / 2),
+impl CommitPace {
+    pub(super) fn record(&mut self, now: MonotonicTime) {
+        self.streak = match now < self.last + FAST_COMMIT_INTERVAL {
+            true => (self.streak + 1).min(INLINE_COMMIT_THRESHOLD + INLINE_COMMIT_THRESHOLD / 2),
+            false => self.streak.saturating_sub(INLINE_COMMIT_THRESHOLD / 2),
         };
         self.last = now;
     }
 
-    fn is_quick(&self, now: Mono) -> bool {
-        self.streak >= STREAK && now < self.last + QUICK
+    fn is_fast(&self, now: MonotonicTime) -> bool {
+        self.streak >= INLINE_COMMIT_THRESHOLD && now < self.last + FAST_COMMIT_INTERVAL
     }
 }
 
 impl Driver {
     pub(crate) fn new(
-        asks: mpsc::Receiver<Ask>,
-        letters: mpsc::Receiver<Box<PeerMessage>>,
-        done: mpsc::UnboundedReceiver<Done>,
+        requests: mpsc::Receiver<Request>,
+        messages: mpsc::Receiver<Box<PeerMessage>>,
+        done: mpsc::UnboundedReceiver<TaskResult>,
     ) -> Self {
         Self {
-            asks,
-            letters,
+            requests,
+            messages,
             done,
             slot: Arc::default(),
         }
@@ -92,72 +95,72 @@ impl Driver {
         Parked(Arc::downgrade(&self.slot))
     }
 
-    /// Runs the member until it is closed, abandoned or has failed.
+    /// Runs the member until it is closed, dropped or fails.
     pub(crate) async fn run(mut self, mut member: Box<Member>) {
-        let mut arrivals = Arrivals::default();
+        let mut events = Events::default();
         let mut outcome = member.start().await;
         let mut timer = (
             member.next_tick,
             member.env.sleep_until(member.next_tick).fuse(),
         );
-        while outcome.is_ok() && (member.closing.is_empty() || member.stays()) {
+        while outcome.is_ok() && (member.closing.is_empty() || member.delays_shutdown()) {
             if timer.0 != member.next_tick || timer.1.is_terminated() {
                 timer = (
                     member.next_tick,
                     member.env.sleep_until(member.next_tick).fuse(),
                 );
             }
-            let tick = member.ticks().then_some(&mut timer.1);
+            let tick = member.needs_ticks().then_some(&mut timer.1);
             self.swap(Some(member));
-            let wanted = self.wait(tick, &mut arrivals).await;
-            member = self.swap(None).expect("it was put there");
-            if !wanted {
+            let store_alive = self.wait(tick, &mut events).await;
+            member = self.swap(None).expect("the member was parked above");
+            if !store_alive {
                 break;
             }
-            outcome = member.handle(&mut arrivals).await;
+            outcome = member.handle(&mut events).await;
         }
-        drop(self.done); // what is in it may have files in the directory
-        member.stop(arrivals.asks, self.asks, outcome.err()).await;
+        drop(self.done); // queued results may own files in the directory
+        member
+            .stop(events.requests, self.requests, outcome.err())
+            .await;
     }
 
     fn swap(&self, member: Option<Box<Member>>) -> Option<Box<Member>> {
-        std::mem::replace(&mut self.slot.lock().expect("no commit panicked"), member)
+        std::mem::replace(
+            &mut self.slot.lock().expect("an inline commit panicked"),
+            member,
+        )
     }
 
-    /// Returns whether somebody still has the store.
-    async fn wait(
-        &mut self,
-        tick: Option<impl Future<Output = ()>>,
-        arrivals: &mut Arrivals,
-    ) -> bool {
-        let wanted = luthier_env::select! {
+    /// Waits for events. Returns `false` if the store has been dropped.
+    async fn wait(&mut self, tick: Option<impl Future<Output = ()>>, events: &mut Events) -> bool {
+        let store_alive = luthier_env::select! {
             Some(done) = self.done.recv() => {
-                arrivals.done = Some(done);
+                events.done = Some(done);
                 true
             }
-            count = self.asks.recv_many(&mut arrivals.asks, BATCH) => count > 0,
-            count = self.letters.recv_many(&mut arrivals.letters, BATCH) => count > 0,
+            count = self.requests.recv_many(&mut events.requests, MAX_BATCH_ITEMS) => count > 0,
+            count = self.messages.recv_many(&mut events.messages, MAX_BATCH_ITEMS) => count > 0,
             Some(()) = futures::future::OptionFuture::from(tick) => true,
         };
-        let waiting = std::iter::from_fn(|| self.letters.try_recv().ok());
-        arrivals.letters.extend(waiting.take(BATCH));
-        wanted
+        let waiting = std::iter::from_fn(|| self.messages.try_recv().ok());
+        events.messages.extend(waiting.take(MAX_BATCH_ITEMS));
+        store_alive
     }
 }
 
 impl Parked {
-    /// Commits and answers on the caller's thread, or gives the proposal back.
+    /// Commits the proposal on the caller's thread, or returns it if that is not possible now.
     pub(crate) fn commit(&self, proposal: Proposal) -> Option<Proposal> {
         if let Some(slot) = self.0.upgrade()
             && let Ok(mut member) = slot.try_lock()
             && let Some(member) = member.as_mut().filter(|m| m.can_commit_in_place(&proposal))
         {
             let input = member.propose(proposal);
-            let outcome = member.turn(vec![input]).now_or_never();
-            if let Err(why) = outcome.expect("alone and with room in the log, it waits for nothing")
-            {
-                member.failure = Some(why);
-                let _ = member.done.send(Done::Failed);
+            let outcome = member.drive(vec![input]).now_or_never();
+            if let Err(cause) = outcome.expect("an inline commit never has to wait") {
+                member.failure = Some(cause);
+                let _ = member.done.send(TaskResult::Failed);
             }
             return None;
         }
@@ -168,36 +171,37 @@ impl Parked {
 impl Member {
     async fn start(&mut self) -> Result<()> {
         if self.node.alone() {
-            self.turn(vec![Input::Campaign]).await?;
+            self.drive(vec![Input::Campaign]).await?;
         }
-        let first = self.introduce().into_iter().collect();
-        self.turn(first).await?;
+        let first = self.announce().into_iter().collect();
+        self.drive(first).await?;
         self.check_network()
     }
 
-    async fn handle(&mut self, arrivals: &mut Arrivals) -> Result<()> {
+    async fn handle(&mut self, events: &mut Events) -> Result<()> {
         self.failure.take().map_or(Ok(()), Err)?;
-        let ticks = self.ticks();
-        let mut inputs = arrivals
+        let needs_ticks = self.needs_ticks();
+        let mut inputs = events
             .done
             .take()
-            .map(|done| self.done(done))
+            .map(|done| self.handle_task_result(done))
             .unwrap_or_default();
-        for letter in arrivals.letters.drain(..) {
-            self.read(letter, &mut inputs).await;
+        for message in events.messages.drain(..) {
+            self.handle_message(message, &mut inputs).await;
         }
-        inputs.extend(self.take(&mut arrivals.asks).await);
-        let ticked = ticks && self.env.now() >= self.next_tick;
+        inputs.extend(self.handle_requests(&mut events.requests).await);
+        let ticked = needs_ticks && self.env.now() >= self.next_tick;
         if ticked {
-            // after what came in: whoever was held up must not take that for silence
-            self.next_tick = self.env.now() + TICK;
+            // Tick after handling the messages, so that a stalled member does not mistake its own
+            // delay for silent peers.
+            self.next_tick = self.env.now() + TICK_INTERVAL;
             inputs.push(Input::Tick);
-            if self.env.now() >= self.next_word {
-                inputs.extend(self.introduce());
-                self.remind();
+            if self.env.now() >= self.next_announcement {
+                inputs.extend(self.announce());
+                self.send_member_list_to_inactive();
             }
         }
-        self.turn(inputs).await?;
+        self.drive(inputs).await?;
         self.check_quorum(ticked);
         self.begin_checkpoint();
         self.check_network()
@@ -207,7 +211,7 @@ impl Member {
         if self.node.has_leader() {
             self.quorum.passed();
         } else if ticked {
-            let peers = self.node.place().peers.iter();
+            let peers = self.node.metadata().peers.iter();
             let others = peers.filter(|peer| peer.id != self.node.id());
             let addresses: Vec<&str> = others.map(|peer| peer.address.as_str()).collect();
             self.quorum.failed(format_args!(
@@ -218,35 +222,37 @@ impl Member {
         }
     }
 
-    /// One that leads alone has nobody to hear from, and nobody waits for its heartbeat.
-    fn ticks(&self) -> bool {
+    /// Returns whether the node needs ticks. An idle single-member leader has no timeouts and sends
+    /// no heartbeats.
+    fn needs_ticks(&self) -> bool {
         !self.node.alone() || !self.node.leads() || self.node.busy() || self.leaving.is_some()
     }
 
-    /// Whether this member still waits for another to take over.
-    fn stays(&self) -> bool {
-        let leads = self.node.leads() && self.node.place().voters.len() > 1;
+    /// Returns whether shutdown still waits for a leadership transfer or for pending proposals.
+    fn delays_shutdown(&self) -> bool {
+        let leads = self.node.leads() && self.node.metadata().voters.len() > 1;
         self.leaving
             .is_some_and(|until| (leads || !self.waiting.is_empty()) && self.env.now() < until)
     }
 
     fn check_network(&self) -> Result<()> {
         if self.network.is_none() && !self.node.alone() {
-            let what = "it has other members, and needs a network to reach them";
+            let what = "the store has other members, and needs a network to reach them";
             return Err(Error::new(ErrorKind::Invalid, "open").with_subject(what));
         }
         Ok(())
     }
 
-    /// The thread sees to everything else, so at the latest when the segment is full.
+    /// Returns whether the proposal can be committed inline. All other work is left to the member's
+    /// thread, which runs at the latest when the segment is full.
     fn can_commit_in_place(&self, proposal: &Proposal) -> bool {
-        let length = proposal.encoded.len() + 2 * SLACK;
+        let length = proposal.encoded.len() + 2 * RECORD_OVERHEAD_BYTES;
         self.options.commit_in_place
             && self.failure.is_none()
             && self.node.leads()
-            && !self.ticks()
+            && !self.needs_ticks()
             && self.has_room(length)
-            && !self.needs_ahead(length)
-            && self.pace.is_quick(self.env.now())
+            && !self.needs_preallocation(length)
+            && self.pace.is_fast(self.env.now())
     }
 }

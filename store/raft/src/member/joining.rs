@@ -1,62 +1,64 @@
-//! How members come to know each other.
+//! Joining a cluster, and exchanging peer addresses.
 
 use super::Member;
-use crate::{Input, Network, Peer, PeerMessage, letter::Welcome};
+use crate::{Input, Network, Peer, PeerMessage, message::MemberList};
 use luthier_store::Result;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a member that wants to join, or has another address than before, waits before it says so again.
-const WORD: Duration = Duration::from_secs(1);
+/// Interval at which a member repeats its join request or its address update.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Member {
-    /// See [`Ask::Connect`](super::Ask::Connect).
+    /// Attaches a network. See [`Request::Connect`](super::Request::Connect).
     pub(super) fn connect(
         &mut self,
         network: Network,
-        answer: oneshot::Sender<Result<()>>,
+        reply: oneshot::Sender<Result<()>>,
     ) -> Option<Input> {
         self.network = Some(network);
-        let change = self.introduce();
+        let change = self.announce();
         match &change {
-            Some(Input::Add(ticket, _)) => drop(self.changes.insert(*ticket, answer)),
-            _ => drop(answer.send(Ok(()))),
+            Some(Input::Add(ticket, _)) => drop(self.changes.insert(*ticket, reply)),
+            _ => drop(reply.send(Ok(()))),
         }
         change
     }
 
-    /// Asks to become a member, as long as this is none; tells the others its name and addresses, if they know other ones.
-    pub(super) fn introduce(&mut self) -> Option<Input> {
-        self.next_word = self.env.now() + WORD;
-        let (id, place) = (self.node.id(), self.node.place());
+    /// Sends a join request if this node is not a member yet. Otherwise proposes an update if its
+    /// name or addresses have changed.
+    pub(super) fn announce(&mut self) -> Option<Input> {
+        self.next_announcement = self.env.now() + ANNOUNCE_INTERVAL;
+        let (id, metadata) = (self.node.id(), self.node.metadata());
         let network = self.network.as_ref()?;
-        let peers = place.peers.iter().map(|p| (p.id, p.clone()));
-        self.strangers.extend(peers);
-        let known = place.peer(id).cloned().unwrap_or_default();
-        if place.voters.is_empty() {
-            let peers: Vec<_> = self.strangers.values().cloned().collect();
+        let peers = metadata.peers.iter().map(|p| (p.id, p.clone()));
+        self.extra_peers.extend(peers);
+        let known = metadata.peer(id).cloned().unwrap_or_default();
+        if metadata.voters.is_empty() {
+            let peers: Vec<_> = self.extra_peers.values().cloned().collect();
             let request = PeerMessage {
                 join: Some(known.into()),
-                welcome: Some(Welcome {
+                member_list: Some(MemberList {
                     peers: peers.clone(),
                 }),
-                ..self.letter(0)
+                ..self.message(0)
             };
-            network.knock(&request, &peers);
+            network.send_to_seeds(&request, &peers);
             return None;
         }
         let peer = network.describe(Peer {
             id,
             ..known.clone()
         });
-        if peer == known || !place.has(id) {
+        if peer == known || !metadata.has(id) {
             return None;
         }
         Some(Input::Add(self.ticket(), peer))
     }
 
-    /// Answers one who wants to know the cluster, or to be a member of it, and has heard of the members in `known`.
-    pub(super) fn welcome(
+    /// Responds to a discovery or join request from `peer`, which already knows the members in
+    /// `known`.
+    pub(super) fn handle_join(
         &mut self,
         cluster: u64,
         peer: Peer,
@@ -64,85 +66,90 @@ impl Member {
         inputs: &mut Vec<Input>,
     ) {
         if peer.id == self.node.id() {
-            return; // its own question, which was passed on to the leader so late that it is the leader
+            return; // its own request, forwarded so late that it has become the leader
         }
-        let place = self.node.place();
-        if !place.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
+        let metadata = self.node.metadata();
+        if !metadata.has(self.node.id()) || ![0, self.files.cluster].contains(&cluster) {
             return;
         }
         if cluster == 0 && !self.node.leads() {
-            // a follower may be behind on whether this one was announced, and has started before
-            let leader = self.node.leader().and_then(|id| place.peer(id));
+            // Forward to the leader: a follower may have stale data on whether this peer was added
+            // and has started before.
+            let leader = self.node.leader().and_then(|id| metadata.peer(id));
             if let (Some(network), Some(leader)) = (&self.network, leader) {
-                let mut question = PeerMessage::new(peer.id, 0);
-                question.join = Some(peer.into());
-                network.transport.send(leader, question);
+                let mut request = PeerMessage::new(peer.id, 0);
+                request.join = Some(peer.into());
+                network.transport.send(leader, request);
             }
             return;
         }
-        let mut answer = self.addresses(peer.id);
-        if place.removed.contains(&peer.id) {
-            answer.removed = Some(self.node.term()); // before its first state came
-        } else if cluster != 0 && !place.has(peer.id) {
-            // whoever was found at its address before has lost all it had
-            let same = |p: &&Peer| place.has(p.id) && p.address == peer.address;
-            match place.peers.iter().find(same).map(|old| old.id) {
-                // a late letter must not remove the successor of its sender; one who still runs learns from the answer
+        let mut reply = self.member_list_message(peer.id);
+        if metadata.removed.contains(&peer.id) {
+            reply.removed = Some(self.node.term()); // before its first snapshot
+        } else if cluster != 0 && !metadata.has(peer.id) {
+            // An existing member with the same address has lost its data.
+            let same = |p: &&Peer| metadata.has(p.id) && p.address == peer.address;
+            match metadata.peers.iter().find(same).map(|old| old.id) {
+                // A delayed request must not remove its sender's successor. A live sender learns of
+                // the old member from the reply, and retries.
                 Some(old) if !known.iter().any(|p| p.id == old) => {}
                 Some(old) => inputs.push(Input::Remove(self.ticket(), old)),
                 None => inputs.push(Input::Add(self.ticket(), peer.clone())),
             }
         }
         if let Some(network) = &self.network {
-            network.transport.send(&peer, answer);
+            network.transport.send(&peer, reply);
         }
     }
 
-    /// Tells those who do not answer where the members are: one that was away when this member joined has no address to answer to.
-    pub(super) fn remind(&self) {
+    /// Sends the member list to inactive members. One that was down when this member joined has no
+    /// address to respond to.
+    pub(super) fn send_member_list_to_inactive(&self) {
         if self.node.leader().is_some() && !self.node.leads() {
-            return; // followers do not hear each other
+            return; // followers do not exchange messages
         }
-        let place = self.node.place();
-        let members = place.voters.iter().chain(&place.learners);
-        let silent = members.filter(|id| !self.node.answers(**id));
-        self.post(silent.map(|id| self.addresses(*id)).collect());
+        let metadata = self.node.metadata();
+        let members = metadata.voters.iter().chain(&metadata.learners);
+        let inactive = members.filter(|id| !self.node.is_active(**id));
+        self.send_messages(inactive.map(|id| self.member_list_message(*id)).collect());
     }
 
     pub(super) fn learn_addresses(&mut self, from: u64, peers: Vec<Peer>) {
         self.claims.remove(&from);
         if let Some(claim) = peers.iter().find(|p| p.id == from)
-            && let Some(known) = self.node.place().peer(from)
+            && let Some(known) = self.node.metadata().peer(from)
             && known.address != claim.address
         {
             self.claims
                 .insert(from, (known.address.clone(), claim.clone()));
         }
-        self.strangers.extend(peers.into_iter().map(|p| (p.id, p)));
+        self.extra_peers
+            .extend(peers.into_iter().map(|p| (p.id, p)));
     }
 
-    /// A learner that was away at its removal sends raft nothing, and so would never hear of it.
-    pub(super) fn dismiss_if_removed(&self, id: u64) {
-        if self.node.place().removed.contains(&id) {
+    /// Notifies a removed member. A learner that was down during its removal sends no Raft
+    /// messages, and would otherwise never find out.
+    pub(super) fn notify_if_removed(&self, id: u64) {
+        if self.node.metadata().removed.contains(&id) {
             let removed = Some(self.node.term());
-            self.post(vec![PeerMessage {
+            self.send_messages(vec![PeerMessage {
                 removed,
-                ..self.letter(id)
+                ..self.message(id)
             }]);
         }
     }
 
-    fn addresses(&self, to: u64) -> PeerMessage {
-        let peers = self.node.place().peers.clone();
+    fn member_list_message(&self, to: u64) -> PeerMessage {
+        let peers = self.node.metadata().peers.clone();
         PeerMessage {
-            welcome: Some(Welcome { peers }),
-            ..self.letter(to)
+            member_list: Some(MemberList { peers }),
+            ..self.message(to)
         }
     }
 
-    /// A member with the address that an operator gives it.
-    pub(super) fn moved(&self, id: u64, address: String) -> Peer {
-        let mut peer = self.node.place().peer(id).cloned().unwrap_or_default();
+    /// Returns the peer `id` with an address set by an operator.
+    pub(super) fn peer_with_address(&self, id: u64, address: String) -> Peer {
+        let mut peer = self.node.metadata().peer(id).cloned().unwrap_or_default();
         let before = std::mem::replace(&mut peer.address, address);
         if peer.former_address.is_empty() {
             peer.former_address = before;

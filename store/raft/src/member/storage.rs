@@ -1,48 +1,54 @@
-//! Work on the disk that runs beside the commits: new segments, checkpoints, and removing what they cover.
+//! Background disk work: creating WAL segments, writing checkpoints, and deleting superseded files.
 
-use super::{Beside, Done, Member, SLACK};
+use super::{BackgroundTask, Member, RECORD_OVERHEAD_BYTES, TaskResult};
 use crate::{
     checkpoint,
-    entries::CHANGE,
+    entries::CONF_CHANGE_ENTRY,
     header::io_error,
-    letter::Proposal,
-    log::{self, Log},
+    log::{self, Wal},
+    message::Proposal,
 };
 use futures::{TryFutureExt, future::OptionFuture};
 use luthier_env::{DiskFile, Task};
 use luthier_store::{Command, Error, ErrorKind, Result};
 use std::{io, sync::atomic::Ordering, time::Duration};
 
-/// Puts leave one part in so many of a segment to deletions, for when the disk has no room for another.
-const RESERVE: u64 = 16;
-/// How long a member that stops lets a checkpoint go on.
-const GRACE: Duration = Duration::from_secs(1);
-/// A checkpoint that failed is not tried again for so long, unless the state shrinks to half.
-const BACKOFF: Duration = Duration::from_secs(5);
+/// Puts leave this fraction (1/n) of a segment free for deletions, in case the disk has no space
+/// for another segment.
+const RESERVE_DIVISOR: u64 = 16;
+/// Time that a stopping member lets a checkpoint continue.
+const SHUTDOWN_CHECKPOINT_GRACE: Duration = Duration::from_secs(1);
+/// Delay before a failed checkpoint is retried, unless the state shrinks to half its size.
+const CHECKPOINT_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Renewals add nothing to the state, but would leave no room for those who make some.
+/// Returns whether a command may use the reserve. Lease renewals do not grow the state, but would
+/// use up the space for commands that shrink it.
 pub(super) fn may_use_reserve(command: &Command) -> bool {
     command.growth() == 0 && !matches!(command, Command::Renew(_))
 }
 
 impl Member {
-    /// Sees to it that the next record finds room, before anything is promised.
+    /// Ensures that the WAL has space for the next record, before any of it is proposed.
     pub(super) async fn make_room(&mut self, length: usize) -> Result<()> {
         if self.has_room(length) {
-            self.look_ahead(length);
+            self.preallocate_if_needed(length);
             return Ok(());
         }
         let made = self.next_segment(self.with_reserve(length)).await;
         made.map_err(|e| io_error("write", "the next segment of the log", e))
     }
 
-    /// Keeps those that may use the reserve. The others come again.
+    /// Retains the proposals that may use the reserve. Their senders retry the others.
     pub(super) fn keep_deletions(&self, proposals: &mut Vec<Proposal>) {
         proposals.retain(|p| {
-            p.kind == CHANGE || Command::decode(p.data.clone()).is_ok_and(|c| may_use_reserve(&c))
+            p.kind == CONF_CHANGE_ENTRY
+                || Command::decode(p.data.clone()).is_ok_and(|c| may_use_reserve(&c))
         });
-        let length: usize = proposals.iter().map(|p| p.data.len() + SLACK).sum();
-        // half of the reserve is for what else comes before the next record
+        let length: usize = proposals
+            .iter()
+            .map(|p| p.data.len() + RECORD_OVERHEAD_BYTES)
+            .sum();
+        // Keep half of the reserve for other entries that arrive before the next record.
         if !self.log.fits(length + self.with_reserve(0) / 2) {
             proposals.clear();
         }
@@ -52,38 +58,39 @@ impl Member {
         self.log.fits(self.with_reserve(length))
     }
 
-    /// Whether the segment is nearly full, and nobody makes the next.
-    pub(super) fn needs_ahead(&self, length: usize) -> bool {
-        self.ahead.is_none() && !self.has_room(self.with_reserve(length))
+    /// Returns whether the segment is nearly full and the next one is not being created yet.
+    pub(super) fn needs_preallocation(&self, length: usize) -> bool {
+        self.preallocated.is_none() && !self.has_room(self.with_reserve(length))
     }
 
     fn with_reserve(&self, length: usize) -> usize {
-        length + (self.options.segment / RESERVE) as usize
+        length + (self.options.segment / RESERVE_DIVISOR) as usize
     }
 
     pub(super) async fn next_segment(&mut self, length: usize) -> io::Result<()> {
         let next = self.make_segment(length).await;
         self.disk_full = next.is_err();
         self.log.advance(next?)?;
-        self.make_ahead();
+        self.preallocate();
         Ok(())
     }
 
-    /// Not on a full disk, where a checkpoint needs what room there is.
-    pub(super) fn look_ahead(&mut self, length: usize) {
-        if self.needs_ahead(length) && !self.disk_full {
-            self.make_ahead();
+    /// Preallocates the next segment if needed, except on a full disk, where a checkpoint needs the
+    /// remaining space.
+    pub(super) fn preallocate_if_needed(&mut self, length: usize) {
+        if self.needs_preallocation(length) && !self.disk_full {
+            self.preallocate();
         }
     }
 
-    fn make_ahead(&mut self) {
-        self.ahead = Some(self.begin_segment(0));
+    fn preallocate(&mut self) {
+        self.preallocated = Some(self.begin_segment(0));
     }
 
-    fn begin_segment(&self, length: usize) -> Beside<Box<dyn DiskFile>> {
+    fn begin_segment(&self, length: usize) -> BackgroundTask<Box<dyn DiskFile>> {
         let make = self.log.next(self.options.segment, length);
         let awaited = self.awaits_segment.clone();
-        self.beside("segment", async move { make(&awaited) })
+        self.spawn_background("segment", async move { make(&awaited) })
     }
 
     pub(super) async fn make_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
@@ -94,23 +101,23 @@ impl Member {
     }
 
     async fn await_segment(&mut self, length: usize) -> io::Result<Box<dyn DiskFile>> {
-        let next = match self.ahead.take() {
-            // a failure is old news: the disk may have room by now
+        let next = match self.preallocated.take() {
+            // Ignore an earlier failure, because the disk may have space by now.
             Some(made) => made.await.ok().and_then(io::Result::ok),
             None => None,
         };
         match next {
-            Some(next) if next.len()? >= Log::needs(length) => Ok(next),
-            // none was made ahead, or it is too small for a record beyond the usual size
+            Some(next) if next.len()? >= Wal::needs(length) => Ok(next),
+            // No segment was preallocated, or it is too small for this record.
             _ => self.begin_segment(length).await.map_err(io::Error::other)?,
         }
     }
 
-    fn beside<T: Send + 'static>(
+    fn spawn_background<T: Send + 'static>(
         &self,
         name: &str,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
-    ) -> Beside<T> {
+    ) -> BackgroundTask<T> {
         let files = self.files.clone();
         self.env.thread(format!("store {name}"), async move {
             let _locked = files;
@@ -118,12 +125,13 @@ impl Member {
         })
     }
 
-    /// Runs `work` on a thread, and tells the member how it ended: by `lost` if it panicked or found no thread.
-    pub(super) fn report(
+    /// Runs `work` on a thread and sends its result to the member. If it panics or cannot be
+    /// spawned, `lost` builds the result.
+    pub(super) fn spawn_reporting(
         &self,
         name: &'static str,
-        work: impl Future<Output = Done> + Send + 'static,
-        lost: impl FnOnce(Error) -> Done + Send + 'static,
+        work: impl Future<Output = TaskResult> + Send + 'static,
+        lost: impl FnOnce(Error) -> TaskResult + Send + 'static,
     ) -> Task<()> {
         let (running, done) = (
             self.env.thread(format!("store {name}"), work),
@@ -135,73 +143,82 @@ impl Member {
         })
     }
 
-    /// Waits until nothing but the member has the directory.
-    pub(super) async fn end_work_beside(&mut self) {
+    /// Waits until no background task uses the directory.
+    pub(super) async fn join_background_tasks(&mut self) {
         if let Some(written) = &mut self.checkpoint
-            && self.env.timeout(GRACE, written).await.is_ok()
+            && self
+                .env
+                .timeout(SHUTDOWN_CHECKPOINT_GRACE, written)
+                .await
+                .is_ok()
         {
             self.checkpoint = None;
         }
-        self.files.abandoned.cancel();
+        self.files.shutdown.cancel();
         OptionFuture::from(self.checkpoint.take()).await;
         OptionFuture::from(self.arrival.take()).await;
-        OptionFuture::from(self.ahead.take()).await;
+        OptionFuture::from(self.preallocated.take()).await;
         OptionFuture::from(self.sweep.take()).await;
     }
 
-    /// Whether the log has grown beyond what the state is worth, or has old segments whose room is needed.
+    /// Returns whether a checkpoint is due: the WAL is at least as large as the state, and either
+    /// exceeds its limit or has old segments on a full disk.
     fn checkpoint_is_due(&self) -> bool {
         let (length, bytes) = (self.log.length(), || self.machine.status().bytes);
-        let cramped = self.disk_full && self.log.oldest() < self.log.newest();
-        self.node.place().index > self.checkpointed
-            && (cramped || length >= self.options.log)
+        let needs_space = self.disk_full && self.log.oldest() < self.log.newest();
+        self.node.metadata().index > self.checkpointed
+            && (needs_space || length >= self.options.log)
             && length >= bytes()
             && self
-                .setback
+                .checkpoint_backoff
                 .is_none_or(|(until, then)| self.env.now() >= until || bytes() < then / 2)
     }
 
-    /// Begins a checkpoint when one is due or wanted.
+    /// Starts a checkpoint if one is due or requested.
     pub(super) fn begin_checkpoint(&mut self) {
         if self.checkpoint.is_some() || self.want_checkpoint.is_empty() && !self.checkpoint_is_due()
         {
             return;
         }
-        let (place, segment) = (self.node.place().clone(), self.log.oldest());
-        let (files, state, index) = (self.files.clone(), self.machine.state(), place.index);
+        let (metadata, segment) = (self.node.metadata().clone(), self.log.oldest());
+        let (files, state, index) = (self.files.clone(), self.machine.state(), metadata.index);
         let bytes = state.status().bytes;
-        let write = checkpoint::write_in_background(self.env.clone(), files, place, segment, state);
+        let write =
+            checkpoint::write_in_background(self.env.clone(), files, metadata, segment, state);
         let waiting = std::mem::take(&mut self.want_checkpoint);
         let work = async move {
             let written = write
                 .await
                 .map_err(|e| io_error("write", "a checkpoint", e));
-            for answer in waiting {
-                let _ = answer.send(written.clone());
+            for reply in waiting {
+                let _ = reply.send(written.clone());
             }
-            Done::Checkpoint(written.map(|()| index), bytes)
+            TaskResult::Checkpoint(written.map(|()| index), bytes)
         };
-        self.checkpoint =
-            Some(self.report("checkpoint", work, move |e| Done::Checkpoint(Err(e), bytes)));
+        self.checkpoint = Some(self.spawn_reporting("checkpoint", work, move |e| {
+            TaskResult::Checkpoint(Err(e), bytes)
+        }));
     }
 
-    /// With a checkpoint in place, what it covers can go.
+    /// Handles the result of a checkpoint, and on success deletes the files that it supersedes.
     pub(super) fn checkpointed(&mut self, written: Result<u64>, bytes: u64) {
-        self.setback = written.is_err().then(|| (self.env.now() + BACKOFF, bytes));
+        self.checkpoint_backoff = written
+            .is_err()
+            .then(|| (self.env.now() + CHECKPOINT_BACKOFF, bytes));
         self.checkpoint = None;
         match written {
             Ok(index) => {
                 self.checkpointed = index;
                 self.sweep(index);
             }
-            // the log has everything
-            Err(e) => tracing::warn!(error = %e, "no checkpoint could be written"),
+            // No data is lost, because the WAL is still complete.
+            Err(e) => tracing::warn!(error = %e, "failed to write a checkpoint"),
         }
     }
 
-    /// Removes what a checkpoint at `index` covers.
+    /// Deletes the files that a checkpoint at `index` supersedes.
     pub(super) fn sweep(&mut self, index: u64) {
-        self.log.forget(index);
+        self.log.release(index);
         let (disk, oldest) = (self.files.disk.clone(), self.log.oldest());
         let earlier = OptionFuture::from(self.sweep.take());
         let remove = async move {
@@ -213,8 +230,8 @@ impl Member {
             disk.sync()
         };
         let remove = remove.inspect_err(
-            |error| tracing::warn!(%error, "old files stay until the next checkpoint"),
+            |error| tracing::warn!(%error, "old files are kept until the next checkpoint"),
         );
-        self.sweep = Some(self.beside("sweep", remove));
+        self.sweep = Some(self.spawn_background("sweep", remove));
     }
 }

@@ -1,9 +1,9 @@
-//! Changes of the members and of the leader.
+//! Membership changes and leadership transfers.
 
-use super::{ELECTION, Node, Output, PATIENCE, entry, is_change};
+use super::{ELECTION_TICKS, Node, Output, REQUEST_TIMEOUT_TICKS, entry, is_change};
 use crate::{
-    entries::CHANGE,
-    place::{Change, ProposalId, refused},
+    entries::CONF_CHANGE_ENTRY,
+    metadata::{Change, ProposalId, rejected},
 };
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, MemberRefusal, Result};
@@ -13,13 +13,13 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// A learner that lacks no more entries than these may vote.
-const CAUGHT_UP: u64 = 1000;
-/// Ticks of silence after which a member does not count as running.
-const SILENCE: u64 = 2 * ELECTION as u64;
+/// A learner can be promoted if it lags by fewer entries than this.
+const MAX_PROMOTION_LAG_ENTRIES: u64 = 1000;
+/// Number of ticks without a message after which a member counts as inactive.
+const INACTIVE_AFTER_TICKS: u64 = 2 * ELECTION_TICKS as u64;
 
-/// Somebody waits for a member to lead.
-pub(super) struct Handover {
+/// A pending leadership transfer.
+pub(super) struct LeaderTransfer {
     ticket: u64,
     to: u64,
     since: u64,
@@ -28,74 +28,81 @@ pub(super) struct Handover {
 impl Node {
     pub(super) fn change(&mut self, ticket: u64, change: &Change) {
         let data = change.encode_to_vec().into();
-        self.proposals.add(ticket, CHANGE, data, self.ticks);
+        self.proposals
+            .add(ticket, CONF_CHANGE_ENTRY, data, self.ticks);
     }
 
-    /// What the leader appends for a proposed change; `None`: not now.
+    /// Returns the entry data that the leader should append for a proposed change, or `None` if the
+    /// change must wait.
     ///
-    /// One change at a time, and the first one of a term after something of that term is committed: two leaders could otherwise
-    /// count majorities that do not overlap.
-    pub(super) fn review(&mut self, change: &[u8]) -> Option<Bytes> {
+    /// Only one change may be pending, and the first change of a term waits for a commit in that
+    /// term. Otherwise two leaders could count quorums that do not overlap.
+    pub(super) fn review_change(&mut self, change: &[u8]) -> Option<Bytes> {
         let raft = &self.raft.raft;
         if raft.has_pending_conf() || !raft.apply_to_current_term() {
             return None;
         }
         let mut change = Change::read(change).ok()?;
         change.vetoed = change.promotes().is_some_and(|id| !self.caught_up(id))
-            || change.removes().is_some_and(|id| !self.can_spare(id));
-        if change.vetoed && self.led < SILENCE && !self.alone() {
-            return None; // it has not heard everybody yet
+            || change
+                .removes()
+                .is_some_and(|id| !self.has_quorum_without(id));
+        if change.vetoed && self.ticks_as_leader < INACTIVE_AFTER_TICKS && !self.alone() {
+            return None; // too early to know which members are active
         }
         if !change.vetoed && change.removes() == Some(self.id()) {
-            self.resign(); // the next leader does it
+            self.resign(); // the next leader appends the removal
             return None;
         }
         Some(change.encode_to_vec().into())
     }
 
     pub(super) fn commit_change(&mut self, data: &Bytes) -> Result<()> {
-        let Some(change) = self.place.change(&Change::read(data)?)? else {
+        let Some(change) = self.metadata.change(&Change::read(data)?)? else {
             return Ok(());
         };
         let members = self.raft.apply_conf_change(&change).map_err(|e| {
             let kind = ErrorKind::Invalid;
             Error::new(kind, "change members").with_source(e)
         })?;
-        (self.place.voters, self.place.learners) =
+        (self.metadata.voters, self.metadata.learners) =
             (members.voters.clone(), members.learners.clone());
-        self.place.voters.sort_unstable();
-        self.place.learners.sort_unstable();
-        self.heard.retain(|id, _| self.place.has(*id));
+        self.metadata.voters.sort_unstable();
+        self.metadata.learners.sort_unstable();
+        self.last_heard.retain(|id, _| self.metadata.has(*id));
         self.raft.mut_store().members = members;
         Ok(())
     }
 
-    /// A learner votes by itself once it has caught up.
+    /// Promotes a learner that has caught up, unless it must stay a learner.
     pub(super) fn promote(&mut self) {
-        let stays = |id| self.place.peer(id).is_some_and(|p| p.stays_learner);
-        let mut learners = self.place.learners.iter().copied();
+        let stays = |id| self.metadata.peer(id).is_some_and(|p| p.stays_learner);
+        let mut learners = self.metadata.learners.iter().copied();
         if let Some(id) = learners.find(|id| !stays(*id) && self.caught_up(*id))
-            && let Some(data) = self.review(&Change::promote(id).encode_to_vec())
+            && let Some(data) = self.review_change(&Change::promote(id).encode_to_vec())
         {
-            self.append(vec![entry(CHANGE, data, ProposalId::default())]);
+            self.append(vec![entry(CONF_CHANGE_ENTRY, data, ProposalId::default())]);
         }
     }
 
-    /// Hands over to the voter that knows most.
+    /// Transfers leadership to the most up-to-date active voter.
     pub(super) fn resign(&mut self) {
-        let voters = self.place.voters.iter().copied();
-        let others = voters.filter(|id| *id != self.id() && self.answers(*id));
-        let next = others.max_by_key(|id| (self.matched(*id), self.heard.get(id)));
+        let voters = self.metadata.voters.iter().copied();
+        let others = voters.filter(|id| *id != self.id() && self.is_active(*id));
+        let next = others.max_by_key(|id| (self.matched(*id), self.last_heard.get(id)));
         if let Some(next) = next.filter(|_| self.leads()) {
             self.raft.transfer_leader(next);
         }
     }
 
-    /// Whether this one of two voters was elected with its own removal in its log. If it committed that and left, the other might never
-    /// learn of it, and could not be elected. So it commits nothing, and [hands over](Self::yield_to).
+    /// Returns whether this member, one of two voters, was elected with its own removal in its log.
+    ///
+    /// If it committed the removal and left, the other voter might never learn of the commit, and
+    /// could not be elected. It therefore commits nothing and [transfers
+    /// leadership](Self::yield_to).
     pub(super) fn must_yield(&self) -> bool {
         let raft = &self.raft.raft;
-        if self.place.voters.len() != 2 || !self.leads() || raft.commit_to_current_term() {
+        if self.metadata.voters.len() != 2 || !self.leads() || raft.commit_to_current_term() {
             return false;
         }
         let open =
@@ -107,12 +114,13 @@ impl Node {
             .any(|c| !c.vetoed && c.removes() == Some(self.id()))
     }
 
-    /// What a leader that must yield answers, in place of counting the other's word that it has the whole log.
+    /// If this leader must yield and `m` acknowledges its whole log, returns the `MsgTimeoutNow` to
+    /// send instead of counting the acknowledgement.
     pub(super) fn yield_to(&self, m: &Message) -> Option<Message> {
         let has_all = m.msg_type == MessageType::MsgAppendResponse
             && !m.reject
             && (m.term, m.index) == (self.term(), self.raft.raft.raft_log.last_index());
-        (has_all && self.place.voters.contains(&m.from) && self.must_yield()).then(|| Message {
+        (has_all && self.metadata.voters.contains(&m.from) && self.must_yield()).then(|| Message {
             msg_type: MessageType::MsgTimeoutNow,
             from: self.id(),
             to: m.from,
@@ -122,40 +130,42 @@ impl Node {
     }
 
     pub(super) fn move_leader(&mut self, ticket: u64, to: u64, out: &mut Output) {
-        let mut refuse = |why| out.changed.push((ticket, Err(refused(to, why))));
+        let mut reject = |cause| out.changed.push((ticket, Err(rejected(to, cause))));
         if !self.leads() {
-            return refuse(MemberRefusal::NotLeader);
+            return reject(MemberRefusal::NotLeader);
         }
-        if !self.place.voters.contains(&to) {
-            return refuse(MemberRefusal::NotVoter);
+        if !self.metadata.voters.contains(&to) {
+            return reject(MemberRefusal::NotVoter);
         }
         self.raft.transfer_leader(to);
         let since = self.ticks;
-        self.handovers.push(Handover { ticket, to, since });
+        self.transfers.push(LeaderTransfer { ticket, to, since });
     }
 
-    pub(super) fn settle_handovers(&mut self, out: &mut Output) {
-        for handover in std::mem::take(&mut self.handovers) {
-            if self.leader() == Some(handover.to) {
-                out.changed.push((handover.ticket, Ok(())));
-            } else if self.ticks > handover.since + PATIENCE {
+    pub(super) fn settle_transfers(&mut self, out: &mut Output) {
+        for transfer in std::mem::take(&mut self.transfers) {
+            if self.leader() == Some(transfer.to) {
+                out.changed.push((transfer.ticket, Ok(())));
+            } else if self.ticks > transfer.since + REQUEST_TIMEOUT_TICKS {
                 let late = Error::new(ErrorKind::Indeterminate, "move the leader to");
-                let late = late.with_subject(format!("{:x}", handover.to));
-                out.changed.push((handover.ticket, Err(late)));
+                let late = late.with_subject(format!("{:x}", transfer.to));
+                out.changed.push((transfer.ticket, Err(late)));
             } else {
-                self.handovers.push(handover);
+                self.transfers.push(transfer);
             }
         }
     }
 
-    /// The library's `recent_active` will not do: it is set for a member that was just added, and cleared for all at each check of
-    /// the quorum.
-    pub(crate) fn answers(&self, id: u64) -> bool {
+    /// Returns whether member `id` has sent a message recently.
+    ///
+    /// `recent_active` in raft-rs is unsuitable: it is set for a newly added member, and cleared
+    /// for all members at each quorum check.
+    pub(crate) fn is_active(&self, id: u64) -> bool {
         id == self.id()
             || self
-                .heard
+                .last_heard
                 .get(&id)
-                .is_some_and(|at| at + SILENCE > self.ticks)
+                .is_some_and(|at| at + INACTIVE_AFTER_TICKS > self.ticks)
     }
 
     fn matched(&self, id: u64) -> u64 {
@@ -163,20 +173,22 @@ impl Node {
     }
 
     fn caught_up(&self, id: u64) -> bool {
-        let started = self.place.peer(id).is_none_or(|p| !p.unstarted);
+        let started = self.metadata.peer(id).is_none_or(|p| !p.unstarted);
         let last = self.raft.raft.raft_log.last_index();
-        started && self.answers(id) && self.matched(id) > last.saturating_sub(CAUGHT_UP)
+        started
+            && self.is_active(id)
+            && self.matched(id) > last.saturating_sub(MAX_PROMOTION_LAG_ENTRIES)
     }
 
-    /// Whether a majority of the other voters answers.
-    fn can_spare(&self, id: u64) -> bool {
-        let others = || self.place.voters.iter().filter(|other| **other != id);
-        2 * others().filter(|other| self.answers(**other)).count() > others().count()
+    /// Returns whether a majority of the voters other than `id` is active.
+    fn has_quorum_without(&self, id: u64) -> bool {
+        let others = || self.metadata.voters.iter().filter(|other| **other != id);
+        2 * others().filter(|other| self.is_active(**other)).count() > others().count()
     }
 }
 
 impl Node {
-    /// Returns whether this member leads, or follows a leader.
+    /// Returns whether this member is the leader or follows one.
     pub(crate) fn has_leader(&self) -> bool {
         self.raft.raft.leader_id != raft::INVALID_ID
     }

@@ -1,24 +1,25 @@
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Three members that exchange letters over a network which loses some of them, all from one seed.
-struct Members {
+/// Three nodes on a lossy network, driven by one seed.
+struct TestCluster {
     nodes: BTreeMap<u64, Node>,
     network: Vec<PeerMessage>,
     applied: BTreeMap<u64, Vec<Bytes>>,
     answered: BTreeSet<u64>,
     readable: BTreeSet<u64>,
-    chance: Rng,
+    rng: Rng,
     loss: u64,
-    /// Where all began, and what each has written since.
+    /// The initial metadata. `disks` has the records that each member has written since.
     origin: SnapshotMetadata,
     disks: BTreeMap<u64, Vec<WalRecord>>,
-    /// In so many steps of a hundred, a member crashes after it has sent its letters.
+    /// The percentage of steps in which a member crashes after sending its messages.
     crashes: u64,
 }
 
-fn node(id: u64, place: &SnapshotMetadata, chance: Rng) -> Node {
-    Node::new(id, place.clone(), Entries::after(place), 1 << 20, chance).expect("new")
+fn node(id: u64, metadata: &SnapshotMetadata, rng: Rng) -> Node {
+    Node::new(id, metadata.clone(), Entries::after(metadata), 1 << 20, rng)
+        .expect("failed to create the node")
 }
 
 fn three() -> SnapshotMetadata {
@@ -28,7 +29,7 @@ fn three() -> SnapshotMetadata {
     }
 }
 
-impl Members {
+impl TestCluster {
     fn new(seed: u64) -> Self {
         Self::at(three(), seed)
     }
@@ -44,7 +45,7 @@ impl Members {
             applied: (1..=3).map(|id| (id, vec![])).collect(),
             answered: BTreeSet::new(),
             readable: BTreeSet::new(),
-            chance: Rng::new(seed),
+            rng: Rng::new(seed),
             loss: 0,
         }
     }
@@ -53,11 +54,11 @@ impl Members {
         let mut inputs = vec![input];
         loop {
             let Some(node) = self.nodes.get_mut(&id) else {
-                return; // the answer to a forged letter
+                return; // the response to a forged message
             };
             let out = node.step(inputs.drain(..));
             self.network.extend(out.letters);
-            if self.crashes > 0 && self.chance.below(100) < self.crashes {
+            if self.crashes > 0 && self.rng.below(100) < self.crashes {
                 return self.restart(id);
             }
             if let Some((number, batch)) = out.write {
@@ -70,7 +71,10 @@ impl Members {
             }
             for (ticket, command) in out.committed {
                 self.answered.extend(ticket);
-                self.applied.get_mut(&id).expect("a member").push(command);
+                self.applied
+                    .get_mut(&id)
+                    .expect("unknown member")
+                    .push(command);
             }
             self.readable.extend(out.readable);
             if out.idle {
@@ -84,15 +88,16 @@ impl Members {
         for batch in self.disks.entry(id).or_default() {
             entries.restore(batch.clone(), false).unwrap();
         }
-        entries.life = self.nodes[&id].hard().life + 1;
-        let chance = Rng::new(self.chance.next_u64());
+        entries.incarnation = self.nodes[&id].hard().life + 1;
+        let rng = Rng::new(self.rng.next_u64());
         self.nodes.insert(
             id,
-            Node::new(id, self.origin.clone(), entries, 1 << 20, chance).unwrap(),
+            Node::new(id, self.origin.clone(), entries, 1 << 20, rng).unwrap(),
         );
     }
 
-    /// A tick: everybody's clock, and what is on the way in any order, some of it twice.
+    /// Ticks every node, then delivers the pending messages in random order, with losses and
+    /// duplicates.
     fn tick(&mut self) {
         for id in 1..=3 {
             self.step(id, Input::Tick);
@@ -101,28 +106,29 @@ impl Members {
             if self.network.is_empty() {
                 return;
             }
-            let next = self.chance.below(self.network.len() as u64) as usize;
-            let mut letter = self.network.swap_remove(next);
-            letter.cluster = 1;
-            let Ok(letter) = PeerMessage::decode(letter.encode()) else {
-                continue; // only what was confused is refused: other tests count what arrives
+            let next = self.rng.below(self.network.len() as u64) as usize;
+            let mut message = self.network.swap_remove(next);
+            message.cluster = 1;
+            let Ok(message) = PeerMessage::decode(message.encode()) else {
+                continue; // only corrupted messages fail to decode
             };
-            if self.chance.below(100) < self.loss {
-                self.network.push(letter.clone());
+            if self.rng.below(100) < self.loss {
+                self.network.push(message.clone());
             }
-            if self.chance.below(100) >= self.loss {
-                self.step(letter.to, Input::Letter(Box::new(letter)));
+            if self.rng.below(100) >= self.loss {
+                self.step(message.to, Input::Letter(Box::new(message)));
             }
         }
     }
 }
 
-/// What the members applied in some 30 s of a network that loses and repeats a tenth of all letters, and then none.
+/// Returns the commands applied in about 30 s, on a network that first loses and duplicates a tenth
+/// of the messages and then none.
 fn history(seed: u64) -> Vec<Bytes> {
-    let mut m = Members::new(seed);
+    let mut m = TestCluster::new(seed);
     m.loss = 10;
     for ticket in 1..=200 {
-        let at = m.chance.below(3) + 1;
+        let at = m.rng.below(3) + 1;
         m.step(at, Input::Propose(ticket, ticket.to_string().into()));
         if ticket % 20 == 0 {
             m.step(at, Input::Read(ticket));
@@ -136,7 +142,7 @@ fn history(seed: u64) -> Vec<Bytes> {
     let one = &m.applied[&1];
     assert!(
         m.applied.values().all(|a| a == one),
-        "seed {seed}: they differ"
+        "seed {seed}: the members diverged"
     );
     let distinct: BTreeSet<_> = one.iter().collect();
     assert_eq!(distinct.len(), one.len(), "seed {seed}: applied twice");
@@ -147,15 +153,15 @@ fn history(seed: u64) -> Vec<Bytes> {
 }
 
 #[test]
-fn whoever_is_asked_a_command_is_applied_once_and_in_one_order() {
+fn commands_are_applied_once_and_in_one_order_on_a_lossy_network() {
     let histories: BTreeSet<_> = (0..8).map(history).collect();
-    assert!(histories.len() > 1, "seeds differ");
+    assert!(histories.len() > 1, "all seeds gave the same history");
 }
 
 #[test]
 fn the_last_voter_goes_on_whenever_it_crashes_in_the_removal_of_the_other() {
     let stuck = |seed: &u64| {
-        let mut m = Members::at(
+        let mut m = TestCluster::at(
             SnapshotMetadata {
                 voters: vec![1, 2],
                 ..three()
@@ -175,19 +181,19 @@ fn the_last_voter_goes_on_whenever_it_crashes_in_the_removal_of_the_other() {
         m.nodes.remove(&2);
         m.crashes = 0;
         m.restart(1);
-        (0..3 * ELECTION).for_each(|_| m.tick());
+        (0..3 * ELECTION_TICKS).for_each(|_| m.tick());
         !m.nodes[&1].leads()
     };
     assert_eq!((0..500).filter(stuck).count(), 0);
 }
 
 #[test]
-fn a_proposal_that_is_told_again_and_again_is_appended_once() {
-    let mut m = Members::new(1);
+fn resent_proposal_is_appended_once() {
+    let mut m = TestCluster::new(1);
     m.step(1, Input::Campaign);
     m.tick();
     m.step(2, Input::Propose(1, "x".into()));
-    let forward = m.network.pop().expect("to the leader");
+    let forward = m.network.pop().expect("the proposal was not forwarded");
     for _before_and_after_its_commit in 0..2 {
         for _ in 0..3 {
             m.step(1, Input::Letter(Box::new(forward.clone())));
@@ -200,59 +206,63 @@ fn a_proposal_that_is_told_again_and_again_is_appended_once() {
 }
 
 #[test]
-fn a_seed_gives_one_history() {
+fn same_seed_gives_the_same_history() {
     assert_eq!(history(3), history(3));
 }
 
 #[test]
-fn one_member_leads_at_once_and_commits_what_it_has_written() {
+fn single_member_leads_immediately_and_commits_after_the_write() {
     let mut node = node(1, &SnapshotMetadata::first(1), Rng::new(1));
     assert!(node.alone());
     let out = node.step([Input::Campaign, Input::Read(5)]);
-    let (number, _) = out.write.expect("its vote and first entry");
+    let (number, _) = out
+        .write
+        .expect("the vote and first entry were not written");
     assert!(node.leads() && out.readable.is_empty());
     let out = node.step([Input::Written(number), Input::Propose(7, "x".into())]);
-    assert_eq!(out.readable, [5], "all before it is applied");
-    let (number, batch) = out.write.expect("the proposal");
+    assert_eq!(out.readable, [5], "the read was not released");
+    let (number, batch) = out.write.expect("the proposal was not written");
     assert_eq!(batch.entries[0].data, "x");
-    assert!(out.committed.is_empty(), "it does not last yet");
+    assert!(out.committed.is_empty(), "committed before it was durable");
     let out = node.step([Input::Written(number)]);
     assert_eq!(out.committed, [(Some(7), Bytes::from("x"))]);
 }
 
-/// One in so many letters is changed: it comes from a member that is broken, or that lies.
-fn confuse(letter: &mut PeerMessage, chance: &mut Rng) {
-    let Some(raft) = &mut letter.raft else { return };
-    let kinds = [3, 4, 5, 6, 8, 9, 14, 15, 16, 17, 18, 7, 2, 99];
-    let figure = match chance.below(4) {
-        0 => chance.next_u64(),
-        1 => 0,
-        _ => chance.below(40),
+/// Changes one field of a Raft message, as a faulty or malicious member would.
+fn corrupt(message: &mut PeerMessage, rng: &mut Rng) {
+    let Some(raft) = &mut message.raft else {
+        return;
     };
-    match chance.below(9) {
-        0 => raft.kind = kinds[chance.below(14) as usize],
-        1 => raft.term = figure,
-        2 => raft.log_term = figure,
-        3 => raft.index = figure,
-        4 => raft.commit = figure,
-        5 => raft.reject_hint = figure,
+    let kinds = [3, 4, 5, 6, 8, 9, 14, 15, 16, 17, 18, 7, 2, 99];
+    let value = match rng.below(4) {
+        0 => rng.next_u64(),
+        1 => 0,
+        _ => rng.below(40),
+    };
+    match rng.below(9) {
+        0 => raft.kind = kinds[rng.below(14) as usize],
+        1 => raft.term = value,
+        2 => raft.log_term = value,
+        3 => raft.index = value,
+        4 => raft.commit = value,
+        5 => raft.reject_hint = value,
         6 => raft.reject = !raft.reject,
-        7 => raft.entries.truncate(figure as usize),
-        _ => raft.entries.iter_mut().for_each(|e| e.term = figure),
+        7 => raft.entries.truncate(value as usize),
+        _ => raft.entries.iter_mut().for_each(|e| e.term = value),
     }
 }
 
 #[test]
-fn no_member_makes_another_panic() {
+fn corrupted_messages_cause_no_panic() {
     for seed in 0..300 {
-        let mut m = Members::new(seed);
-        let mut chance = Rng::new(seed).fork("liar");
+        let mut m = TestCluster::new(seed);
+        let mut rng = Rng::new(seed).fork("liar");
         for ticket in 1..=60 {
-            let at = chance.below(3) + 1;
+            let at = rng.below(3) + 1;
             m.step(at, Input::Propose(ticket, "x".into()));
-            for letter in &mut m.network {
-                if chance.below(30) == 0 {
-                    confuse(letter, &mut chance);
+            for message in &mut m.network {
+                if rng.below(30) == 0 {
+                    corrupt(message, &mut rng);
                 }
             }
             m.tick();
@@ -261,10 +271,11 @@ fn no_member_makes_another_panic() {
 }
 
 #[test]
-fn fuzz_letters() {
-    // Members after an election, a write, a read and a change, and the letters that this took.
+fn fuzz_peer_messages() {
+    // Returns a cluster after an election, a write, a read and a membership change, with the
+    // messages that it exchanged.
     let busy = || {
-        let (mut m, mut sent) = (Members::new(1), vec![]);
+        let (mut m, mut sent) = (TestCluster::new(1), vec![]);
         let peer = Peer {
             id: 3,
             address: "c".into(),
@@ -279,20 +290,20 @@ fn fuzz_letters() {
             m.step(2, input);
         }
         while !m.network.is_empty() {
-            let letter = PeerMessage {
+            let message = PeerMessage {
                 cluster: 1,
                 ..m.network.remove(0)
             };
-            sent.push(letter.encode().to_vec());
-            m.step(letter.to, Input::Letter(Box::new(letter)));
+            sent.push(message.encode().to_vec());
+            m.step(message.to, Input::Letter(Box::new(message)));
         }
         m.step(1, Input::Propose(4, "y".into()));
         (m, sent)
     };
     luthier_fuzz::fuzz("letter", busy().1, |bytes| -> Result<_> {
-        let letter = PeerMessage::decode(Bytes::copy_from_slice(bytes))?;
-        let (mut m, kind) = (busy().0, letter.raft.as_ref().and_then(|r| r.kind()));
-        m.step(letter.to.clamp(1, 3), Input::Letter(Box::new(letter)));
+        let message = PeerMessage::decode(Bytes::copy_from_slice(bytes))?;
+        let (mut m, kind) = (busy().0, message.raft.as_ref().and_then(|r| r.kind()));
+        m.step(message.to.clamp(1, 3), Input::Letter(Box::new(message)));
         m.tick();
         m.tick();
         Ok(format!("{kind:?}"))
@@ -301,17 +312,17 @@ fn fuzz_letters() {
 
 #[test]
 fn a_leader_that_has_just_been_deposed_sends_no_snapshot() {
-    // member 3 answers for the first time when the entries that it needs are gone
+    // Member 3 first responds after the entries that it needs have been dropped.
     let reaction = |deposed: bool| {
-        let mut m = Members::new(1);
+        let mut m = TestCluster::new(1);
         m.nodes.remove(&3);
-        m.nodes.get_mut(&1).unwrap().kept = 0;
+        m.nodes.get_mut(&1).unwrap().retained_bytes = 0;
         m.step(1, Input::Campaign);
         m.step(1, Input::Propose(1, "x".into()));
         m.tick();
         let leader = m.nodes.get_mut(&1).unwrap();
-        let letter = |msg_type, from, term| {
-            Input::Letter(Box::new(PeerMessage::of_raft(Message {
+        let message = |msg_type, from, term| {
+            Input::Letter(Box::new(PeerMessage::from_raft(Message {
                 msg_type,
                 from,
                 to: 1,
@@ -319,8 +330,8 @@ fn a_leader_that_has_just_been_deposed_sends_no_snapshot() {
                 ..Message::default()
             })))
         };
-        let mut inputs = vec![letter(MessageType::MsgHeartbeatResponse, 3, leader.term())];
-        inputs.extend(deposed.then(|| letter(MessageType::MsgHeartbeat, 2, leader.term() + 1)));
+        let mut inputs = vec![message(MessageType::MsgHeartbeatResponse, 3, leader.term())];
+        inputs.extend(deposed.then(|| message(MessageType::MsgHeartbeat, 2, leader.term() + 1)));
         leader.step(inputs)
     };
     assert_eq!(reaction(false).behind.len(), 1);
@@ -332,22 +343,22 @@ fn a_leader_that_has_just_been_deposed_sends_no_snapshot() {
     );
 }
 
-/// The raft library takes the confirmation of one read for that of all which were asked before.
+/// raft-rs treats the confirmation of one read as confirming all earlier reads.
 #[test]
 fn a_late_confirmation_of_a_repeated_read_confirms_no_newer_one() {
-    let mut m = Members::new(1);
+    let mut m = TestCluster::new(1);
     m.step(1, Input::Campaign);
     m.tick();
     m.step(2, Input::Read(1));
     let mut to_leader = vec![];
-    while let Some(letter) = m.network.pop() {
-        to_leader.extend((letter.to == 1).then(|| letter.clone()));
-        m.step(letter.to, Input::Letter(Box::new(letter)));
+    while let Some(message) = m.network.pop() {
+        to_leader.extend((message.to == 1).then(|| message.clone()));
+        m.step(message.to, Input::Letter(Box::new(message)));
     }
-    // from here on the leader reaches nobody, and may be deposed; it hears the old letters again
+    // The leader is now isolated and may have been deposed. It receives the old messages again.
     m.step(1, Input::Read(2));
-    for letter in to_leader {
-        m.step(1, Input::Letter(Box::new(letter)));
+    for message in to_leader {
+        m.step(1, Input::Letter(Box::new(message)));
     }
     assert_eq!(m.readable, [1].into());
 }

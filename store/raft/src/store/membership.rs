@@ -1,11 +1,11 @@
-//! How a store finds its cluster, and how operators change the members.
+//! Cluster discovery, and the membership API for operators.
 
-use super::{RaftStore, closed, new_number, source};
+use super::{RaftStore, closed, random_id, root_cause};
 use crate::{
     Inbox, Network, Peer, PeerMessage, SnapshotMetadata,
-    directory::New,
-    member::{Ask, Change, REMOVED},
-    place::refused,
+    directory::NewMember,
+    member::{Change, REMOVED, Request},
+    metadata::rejected,
 };
 use async_trait::async_trait;
 use luthier_env::Env;
@@ -15,8 +15,8 @@ use luthier_store::{
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 use tokio::sync::{mpsc, oneshot};
 
-/// How long to wait for the cluster to answer before asking again.
-const ASK: Duration = Duration::from_millis(500);
+/// Time to wait for a response from the cluster before the join request is repeated.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[async_trait]
 impl Membership for RaftStore {
@@ -25,16 +25,16 @@ impl Membership for RaftStore {
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus> {
-        let (answer, told) = oneshot::channel();
-        self.ask(Ask::Status(answer), "list members").await?;
-        told.await.map_err(|_| closed("list members"))
+        let (reply, receiver) = oneshot::channel();
+        self.request(Request::Status(reply), "list members").await?;
+        receiver.await.map_err(|_| closed("list members"))
     }
 
     async fn add_member(&self, address: &str, learner: bool) -> Result<u64> {
-        self.needs_network()?;
-        // a simulated Env gives one number for one name
+        self.require_network()?;
+        // Include the index, because a simulated `Env` returns the same value for the same name.
         let index = self.cluster_status().await?.applied;
-        let id = new_number(&self.env, &format!("member {address} {index}"));
+        let id = random_id(&self.env, &format!("member {address} {index}"));
         let peer = Peer {
             id,
             address: address.to_owned(),
@@ -49,8 +49,8 @@ impl Membership for RaftStore {
     async fn remove_member(&self, id: u64) -> Result<()> {
         self.find(id).await?;
         match self.change(Change::Remove(id)).await {
-            // it may hear that it is out before it hears that its proposal was taken
-            Err(e) if id == self.member && source(&e).is_some_and(|s| *s.kind() == REMOVED) => {
+            // The removal notice may arrive before the result of the proposal.
+            Err(e) if id == self.member && root_cause(&e).is_some_and(|s| *s.kind() == REMOVED) => {
                 Ok(())
             }
             done => done,
@@ -58,14 +58,14 @@ impl Membership for RaftStore {
     }
 
     async fn update_member(&self, id: u64, address: &str) -> Result<()> {
-        self.needs_network()?;
+        self.require_network()?;
         self.find(id).await?;
         self.change(Change::Update(id, address.to_owned())).await
     }
 
     async fn promote_member(&self, id: u64) -> Result<()> {
         if self.find(id).await?.votes {
-            return Err(refused(id, MemberRefusal::NotLearner));
+            return Err(rejected(id, MemberRefusal::NotLearner));
         }
         self.change(Change::Promote(id)).await
     }
@@ -76,39 +76,46 @@ impl Membership for RaftStore {
 }
 
 impl RaftStore {
-    /// Gives a store that was [opened](Self::open) alone a network, while it goes on serving. Others can join when this returns.
-    /// Leases begin their time anew.
+    /// Attaches a network to a store that was [opened](Self::open) without one, while it keeps
+    /// serving.
+    ///
+    /// Other members can join once this returns. All leases get their full TTL again.
     ///
     /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid) if it has a network already, or if this one names members to join: a store that is open is a
-    /// cluster of its own. [`Unavailable`](ErrorKind::Unavailable) once it has stopped.
+    ///
+    /// - [`Invalid`](ErrorKind::Invalid) if the store already has a network, or if `network` has
+    ///   addresses to join: an open store is already a cluster of its own.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the store has stopped.
     pub async fn connect(&self, network: Network) -> Result<()> {
         let invalid = |what| Err(Error::new(ErrorKind::Invalid, "connect").with_subject(what));
         if !network.join.is_empty() {
-            return invalid("a store that is open, to another cluster");
+            return invalid("an open store to another cluster");
         }
-        let ordered = self.store.sequencer();
-        // nothing is awaited between the changes below, so a call that is dropped makes all or none
-        let queue = ordered.asks.reserve().await;
+        let sequencer = self.store.sequencer();
+        // There is no await between the changes below, so a cancelled call makes all or none of
+        // them.
+        let queue = sequencer.requests.reserve().await;
         let queue = queue.map_err(|_| closed("connect"))?;
-        if ordered.connected.swap(true, Ordering::AcqRel) {
-            return invalid("a store that has a network already");
+        if sequencer.connected.swap(true, Ordering::AcqRel) {
+            return invalid("a store that already has a network");
         }
         self.store.expect_others();
-        network.transport.open(Inbox(ordered.letters.downgrade()));
-        let (answer, told) = oneshot::channel();
-        queue.send(Ask::Connect(Box::new(network), answer));
-        told.await.map_err(|_| closed("connect"))?
+        network
+            .transport
+            .open(Inbox(sequencer.messages.downgrade()));
+        let (reply, receiver) = oneshot::channel();
+        queue.send(Request::Connect(Box::new(network), reply));
+        receiver.await.map_err(|_| closed("connect"))?
     }
 
-    /// A member as of now, whatever was changed through others.
+    /// Returns the status of member `id`, after a linearizable read.
     async fn find(&self, id: u64) -> Result<MemberStatus> {
         self.store.sequencer().barrier().await?;
         let found = self.cluster_status().await?.get(id).cloned();
-        found.ok_or_else(|| refused(id, MemberRefusal::NotFound))
+        found.ok_or_else(|| rejected(id, MemberRefusal::NotFound))
     }
 
-    fn needs_network(&self) -> Result<()> {
+    fn require_network(&self) -> Result<()> {
         if self.store.sequencer().leads().is_none() {
             let error = Error::new(ErrorKind::Unsupported, "change members");
             return Err(error.with_subject("without listening for peers"));
@@ -117,57 +124,59 @@ impl RaftStore {
     }
 
     async fn change(&self, change: Change) -> Result<()> {
-        let (answer, told) = oneshot::channel();
-        self.ask(Ask::Change(change, answer), "change members")
+        let (reply, receiver) = oneshot::channel();
+        self.request(Request::Change(change, reply), "change members")
             .await?;
         let unknown = || Error::new(ErrorKind::Indeterminate, "change members");
-        told.await.unwrap_or_else(|_| Err(unknown()))
+        receiver.await.unwrap_or_else(|_| Err(unknown()))
     }
 }
 
-/// Finds out which cluster a new member joins. `None`: there is none yet, and this member is to begin it.
+/// Discovers the cluster that a new member joins. Returns `None` if there is none yet and this
+/// member must bootstrap it.
 pub(super) async fn join(
     env: &Env,
     network: &Network,
-    post: &mut mpsc::Receiver<Box<PeerMessage>>,
-) -> Result<Option<New>> {
+    inbox: &mut mpsc::Receiver<Box<PeerMessage>>,
+) -> Result<Option<NewMember>> {
     let me = network.describe(Peer {
-        id: new_number(env, "member"),
+        id: random_id(env, "member"),
         stays_learner: network.learns,
         ..Peer::default()
     });
-    let question = PeerMessage {
+    let request = PeerMessage {
         join: Some(me.clone().into()),
         ..PeerMessage::new(me.id, 0)
     };
-    let begins = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
+    let may_bootstrap = network.bootstrap && network.join.iter().all(|a| *a >= me.address);
     let mut may_have_data: BTreeSet<_> = network.join.iter().cloned().collect();
     may_have_data.remove(&me.address);
     let subject = format!("joining the store at {}", network.join.join(", "));
     let check = env.check("store-quorum", subject, luthier_env::Impact::Unready);
     loop {
-        network.knock(&question, &[]);
-        let answer = async {
-            while !(begins && may_have_data.is_empty()) {
-                let letter = post.recv().await.ok_or_else(|| closed("open"))?;
-                if let Some(welcome) = letter.welcome.filter(|_| letter.to == me.id) {
-                    return Ok(Some(welcomed(letter.cluster, welcome.peers, &me)));
+        network.send_to_seeds(&request, &[]);
+        let reply = async {
+            while !(may_bootstrap && may_have_data.is_empty()) {
+                let message = inbox.recv().await.ok_or_else(|| closed("open"))?;
+                if let Some(member_list) = message.member_list.filter(|_| message.to == me.id) {
+                    return Ok(Some(new_member(message.cluster, member_list.peers, &me)));
                 }
-                if let Some(new) = letter.join.filter(|_| letter.cluster == 0) {
+                if let Some(new) = message.join.filter(|_| message.cluster == 0) {
                     may_have_data.remove(&new.address);
                 }
             }
             Ok(None)
         };
-        match env.timeout(ASK, answer).await {
+        match env.timeout(JOIN_RETRY_INTERVAL, reply).await {
             Ok(found) => return found,
             Err(_) => check.failed("no member with a leader answers yet"),
         }
     }
 }
 
-/// A member that was announced takes the id that it was given then.
-fn welcomed(cluster: u64, mut peers: Vec<Peer>, me: &Peer) -> New {
+/// Returns the identity of a joining member. One that was added beforehand takes the ID that it was
+/// assigned.
+fn new_member(cluster: u64, mut peers: Vec<Peer>, me: &Peer) -> NewMember {
     let announced = peers
         .iter()
         .find(|p| p.unstarted && p.address == me.address);
@@ -175,13 +184,13 @@ fn welcomed(cluster: u64, mut peers: Vec<Peer>, me: &Peer) -> New {
     if member == me.id {
         peers.push(me.clone());
     }
-    let place = SnapshotMetadata {
+    let metadata = SnapshotMetadata {
         peers,
         ..SnapshotMetadata::default()
     };
-    New {
+    NewMember {
         cluster,
         member,
-        place,
+        metadata,
     }
 }

@@ -1,5 +1,5 @@
-//! Raft's election safety, judged by the letters on the network. A breach rarely goes on to lose a write, so clients alone would
-//! miss most.
+//! A checker for Raft's election safety that inspects the messages on the network. A violation
+//! rarely loses a write, so client histories alone would miss most.
 
 use crate::PeerMessage;
 use raft::eraftpb::MessageType;
@@ -7,26 +7,27 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Elections {
-    /// By term and voter.
+    /// The chosen candidate, by term and voter.
     votes: BTreeMap<(u64, u64), u64>,
-    /// By term.
+    /// The leader, by term.
     leaders: BTreeMap<u64, u64>,
 }
 
 impl Elections {
-    /// In one term a member votes for one candidate, and one member leads.
-    pub(super) fn check(&mut self, letter: &PeerMessage) -> Result<(), String> {
-        let Some(raft) = &letter.raft else {
+    /// Checks that each member votes for at most one candidate per term, and that each term has at
+    /// most one leader.
+    pub(super) fn check(&mut self, message: &PeerMessage) -> Result<(), String> {
+        let Some(raft) = &message.raft else {
             return Ok(());
         };
-        let (term, from) = (raft.term, letter.from);
+        let (term, from) = (raft.term, message.from);
         match raft.kind() {
             Some(MessageType::MsgRequestVote) => self.vote(term, from, from),
             Some(MessageType::MsgAppend) => match *self.leaders.entry(term).or_insert(from) {
                 first if first == from => Ok(()),
                 first => Err(format!("{first:x} and {from:x} both led in term {term}")),
             },
-            _ if letter.is_vote() => self.vote(term, from, letter.to),
+            _ if message.is_vote() => self.vote(term, from, message.to),
             _ => Ok(()),
         }
     }
@@ -48,7 +49,7 @@ mod tests {
     use raft::eraftpb::Message;
 
     #[test]
-    fn a_second_vote_and_a_second_leader_are_noticed() {
+    fn second_vote_and_second_leader_in_a_term_are_detected() {
         let mut elections = Elections::default();
         for (msg_type, term, from, to, allowed) in [
             (MsgRequestVote, 5, 1, 2, true),
@@ -61,14 +62,14 @@ mod tests {
             (MsgAppend, 5, 3, 2, false),
             (MsgAppend, 6, 3, 2, true),
         ] {
-            let letter = PeerMessage::of_raft(Message {
+            let message = PeerMessage::from_raft(Message {
                 msg_type,
                 term,
                 from,
                 to,
                 ..Message::default()
             });
-            assert_eq!(elections.check(&letter).is_ok(), allowed, "{letter:?}");
+            assert_eq!(elections.check(&message).is_ok(), allowed, "{message:?}");
         }
     }
 }

@@ -8,41 +8,42 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-/// What the clients of a store saw, and what was done to its members.
+/// The record of all client operations, watches and faults of one run.
 ///
-/// Moments are counted, not measured: of two, the later one has the larger number. As text: a line for each event, in order.
+/// Timestamps are logical: a later event has a larger number. Displays as one line per event, in
+/// order.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct History {
-    /// Transactions and ranges.
+    /// The transactions and ranges.
     pub operations: Vec<Operation>,
-    /// Watches.
+    /// The observations of each watcher.
     pub watched: Vec<WatchHistory>,
-    /// Compactions that were asked for, by the moment: nothing before may have been compacted.
+    /// The requested compactions, with their timestamps. No other history may have been compacted.
     pub compactions: Vec<(u64, Revision)>,
-    /// The faults that were injected.
+    /// The injected faults.
     pub faults: Vec<Fault>,
-    /// What happened to the members, in words.
+    /// Descriptions of what happened to the members, with their timestamps.
     pub notes: Vec<(u64, String)>,
-    /// What must never happen: a member that cannot read what it wrote, or one that does not recover.
+    /// Fatal failures, such as a member that cannot read its own data or does not recover.
     pub failures: Vec<(u64, String)>,
 }
 
-/// One call of a client.
+/// One client call.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Operation {
-    /// Who called; in a simulation, the member that was called.
+    /// The caller's name. In a simulation, the member that was called.
     pub client: String,
-    /// When it began.
+    /// The timestamp of the invocation.
     pub began: u64,
-    /// What was asked.
+    /// The request that was sent.
     pub request: Request,
-    /// When it ended, and with what. `None`: the client never learned.
+    /// The timestamp and content of the response, or `None` if the outcome is unknown.
     pub ended: Option<(u64, Response)>,
 }
 
-/// What a client asked.
+/// The request of an [`Operation`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Request {
@@ -52,42 +53,44 @@ pub enum Request {
     Range(RangeRequest),
 }
 
-/// What a client was told.
+/// The response of an [`Operation`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Response {
-    /// The transaction was done.
+    /// The response to a transaction.
     Txn(TxnResponse),
-    /// The range was read.
+    /// The response to a range.
     Range(RangeResponse),
-    /// It was refused, and nothing was done.
+    /// The request was rejected and had no effect.
     Refused(Error),
 }
 
-/// What one watcher saw, over all its resumptions.
+/// The observations of one watcher, across all its reconnections.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct WatchHistory {
-    /// Who watched.
+    /// The watcher's name.
     pub watcher: String,
-    /// What was asked, with the revision of its beginning.
+    /// The initial request, including its start revision.
     pub request: WatchRequest,
-    /// What came.
+    /// The observations, with their timestamps.
     pub seen: Vec<(u64, Observation)>,
 }
 
-/// What came to a watcher.
+/// One observation of a watcher.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Observation {
-    /// An item of the stream.
+    /// An item of the watch stream.
     Changes(Changes),
-    /// The history was compacted up to there; the watcher began again after the second revision.
+    /// The watch failed because history was compacted up to the first revision, and resumed after
+    /// the second.
     Compacted(Revision, Revision),
 }
 
 impl History {
-    /// A hash of when operations began and ended, and at which revisions. Histories that differ in it are distinct.
+    /// Returns a hash of the timestamps and revisions of all operations. Histories with different
+    /// hashes are distinct.
     pub fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for o in &self.operations {
@@ -98,7 +101,7 @@ impl History {
 }
 
 impl Operation {
-    /// The revision in its answer, if it succeeded.
+    /// Returns the revision in the response, if the operation succeeded.
     pub fn revision(&self) -> Option<Revision> {
         match &self.ended.as_ref()?.1 {
             Response::Txn(t) => Some(t.revision),
@@ -107,7 +110,7 @@ impl Operation {
         }
     }
 
-    /// A call that has begun.
+    /// Creates an operation that has no response yet.
     pub fn new(client: impl Into<String>, began: u64, request: Request) -> Self {
         Self {
             client: client.into(),
@@ -117,15 +120,15 @@ impl Operation {
         }
     }
 
-    /// Ends it.
-    pub fn with_answer(mut self, ended: u64, answer: Response) -> Self {
-        self.ended = Some((ended, answer));
+    /// Sets the response and its timestamp.
+    pub fn with_answer(mut self, ended: u64, response: Response) -> Self {
+        self.ended = Some((ended, response));
         self
     }
 }
 
 impl WatchHistory {
-    /// A watch that has seen nothing yet. The request has to say after which revision it begins.
+    /// Creates an empty watch history. `request` must have a start revision.
     pub fn new(watcher: impl Into<String>, request: WatchRequest) -> Self {
         Self {
             watcher: watcher.into(),
@@ -148,18 +151,18 @@ impl fmt::Display for History {
             lines.push((*at, format!("-- compaction to {revision} is asked for")));
         }
         for (i, o) in self.operations.iter().enumerate() {
-            let asked = match &o.request {
+            let request = match &o.request {
                 Request::Txn(t) => txn(t),
                 Request::Range(r) => range(r),
             };
-            lines.push((o.began, format!("{} #{i} {asked}", o.client)));
-            if let Some((at, answer)) = &o.ended {
-                let told = match answer {
+            lines.push((o.began, format!("{} #{i} {request}", o.client)));
+            if let Some((at, response)) = &o.ended {
+                let result = match response {
                     Response::Txn(t) => format!("at {}: {}", t.revision, responses(t)),
                     Response::Range(r) => format!("at {}: {}", r.revision, found(r)),
                     Response::Refused(e) => format!("refused: {e}"),
                 };
-                lines.push((*at, format!("{} #{i} = {told}", o.client)));
+                lines.push((*at, format!("{} #{i} = {result}", o.client)));
             }
         }
         for w in &self.watched {

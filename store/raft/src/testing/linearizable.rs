@@ -1,3 +1,5 @@
+//! The linearizability checker.
+
 use super::{
     history::{History, Observation, Operation, Request, Response},
     model::Model,
@@ -5,27 +7,27 @@ use super::{
 use luthier_store::{ErrorKind, Event, OpResponse, Revision, TxnResponse, WatchRequest};
 use std::{collections::BTreeMap, fmt};
 
-/// The order in which everything can have happened.
+/// A total order of operations that explains a history.
 #[derive(Clone, Debug)]
 pub struct Linearization {
     pub(super) model: Model,
-    /// Writes of unknown outcome that must have happened.
+    /// The number of writes with an unknown outcome that must have taken effect.
     pub(super) found: usize,
 }
 
 impl Linearization {
-    /// How many revisions there were.
+    /// Returns the number of revisions.
     pub fn revisions(&self) -> u64 {
         self.model.revision().0
     }
 
-    /// How many operations of unknown outcome had happened after all.
+    /// Returns the number of operations with an unknown outcome that took effect.
     pub fn found(&self) -> usize {
         self.found
     }
 }
 
-/// What cannot have happened.
+/// A description of behaviour that no correct store can show.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation(pub(super) String);
 
@@ -37,69 +39,73 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// The search goes back so often at most. Then the history counts as wrong: it is never passed unexplained.
-const BACKTRACKS: usize = 10_000;
+/// Maximum number of backtracking steps. A history that exceeds it fails, so none passes
+/// unexplained.
+const MAX_BACKTRACKS: usize = 10_000;
 
-/// Revisions give the order of the writes: so there is no search, but for the revisions that nobody reports, each of which a write
-/// of unknown outcome must have made.
+/// Checks that the history is linearizable.
+///
+/// Revisions determine the order of writes. A search is needed only for revisions that no response
+/// reports, each of which a write with an unknown outcome must have created.
 pub(super) fn check(history: &History) -> Result<Linearization, Violation> {
     let order = Order::new(history)?;
-    let mut stand = Stand {
+    let mut search = SearchState {
         model: Model::new(),
         newest: 0,
         used: vec![],
     };
     let mut choices: Vec<Choice> = vec![];
     let mut worst: Option<(Revision, Violation)> = None;
-    let mut backtracks = 0..BACKTRACKS;
-    order.reads(&mut stand)?;
-    while stand.model.revision() < order.last {
-        let before = (stand.model.revision(), stand.newest, stand.used.len());
+    let mut backtracks = 0..MAX_BACKTRACKS;
+    order.reads(&mut search)?;
+    while search.model.revision() < order.last {
+        let before = (search.model.revision(), search.newest, search.used.len());
         let step = match order.writers.get(&before.0.next()) {
-            Some(writer) => order.place(&mut stand, *writer),
-            None => order.choose(&mut stand, 0).map(|next| {
+            Some(writer) => order.apply_write(&mut search, *writer),
+            None => order.choose(&mut search, 0).map(|next| {
                 choices.push(Choice { before, next });
             }),
         };
-        let step = step.and_then(|()| order.reads(&mut stand));
-        let Err(why) = step else { continue };
+        let step = step.and_then(|()| order.reads(&mut search));
+        let Err(cause) = step else { continue };
         if worst.as_ref().is_none_or(|(at, _)| *at <= before.0) {
-            worst = Some((before.0, why));
+            worst = Some((before.0, cause));
         }
-        // another write may have made an earlier revision
+        // Backtrack: a different write may have created an earlier revision.
         loop {
             let Some(choice) = backtracks.next().and(choices.pop()) else {
-                return Err(worst.expect("it was just set").1);
+                return Err(worst.expect("a violation was recorded above").1);
             };
             let (at, newest, used) = choice.before;
-            stand.model.rewind(at);
-            stand.newest = newest;
-            stand.used.truncate(used);
-            if let Ok(next) = order.choose(&mut stand, choice.next) {
+            search.model.rewind(at);
+            search.newest = newest;
+            search.used.truncate(used);
+            if let Ok(next) = order.choose(&mut search, choice.next) {
                 let before = choice.before;
                 choices.push(Choice { before, next });
-                if order.reads(&mut stand).is_ok() {
+                if order.reads(&mut search).is_ok() {
                     break;
                 }
             }
         }
     }
     Ok(Linearization {
-        model: stand.model,
-        found: stand.used.len(),
+        model: search.model,
+        found: search.used.len(),
     })
 }
 
-/// How far the order has come.
-struct Stand {
+/// The state of the search after a prefix of the order.
+struct SearchState {
     model: Model,
-    /// When the latest of the operations so far began: none that had ended by then can come now.
+    /// The latest invocation time in the prefix. No operation that ended before it can follow.
     newest: u64,
-    /// Writes of unknown outcome that were needed.
+    /// The writes with an unknown outcome that are in the prefix.
     used: Vec<usize>,
 }
 
-/// A revision that nobody reported: how all stood before it, and the next write to try for it.
+/// A backtracking point for an unreported revision: the search state before it, and the next write
+/// to try.
 struct Choice {
     before: (Revision, u64, usize),
     next: usize,
@@ -107,19 +113,19 @@ struct Choice {
 
 struct Order<'a> {
     operations: &'a [Operation],
-    /// Who made a revision.
+    /// The operation that created each revision.
     writers: BTreeMap<Revision, usize>,
-    /// Who saw one and changed nothing.
+    /// The operations that observed each revision without changing anything.
     readers: BTreeMap<Revision, Vec<usize>>,
-    /// Transactions that may have happened.
+    /// The transactions with an unknown outcome.
     unknown: Vec<usize>,
-    /// What watchers were told.
+    /// The events that watchers received, by revision.
     events: BTreeMap<Revision, Vec<(&'a WatchRequest, &'a [Event])>>,
     last: Revision,
 }
 
-fn wrote(answer: &TxnResponse) -> bool {
-    answer.responses.iter().any(|r| match r {
+fn wrote(response: &TxnResponse) -> bool {
+    response.responses.iter().any(|r| match r {
         OpResponse::Put(_) => true,
         OpResponse::Delete(count, _) => *count > 0,
         _ => false,
@@ -144,12 +150,12 @@ impl<'a> Order<'a> {
                 }
                 (_, None) => continue,
                 (_, Some((at, Response::Refused(e)))) => {
-                    refusal(history, i, *at, e.kind())?;
+                    check_rejection(history, i, *at, e.kind())?;
                     continue;
                 }
                 (Request::Txn(_), Some((_, Response::Txn(t)))) => (t.revision, wrote(t)),
                 (Request::Range(_), Some((_, Response::Range(r)))) => (r.revision, false),
-                _ => return Err(Violation(format!("#{i} was answered something else"))),
+                _ => return Err(Violation(format!("#{i} has a response of the wrong type"))),
             };
             if revision < Revision(1 + u64::from(writes)) {
                 return Err(Violation(format!("#{i} is from before the first revision")));
@@ -158,7 +164,7 @@ impl<'a> Order<'a> {
             if !writes {
                 order.readers.entry(revision).or_default().push(i);
             } else if let Some(other) = order.writers.insert(revision, i) {
-                let what = format!("#{other} and #{i} both made revision {revision}");
+                let what = format!("#{other} and #{i} both created revision {revision}");
                 return Err(Violation(what));
             }
         }
@@ -166,9 +172,9 @@ impl<'a> Order<'a> {
             for (_, seen) in &w.seen {
                 if let Observation::Changes(c) = seen {
                     order.last = order.last.max(c.revision);
-                    let told = (&w.request, &c.events[..]);
+                    let reported = (&w.request, &c.events[..]);
                     if !c.events.is_empty() {
-                        order.events.entry(c.revision).or_default().push(told);
+                        order.events.entry(c.revision).or_default().push(reported);
                     }
                 }
             }
@@ -176,116 +182,123 @@ impl<'a> Order<'a> {
         Ok(order)
     }
 
-    /// Puts an operation next in the order, if it had not ended before one that is there already began.
-    fn in_time(&self, stand: &mut Stand, i: usize) -> Result<(), Violation> {
+    /// Checks that operation `i` did not end before an operation earlier in the order began.
+    fn check_real_time_order(&self, search: &mut SearchState, i: usize) -> Result<(), Violation> {
         let o = &self.operations[i];
         if let Some((ended, _)) = &o.ended
-            && *ended < stand.newest
+            && *ended < search.newest
         {
             return Err(Violation(format!(
-                "#{i} ended at {ended}, and does not know of an operation, or is known to one, that began at {}",
-                stand.newest
+                "#{i} ended at {ended}, but is ordered after an operation that began at {}",
+                search.newest
             )));
         }
         Ok(())
     }
 
-    /// The write that made the next revision.
-    fn place(&self, stand: &mut Stand, i: usize) -> Result<(), Violation> {
-        self.in_time(stand, i)?;
+    /// Applies operation `i`, the write that created the next revision.
+    fn apply_write(&self, search: &mut SearchState, i: usize) -> Result<(), Violation> {
+        self.check_real_time_order(search, i)?;
         let o = &self.operations[i];
-        let (Request::Txn(txn), Some((_, Response::Txn(told)))) = (&o.request, &o.ended) else {
-            return Err(Violation(format!("#{i} is no write")));
+        let (Request::Txn(txn), Some((_, Response::Txn(reported)))) = (&o.request, &o.ended) else {
+            return Err(Violation(format!("#{i} is not a write")));
         };
-        let right = stand.model.txn(txn);
-        if right != *told {
+        let expected = search.model.txn(txn);
+        if expected != *reported {
             return Err(Violation(format!(
-                "#{i} was told {told:?}\nand should have been told {right:?}"
+                "#{i} returned {reported:?}\nbut should have returned {expected:?}"
             )));
         }
-        if !self.told(stand, stand.model.revision()) {
-            let what = format!("#{i} did something else than watchers were told");
+        if !self.matches_watch_events(search, search.model.revision()) {
+            let what = format!("#{i} does not match the events that watchers received");
             return Err(Violation(what));
         }
-        stand.newest = stand.newest.max(o.began);
+        search.newest = search.newest.max(o.began);
         Ok(())
     }
 
-    /// Whether what the newest revision changed, and what was there before, is what watchers were told of it.
-    fn told(&self, stand: &Stand, revision: Revision) -> bool {
-        let made = stand.model.events.last().map_or(&[][..], |e| &e[..]);
-        let mut told = self.events.get(&revision).into_iter().flatten();
-        told.all(|(asked, seen)| {
+    /// Returns whether the changes of the model's latest revision, with their previous values,
+    /// match the events that watchers received.
+    fn matches_watch_events(&self, search: &SearchState, revision: Revision) -> bool {
+        let made = search.model.events.last().map_or(&[][..], |e| &e[..]);
+        let mut reported = self.events.get(&revision).into_iter().flatten();
+        reported.all(|(asked, seen)| {
             let made = made.iter().filter(|e| asked.keys.contains(&e.kv.key));
             let made = made.map(|e| (e.kind, &e.kv, e.prev.as_ref().filter(|_| asked.prev)));
             made.eq(seen.iter().map(|e| (e.kind, &e.kv, e.prev.as_ref())))
         })
     }
 
-    /// A write of unknown outcome that can have made the next revision, beginning with the one at `from`; where to go on.
-    fn choose(&self, stand: &mut Stand, from: usize) -> Result<usize, Violation> {
-        let before = stand.model.revision();
+    /// Applies a write with an unknown outcome that can have created the next revision, searching
+    /// from position `from`. Returns the position at which to continue after backtracking.
+    fn choose(&self, search: &mut SearchState, from: usize) -> Result<usize, Violation> {
+        let before = search.model.revision();
         let revision = before.next();
         for (at, i) in self.unknown.iter().enumerate().skip(from) {
             let Request::Txn(txn) = &self.operations[*i].request else {
                 continue;
             };
-            if stand.used.contains(i) {
+            if search.used.contains(i) {
                 continue;
             }
-            stand.model.txn(txn);
-            let made = stand.model.revision() == revision;
-            if made && self.told(stand, revision) {
-                stand.used.push(*i);
-                stand.newest = stand.newest.max(self.operations[*i].began);
+            search.model.txn(txn);
+            let made = search.model.revision() == revision;
+            if made && self.matches_watch_events(search, revision) {
+                search.used.push(*i);
+                search.newest = search.newest.max(self.operations[*i].began);
                 return Ok(at + 1);
             }
-            stand.model.rewind(before);
+            search.model.rewind(before);
         }
         Err(Violation(format!(
-            "nobody can have made revision {revision}"
+            "no operation can have created revision {revision}"
         )))
     }
 
-    /// Everything that saw the revision at which all stands, and changed nothing.
-    fn reads(&self, stand: &mut Stand) -> Result<(), Violation> {
-        let mut newest = stand.newest;
-        let readers = self.readers.get(&stand.model.revision());
+    /// Checks all read-only operations that observed the model's current revision.
+    fn reads(&self, search: &mut SearchState) -> Result<(), Violation> {
+        let mut newest = search.newest;
+        let readers = self.readers.get(&search.model.revision());
         for i in readers.into_iter().flatten() {
-            self.in_time(stand, *i)?;
+            self.check_real_time_order(search, *i)?;
             let o = &self.operations[*i];
             newest = newest.max(o.began);
-            let right = match (&o.request, &o.ended) {
-                (Request::Txn(t), Some((_, Response::Txn(told)))) => {
-                    let right = stand.model.txn(t);
-                    (right != *told)
-                        .then(|| format!("{told:?}\nand should have been told {right:?}"))
+            let expected = match (&o.request, &o.ended) {
+                (Request::Txn(t), Some((_, Response::Txn(reported)))) => {
+                    let expected = search.model.txn(t);
+                    (expected != *reported)
+                        .then(|| format!("{reported:?}\nbut should have returned {expected:?}"))
                 }
-                (Request::Range(r), Some((_, Response::Range(told)))) => {
-                    let right = stand.model.range(r);
-                    (right.as_ref() != Some(told))
-                        .then(|| format!("{told:?}\nand should have been told {right:?}"))
+                (Request::Range(r), Some((_, Response::Range(reported)))) => {
+                    let expected = search.model.range(r);
+                    (expected.as_ref() != Some(reported))
+                        .then(|| format!("{reported:?}\nbut should have returned {expected:?}"))
                 }
                 _ => None,
             };
-            if let Some(wrong) = right {
-                return Err(Violation(format!("#{i} was told {wrong}")));
+            if let Some(wrong) = expected {
+                return Err(Violation(format!("#{i} returned {wrong}")));
             }
         }
-        stand.newest = newest;
+        search.newest = newest;
         Ok(())
     }
 }
 
-/// A refusal must have its reason.
-fn refusal(history: &History, i: usize, at: u64, kind: &ErrorKind) -> Result<(), Violation> {
+/// Checks that the rejection of operation `i` was justified.
+fn check_rejection(
+    history: &History,
+    i: usize,
+    at: u64,
+    kind: &ErrorKind,
+) -> Result<(), Violation> {
     match kind {
         ErrorKind::Compacted { oldest } => {
             if let Request::Range(r) = &history.operations[i].request
                 && r.at.is_none_or(|wanted| wanted >= *oldest)
             {
                 return Err(Violation(format!(
-                    "#{i} was refused a revision that was kept"
+                    "#{i} was rejected although its revision was not compacted"
                 )));
             }
             let asked = history.compactions.iter();
@@ -293,10 +306,10 @@ fn refusal(history: &History, i: usize, at: u64, kind: &ErrorKind) -> Result<(),
             if asked.any(|(_, to)| to >= oldest) {
                 return Ok(());
             }
-            let what = format!("#{i} was told of a compaction to {oldest} for which nobody asked");
+            let what = format!("#{i} reported a compaction to {oldest} that was never requested");
             Err(Violation(what))
         }
         ErrorKind::Unavailable | ErrorKind::NoSpace => Ok(()),
-        other => Err(Violation(format!("#{i} was refused: {other}"))),
+        other => Err(Violation(format!("#{i} was rejected: {other}"))),
     }
 }

@@ -7,18 +7,18 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type Map = Arc<BTreeMap<Bytes, KeyValue>>;
 
-/// What a store has to do, written down as simply as possible. It shares no code with the state machine that it judges; it knows
-/// no leases.
+/// A minimal reference model of a store. It shares no code with the state machine under test, and
+/// does not support leases.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
-    /// The keys at each revision, from 0.
+    /// The keys at each revision, starting at 0.
     states: Vec<Map>,
-    /// What changed at each revision, with previous values.
+    /// The events of each revision, with previous values.
     pub(super) events: Vec<Vec<Event>>,
 }
 
 impl Model {
-    /// An empty store, which stands at revision 1.
+    /// Creates an empty store at revision 1.
     pub(super) fn new() -> Self {
         Self {
             states: vec![Map::default(); 2],
@@ -30,14 +30,16 @@ impl Model {
         Revision(self.states.len() as u64 - 1)
     }
 
-    /// Forgets everything after a revision.
+    /// Discards all revisions after `to`.
     pub(super) fn rewind(&mut self, to: Revision) {
         self.states.truncate(to.0 as usize + 1);
         self.events.truncate(to.0 as usize + 1);
     }
 
     fn now(&self) -> &Map {
-        self.states.last().expect("there is a first one")
+        self.states
+            .last()
+            .expect("the model starts with two states")
     }
 
     pub(super) fn range(&self, r: &RangeRequest) -> Option<RangeResponse> {
@@ -46,22 +48,22 @@ impl Model {
         Some(RangeResponse::new(self.revision(), found))
     }
 
-    /// Does a transaction.
+    /// Applies a transaction.
     pub(super) fn txn(&mut self, t: &Txn) -> TxnResponse {
         let (mut map, mut events) = (self.now().clone(), vec![]);
         let next = self.revision().next();
-        let mut answer = run(t, &mut map, next, &mut events);
+        let mut response = run(t, &mut map, next, &mut events);
         if !events.is_empty() {
             self.states.push(map);
             self.events.push(events);
         }
-        answer.revision = self.revision();
-        for r in &mut answer.responses {
+        response.revision = self.revision();
+        for r in &mut response.responses {
             if let OpResponse::Range(r) = r {
-                r.revision = answer.revision;
+                r.revision = response.revision;
             }
         }
-        answer
+        response
     }
 }
 
@@ -75,8 +77,8 @@ fn run(t: &Txn, map: &mut Map, next: Revision, events: &mut Vec<Event>) -> TxnRe
         [] => c.holds(None),
         found => found.iter().all(|kv| c.holds(Some(kv))),
     });
-    let side = if holds { &t.then } else { &t.otherwise };
-    let responses = side.iter().map(|op| match op {
+    let branch = if holds { &t.then } else { &t.otherwise };
+    let responses = branch.iter().map(|op| match op {
         Op::Range(r) => OpResponse::Range(RangeResponse::new(next, in_range(map, &r.keys))),
         Op::Put(p) => {
             let prev = map.get(&p.key).cloned();
@@ -90,15 +92,15 @@ fn run(t: &Txn, map: &mut Map, next: Revision, events: &mut Vec<Event>) -> TxnRe
             OpResponse::Put(prev.filter(|_| p.prev))
         }
         Op::Delete(d) => {
-            let gone = in_range(map, &d.keys);
-            for kv in &gone {
+            let deleted = in_range(map, &d.keys);
+            for kv in &deleted {
                 Arc::make_mut(map).remove(&kv.key);
                 events.push(Event::delete(kv.key.clone(), next, Some(kv.clone())));
             }
-            let count = gone.len() as u64;
-            OpResponse::Delete(count, if d.prev { gone } else { vec![] })
+            let count = deleted.len() as u64;
+            OpResponse::Delete(count, if d.prev { deleted } else { vec![] })
         }
-        op => panic!("the model does not know {op:?}"),
+        op => panic!("the model does not support {op:?}"),
     });
     let responses = responses.collect();
     TxnResponse::new(holds, next, responses)

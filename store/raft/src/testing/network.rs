@@ -1,7 +1,7 @@
 use super::elections::Elections;
 use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::Bytes;
-use luthier_env::{Env, Mono, Rng};
+use luthier_env::{Env, MonotonicTime, Rng};
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -9,8 +9,10 @@ use std::{
 };
 use tokio::sync::{Notify, oneshot};
 
-/// A network under virtual time, for the members of one cluster. [`Simulation`](super::Simulation) makes it lose, delay, repeat and
-/// reorder letters, and cuts it.
+/// A network for the members of one cluster, under virtual time.
+///
+/// [`Simulation`](super::Simulation) makes it drop, delay, duplicate and reorder messages, and
+/// partitions it.
 #[derive(Clone, Debug)]
 pub struct SimulatedNetwork(Arc<Inner>);
 
@@ -23,42 +25,43 @@ struct Inner {
 
 #[derive(Debug)]
 struct State {
-    /// Elsewhere an address is known by its position here.
+    /// The address and inbox of each endpoint. Other fields refer to an endpoint by its position
+    /// here.
     inboxes: Vec<(String, Option<Inbox>)>,
-    /// Encoded letters with their receivers, in the order of their arrival.
-    under_way: VecDeque<(Mono, usize, Bytes)>,
-    chance: Rng,
-    /// A link is here as often as it was cut.
+    /// The encoded messages with their recipients, ordered by arrival time.
+    in_flight: VecDeque<(MonotonicTime, usize, Bytes)>,
+    rng: Rng,
+    /// The links that are cut. A link appears once for each time it was cut.
     cut: Vec<(usize, usize)>,
     elections: Elections,
     violation: Option<String>,
-    weather: Weather,
-    /// Told of the next member that votes for another.
+    faults: NetworkFaults,
+    /// Receives the address of the next member that grants a vote.
     on_vote: Option<oneshot::Sender<String>>,
 }
 
-/// How bad a network is.
+/// The fault rates of the network.
 #[derive(Copy, Clone, Debug, Default)]
-pub(super) struct Weather {
-    /// Of 1000 letters, so many are lost,
+pub(super) struct NetworkFaults {
+    /// Messages dropped, per 1000.
     pub(super) lost: u64,
-    /// so many come twice,
-    pub(super) twice: u64,
-    /// and so many are late by up to a second.
-    pub(super) late: u64,
+    /// Messages duplicated, per 1000.
+    pub(super) duplicated: u64,
+    /// Messages delayed by up to a second, per 1000.
+    pub(super) delayed: u64,
 }
 
 impl SimulatedNetwork {
-    /// A good one: a letter takes a millisecond.
+    /// Creates a network without faults, on which a message takes one millisecond.
     pub fn new(env: &Env) -> Self {
         let state = State {
             inboxes: vec![],
-            under_way: VecDeque::new(),
-            chance: env.rng("network"),
+            in_flight: VecDeque::new(),
+            rng: env.rng("network"),
             cut: vec![],
             elections: Elections::default(),
             violation: None,
-            weather: Weather::default(),
+            faults: NetworkFaults::default(),
             on_vote: None,
         };
         let this = Self(Arc::new(Inner {
@@ -66,13 +69,13 @@ impl SimulatedNetwork {
             state: Mutex::new(state),
             more: Notify::new(),
         }));
-        env.spawn("network", this.clone().carry()).detach();
+        env.spawn("network", this.clone().run_delivery()).detach();
         this
     }
 
-    /// The end of the network at an address, which can be any name.
+    /// Returns the transport for `address`, which can be any string.
     pub fn at(&self, address: &str) -> Arc<dyn Transport> {
-        Arc::new(End {
+        Arc::new(Endpoint {
             network: self.clone(),
             position: self.state().position(address),
         })
@@ -82,23 +85,23 @@ impl SimulatedNetwork {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, weather: Weather) {
-        self.state().weather = weather;
+    pub(super) fn set(&self, faults: NetworkFaults) {
+        self.state().faults = faults;
     }
 
-    /// The address of the next member that votes for another.
+    /// Returns a receiver for the address of the next member that grants a vote.
     pub(super) fn next_vote(&self) -> oneshot::Receiver<String> {
-        let (tell, told) = oneshot::channel();
-        self.state().on_vote = Some(tell);
-        told
+        let (sender, receiver) = oneshot::channel();
+        self.state().on_vote = Some(sender);
+        receiver
     }
 
-    /// The first letter that broke a rule of elections.
+    /// Returns the first violation of election safety, if any.
     pub(super) fn violation(&self) -> Option<String> {
         self.state().violation.clone()
     }
 
-    /// From now on nothing goes from one address to the other.
+    /// Drops all further messages from `from` to `to`. The opposite direction is unaffected.
     pub fn cut(&self, from: &str, to: &str) {
         let mut state = self.state();
         let link = (state.position(from), state.position(to));
@@ -114,8 +117,8 @@ impl SimulatedNetwork {
         }
     }
 
-    /// A whole run has one task for all letters: one for each would be most of the work.
-    async fn carry(self) {
+    /// Delivers all messages from one task, because a task per message would dominate the run time.
+    async fn run_delivery(self) {
         loop {
             let next = self.state().deliver(self.0.env.now());
             match next {
@@ -138,57 +141,57 @@ impl State {
         })
     }
 
-    /// Delivers what is due; when the next letter is.
-    fn deliver(&mut self, now: Mono) -> Option<Mono> {
-        while let Some((_, to, bytes)) = self.under_way.pop_front_if(|(at, ..)| *at <= now) {
-            let letter = PeerMessage::decode(bytes).expect("members send only what members accept");
+    /// Delivers the messages that are due, and returns the arrival time of the next.
+    fn deliver(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
+        while let Some((_, to, bytes)) = self.in_flight.pop_front_if(|(at, ..)| *at <= now) {
+            let message = PeerMessage::decode(bytes).expect("a member sent an invalid message");
             if let Some(inbox) = &self.inboxes[to].1 {
-                inbox.deliver(letter);
+                inbox.deliver(message);
             }
         }
-        self.under_way.front().map(|(at, ..)| *at)
+        self.in_flight.front().map(|(at, ..)| *at)
     }
 
-    fn overhear(&mut self, from: usize, letter: &PeerMessage) {
-        if let Err(violation) = self.elections.check(letter) {
+    fn inspect(&mut self, from: usize, message: &PeerMessage) {
+        if let Err(violation) = self.elections.check(message) {
             self.violation.get_or_insert(violation);
         }
-        if let Some(tell) = self.on_vote.take_if(|_| letter.is_vote()) {
-            let _ = tell.send(self.inboxes[from].0.clone());
+        if let Some(sender) = self.on_vote.take_if(|_| message.is_vote()) {
+            let _ = sender.send(self.inboxes[from].0.clone());
         }
     }
 
     fn latency(&mut self) -> Duration {
-        let late = self.chance.below(1000) < self.weather.late;
-        let most = if self.chance.below(4) == 0 { 1000 } else { 20 };
-        Duration::from_millis(1 + self.chance.below(if late { most } else { 1 }))
+        let delayed = self.rng.below(1000) < self.faults.delayed;
+        let max_millis = if self.rng.below(4) == 0 { 1000 } else { 20 };
+        Duration::from_millis(1 + self.rng.below(if delayed { max_millis } else { 1 }))
     }
 }
 
 #[derive(Debug)]
-struct End {
+struct Endpoint {
     network: SimulatedNetwork,
     position: usize,
 }
 
-impl Transport for End {
+impl Transport for Endpoint {
     fn open(&self, inbox: Inbox) {
         self.network.state().inboxes[self.position].1 = Some(inbox);
     }
 
-    fn send(&self, to: &Peer, letter: PeerMessage) {
+    fn send(&self, to: &Peer, message: PeerMessage) {
         let mut state = self.network.state();
-        state.overhear(self.position, &letter);
-        let (to, weather) = (state.position(&to.address), state.weather);
-        if state.cut.contains(&(self.position, to)) || state.chance.below(1000) < weather.lost {
+        state.inspect(self.position, &message);
+        let (to, faults) = (state.position(&to.address), state.faults);
+        if state.cut.contains(&(self.position, to)) || state.rng.below(1000) < faults.lost {
             return;
         }
-        let copies = 1 + usize::from(state.chance.below(1000) < weather.twice);
-        for bytes in std::iter::repeat_n(letter.encode(), copies) {
+        let copies = 1 + usize::from(state.rng.below(1000) < faults.duplicated);
+        for bytes in std::iter::repeat_n(message.encode(), copies) {
             let at = self.network.0.env.now() + state.latency();
-            let place = state.under_way.partition_point(|(other, ..)| *other <= at);
-            state.under_way.insert(place, (at, to, bytes));
-            if place == 0 {
+            let slot = state.in_flight.partition_point(|(other, ..)| *other <= at);
+            state.in_flight.insert(slot, (at, to, bytes));
+            if slot == 0 {
                 self.network.0.more.notify_one();
             }
         }

@@ -4,8 +4,8 @@ mod faults;
 mod hosts;
 mod watchers;
 
-use super::{history::History, network::SimulatedNetwork, planted::InjectedBug};
-use clients::Knowledge;
+use super::{history::History, injected_bug::InjectedBug, network::SimulatedNetwork};
+use clients::ClientView;
 pub use faults::Fault;
 use hosts::Host;
 pub(super) use hosts::options;
@@ -17,93 +17,104 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// A cluster with clients, watchers and [faults](Fault), all from one seed.
+/// A simulated cluster with clients, watchers and [faults](Fault), determined by one seed.
 ///
-/// Each fault strikes while operations are in flight, and may last beyond the next ones. All the while logs become checkpoints and
-/// history is compacted. After the last fault every member has to vote and answer again, and every watcher has to catch up.
+/// Each fault is injected while operations are in flight, and may overlap later faults. Checkpoints
+/// and compactions run throughout. After the last fault, every member must be a voter and serve
+/// requests again, and every watcher must catch up.
+///
+/// ```
+/// use luthier_store_raft::testing::{Simulation, check};
+///
+/// let history = Simulation::new(7).with_operations(200).run();
+/// assert!(history.operations.len() >= 200 && check(&history).is_ok());
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Simulation {
     seed: u64,
     members: usize,
     faults: usize,
-    planted: Option<InjectedBug>,
+    injected_bug: Option<InjectedBug>,
 }
 
-/// Operations that begin together. One burst comes before each fault, and one after.
-const BURST: usize = 25;
-/// A cluster that makes no progress for so long, in virtual time, is stuck: no fault lasts that long.
-const STUCK: Duration = Duration::from_secs(300);
+/// Number of operations in a burst. One burst precedes each fault, and one follows it.
+const BURST_OPERATIONS: usize = 25;
+/// Virtual time without progress after which the cluster counts as stuck. No fault lasts this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Simulation {
-    /// Three members, 1,000 operations, at least 20 faults.
+    /// Creates a simulation with three members, 1,000 operations and at least 20 faults.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
             members: 3,
             faults: 20,
-            planted: None,
+            injected_bug: None,
         }
     }
 
-    /// As [`new`](Self::new), but with five members for every fourth seed: what a sweep runs.
+    /// Creates a simulation like [`new`](Self::new), but with five members for every fourth seed.
+    /// Sweeps use this.
     pub fn mixed(seed: u64) -> Self {
         Self::new(seed).with_members(if seed % 4 == 3 { 5 } else { 3 })
     }
 
-    /// With so many members, at least two.
+    /// Sets the number of members, which must be at least two.
     pub fn with_members(mut self, count: usize) -> Self {
         self.members = count;
         self
     }
 
-    /// With at least so many operations, and a fault for each 50 of them.
+    /// Sets the minimum number of operations. One fault is injected per 50 operations.
     pub fn with_operations(mut self, count: usize) -> Self {
-        self.faults = count.div_ceil(2 * BURST);
+        self.faults = count.div_ceil(2 * BURST_OPERATIONS);
         self
     }
 
-    /// With a fault in the store itself, to see whether the checkers notice.
+    /// Injects a bug into the store, to test that the checkers detect it.
     pub fn with_injected_bug(mut self, fault: InjectedBug) -> Self {
-        self.planted = Some(fault);
+        self.injected_bug = Some(fault);
         self
     }
 
-    /// How many members it has.
+    /// Returns the number of members.
     pub fn members(&self) -> usize {
         self.members
     }
 
-    /// Runs it to its end, and gives what the clients saw. To notice tasks that panic, the first call adds to the process's panic hook.
+    /// Runs the simulation and returns its history. The first call extends the process's panic hook
+    /// to detect panicking tasks.
     ///
     /// # Panics
-    /// Inside a tokio runtime: it has its own, as no time passes there.
+    ///
+    /// If called inside a tokio runtime, because it creates its own with paused time.
     pub fn run(&self) -> History {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime without a driver for the network needs nothing of the machine");
-        let world = runtime.block_on(async { World::new(self) });
-        let (ended, panic) = first_panic(|| runtime.block_on(world.run()));
-        let failures = [world.network.violation(), panic, ended.err()];
+            .expect("a runtime without an I/O driver cannot fail to build");
+        let sim = runtime.block_on(async { Sim::new(self) });
+        let (ended, panic) = first_panic(|| runtime.block_on(sim.run()));
+        let failures = [sim.network.violation(), panic, ended.err()];
         for failure in failures.into_iter().flatten() {
-            world.failed(failure);
+            sim.failed(failure);
         }
-        std::mem::take(&mut world.state().history)
+        std::mem::take(&mut sim.state().history)
     }
 }
 
 #[derive(Debug)]
-struct World {
+struct Sim {
     env: Env,
     setup: Simulation,
     network: SimulatedNetwork,
     hosts: Vec<Mutex<Host>>,
     state: Mutex<State>,
-    /// A member has opened its store.
+    /// Notified when a member has opened its store.
     opened: Notify,
-    /// An operation has succeeded.
+    /// Notified when an operation succeeds.
     served: Notify,
 }
 
@@ -111,24 +122,24 @@ struct World {
 struct State {
     history: History,
     moment: u64,
-    known: Knowledge,
-    /// How far each watcher has seen.
+    known: ClientView,
+    /// The last revision that each watcher has seen.
     watched: Vec<Revision>,
-    /// Clients, faults and restarts that the run has to wait for.
+    /// The clients, faults and restarts that must finish before the run ends.
     pending: Vec<Task<()>>,
-    /// Faults are being injected.
-    stormy: bool,
+    /// Whether faults are still being injected.
+    injecting_faults: bool,
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn millis_below(chance: &mut Rng, limit: u64) -> Duration {
-    Duration::from_millis(chance.below(limit))
+fn millis_below(rng: &mut Rng, limit: u64) -> Duration {
+    Duration::from_millis(rng.below(limit))
 }
 
-impl World {
+impl Sim {
     fn new(setup: &Simulation) -> Arc<Self> {
         let env = Env::simulated(setup.seed);
         Arc::new(Self {
@@ -144,70 +155,73 @@ impl World {
         })
     }
 
-    /// An error says where it got stuck.
+    /// Runs all phases. An error names the phase that stalled.
     async fn run(self: &Arc<Self>) -> Result<(), String> {
         (0..self.hosts.len()).for_each(|i| self.start(i));
-        self.expect("the cluster to form", self.all_vote()).await?;
-        self.start_watchers();
-        self.storm().await;
-        self.expect("clients and faults to end", self.drain())
+        self.wait_for("the cluster to form", self.all_vote())
             .await?;
-        self.expect("all members to vote", self.all_vote()).await?;
+        self.start_watchers();
+        self.run_fault_phase().await;
+        self.wait_for("clients and faults to end", self.drain())
+            .await?;
+        self.wait_for("all members to vote", self.all_vote())
+            .await?;
         let last = self
-            .expect("all members to serve", self.last_operations())
+            .wait_for("all members to serve", self.last_operations())
             .await?;
         let caught_up = async {
             while self.state().watched.iter().any(|seen| *seen < last) {
                 self.env.sleep(Duration::from_millis(50)).await;
             }
         };
-        self.expect("all watchers to catch up", caught_up).await
+        self.wait_for("all watchers to catch up", caught_up).await
     }
 
-    async fn expect<T>(&self, what: &str, work: impl Future<Output = T>) -> Result<T, String> {
-        let done = self.env.timeout(STUCK, work).await;
-        done.map_err(|_| format!("waited in vain for {what}"))
+    async fn wait_for<T>(&self, what: &str, work: impl Future<Output = T>) -> Result<T, String> {
+        let done = self.env.timeout(STALL_TIMEOUT, work).await;
+        done.map_err(|_| format!("timed out waiting for {what}"))
     }
 
-    async fn storm(self: &Arc<Self>) {
-        let mut chance = self.env.rng("storm");
-        self.state().stormy = true;
+    async fn run_fault_phase(self: &Arc<Self>) {
+        let mut rng = self.env.rng("storm");
+        self.state().injecting_faults = true;
         for _ in 0..self.setup.faults {
-            self.burst(&mut chance);
-            self.env.sleep(millis_below(&mut chance, 5)).await;
-            self.inject(&mut chance);
-            self.env.sleep(millis_below(&mut chance, 1000)).await;
-            self.burst(&mut chance);
-            // Mostly the cluster gets back on its feet first: one that is always down shows nothing.
-            if chance.below(5) > 0 {
+            self.burst(&mut rng);
+            self.env.sleep(millis_below(&mut rng, 5)).await;
+            self.inject(&mut rng);
+            self.env.sleep(millis_below(&mut rng, 1000)).await;
+            self.burst(&mut rng);
+            // Usually let the cluster recover first, because a cluster that is always down tests
+            // nothing.
+            if rng.below(5) > 0 {
                 let _ = self
                     .env
                     .timeout(Duration::from_secs(15), self.served.notified())
                     .await;
             }
-            self.env.sleep(millis_below(&mut chance, 400)).await;
+            self.env.sleep(millis_below(&mut rng, 400)).await;
         }
-        self.state().stormy = false;
+        self.state().injecting_faults = false;
     }
 
-    /// Runs work that has to end before the run does.
+    /// Spawns a task that must finish before the run ends.
     fn spawn(&self, name: &str, work: impl Future<Output = ()> + Send + 'static) {
         let task = self.env.spawn(name, work);
         self.state().pending.push(task);
     }
 
     fn later(self: &Arc<Self>, after: Duration, what: impl FnOnce(&Arc<Self>) + Send + 'static) {
-        let world = self.clone();
+        let sim = self.clone();
         self.spawn("later", async move {
-            world.env.sleep(after).await;
-            what(&world);
+            sim.env.sleep(after).await;
+            what(&sim);
         });
     }
 
     async fn drain(&self) {
         let next = || self.state().pending.pop();
         while let Some(task) = next() {
-            let _ = task.await; // the hook has seen a panic
+            let _ = task.await; // the panic hook records a panic
         }
     }
 
@@ -215,7 +229,7 @@ impl World {
         lock(&self.state)
     }
 
-    /// Adds to the history, at the next moment.
+    /// Adds an event to the history at the next timestamp.
     fn record<T>(&self, add: impl FnOnce(&mut History, u64) -> T) -> T {
         let state = &mut *self.state();
         state.moment += 1;

@@ -17,13 +17,15 @@ fn read() -> Request {
     Request::Range(RangeRequest::new("k"))
 }
 
-/// `k` as its first write left it.
+/// Returns a range response with the first version of `k`.
 fn found(revision: u64, value: &str, at: u64) -> Response {
     let kv = KeyValue::new("k", value.to_owned(), Revision(at));
     Response::Range(RangeResponse::new(Revision(revision), vec![kv]))
 }
 
-fn judge(operations: Vec<(Request, u64, Option<(u64, Response)>)>) -> Result<usize, String> {
+fn check_operations(
+    operations: Vec<(Request, u64, Option<(u64, Response)>)>,
+) -> Result<usize, String> {
     let new = |(request, began, ended)| {
         let mut operation = Operation::new("c", began, request);
         operation.ended = ended;
@@ -33,54 +35,61 @@ fn judge(operations: Vec<(Request, u64, Option<(u64, Response)>)>) -> Result<usi
         operations: operations.into_iter().map(new).collect(),
         ..History::default()
     };
-    let judged = check(&history).map(|l| l.found());
-    judged.map_err(|e| e.to_string())
+    let result = check(&history).map(|l| l.found());
+    result.map_err(|e| e.to_string())
 }
 
 #[test]
-fn reads_and_writes_have_one_order() {
+fn checker_accepts_only_linearizable_histories() {
     let nothing = || Response::Range(RangeResponse::new(Revision(1), vec![]));
-    let good = judge(vec![
+    let good = check_operations(vec![
         (put("a"), 1, Some((5, done(2)))),
         (read(), 2, Some((3, nothing()))),
         (read(), 2, Some((4, found(2, "a", 2)))),
     ]);
-    assert_eq!(good, Ok(0), "a write may be seen before it is acknowledged");
-    let stale = judge(vec![
+    assert_eq!(
+        good,
+        Ok(0),
+        "a write may be visible before it is acknowledged"
+    );
+    let stale = check_operations(vec![
         (put("a"), 1, Some((2, done(2)))),
         (read(), 3, Some((4, nothing()))),
     ]);
-    assert!(stale.is_err(), "it had ended before");
-    let back = judge(vec![
+    assert!(stale.is_err(), "a stale read was accepted");
+    let back = check_operations(vec![
         (put("a"), 1, Some((9, done(2)))),
         (read(), 2, Some((3, found(2, "a", 2)))),
         (read(), 4, Some((5, nothing()))),
     ]);
-    assert!(back.is_err(), "somebody had seen it");
-    let early = judge(vec![
+    assert!(back.is_err(), "a non-monotonic read was accepted");
+    let early = check_operations(vec![
         (read(), 1, Some((2, found(2, "a", 2)))),
         (put("a"), 3, Some((4, done(2)))),
     ]);
-    assert!(early.is_err(), "read before it was written");
-    let wrong = judge(vec![
+    assert!(early.is_err(), "a read before its write was accepted");
+    let wrong = check_operations(vec![
         (put("a"), 1, Some((2, done(2)))),
         (read(), 3, Some((4, found(2, "b", 2)))),
     ]);
-    assert!(wrong.is_err(), "nobody wrote that");
-    let both = judge(vec![
+    assert!(
+        wrong.is_err(),
+        "a value that was never written was accepted"
+    );
+    let both = check_operations(vec![
         (put("a"), 1, Some((2, done(2)))),
         (put("b"), 1, Some((2, done(2)))),
     ]);
-    assert!(both.is_err(), "one revision, two writes");
+    assert!(both.is_err(), "two writes at one revision were accepted");
 }
 
 #[test]
-fn what_nobody_was_told_of_happened_once_or_never() {
-    let after = |answer| {
-        judge(vec![
+fn write_with_unknown_outcome_takes_effect_at_most_once() {
+    let after = |response| {
+        check_operations(vec![
             (put("a"), 1, None),
             (put("b"), 1, None),
-            (read(), 3, Some((4, answer))),
+            (read(), 3, Some((4, response))),
         ])
     };
     assert_eq!(after(found(2, "b", 2)), Ok(1));
@@ -89,33 +98,31 @@ fn what_nobody_was_told_of_happened_once_or_never() {
         let kv = kv.with_history(Revision(2), revision - 1);
         Response::Range(RangeResponse::new(Revision(revision), vec![kv]))
     };
-    assert_eq!(after(again(3)), Ok(2), "the other one came before");
-    assert!(after(again(4)).is_err(), "one of them came twice");
-    let refused = Error::new(ErrorKind::Unavailable, "write");
-    let refused = judge(vec![
-        (put("a"), 1, Some((2, Response::Refused(refused)))),
+    assert_eq!(after(again(3)), Ok(2), "both writes may have taken effect");
+    assert!(after(again(4)).is_err(), "a write took effect twice");
+    let rejected = Error::new(ErrorKind::Unavailable, "write");
+    let rejected = check_operations(vec![
+        (put("a"), 1, Some((2, Response::Refused(rejected)))),
         (read(), 3, Some((4, found(2, "a", 2)))),
     ]);
-    assert!(
-        refused.is_err(),
-        "its client was told that nothing happened"
-    );
-    let late = judge(vec![
+    assert!(rejected.is_err(), "a rejected write took effect");
+    let late = check_operations(vec![
         (read(), 1, Some((2, found(2, "a", 2)))),
         (put("a"), 3, None),
     ]);
-    assert!(late.is_err(), "read before it was written");
+    assert!(late.is_err(), "a read before its write was accepted");
 }
 
-/// `a` and `b` are written together, then `a` again, then deleted.
+/// Returns a history, with its watch items, that writes `a` and `b` together, then updates and
+/// deletes `a`.
 fn changes() -> (History, Vec<Changes>) {
     let two = Txn::new().then(Put::new("a", "1")).then(Put::new("b", "1"));
     let both = TxnResponse::new(true, Revision(2), vec![OpResponse::Put(None); 2]);
     let again = Txn::new().then(Put::new("a", "2"));
     let gone = Txn::new().then(Delete::new(KeyRange::one("a")));
     let deleted = TxnResponse::new(true, Revision(4), vec![OpResponse::Delete(1, vec![])]);
-    let call = |began, txn, answer| {
-        Operation::new("c", began, Request::Txn(txn)).with_answer(began + 1, answer)
+    let call = |began, txn, response| {
+        Operation::new("c", began, Request::Txn(txn)).with_answer(began + 1, response)
     };
     let history = History {
         operations: vec![
@@ -161,9 +168,13 @@ fn watched(change: impl FnOnce(&mut Vec<Changes>)) -> Result<(), Violation> {
 }
 
 #[test]
-fn a_watch_sees_every_change_once_in_order_and_whole() {
+fn checker_rejects_missing_duplicate_reordered_and_split_watch_items() {
     assert_eq!(watched(|_| {}), Ok(()));
-    assert_eq!(watched(|seen| seen.truncate(2)), Ok(()), "more will come");
+    assert_eq!(
+        watched(|seen| seen.truncate(2)),
+        Ok(()),
+        "a prefix is valid"
+    );
     let faults: [(&str, fn(&mut Vec<Changes>)); 9] = [
         ("left out", |seen| drop(seen.remove(1))),
         ("left out before progress", |seen| drop(seen.remove(2))),
@@ -188,8 +199,8 @@ fn a_watch_sees_every_change_once_in_order_and_whole() {
 }
 
 #[test]
-fn a_watch_is_refused_for_a_compaction_alone() {
-    let refused = |asked: Vec<(u64, Revision)>| {
+fn watch_may_fail_only_after_a_requested_compaction() {
+    let rejected = |asked: Vec<(u64, Revision)>| {
         let (mut history, seen) = changes();
         history.compactions = asked;
         let request = WatchRequest::new(KeyRange::all()).with_after(Revision(1));
@@ -199,9 +210,15 @@ fn a_watch_is_refused_for_a_compaction_alone() {
         history.watched.push(watch);
         check(&history)
     };
-    assert!(refused(vec![(8, Revision(3))]).is_ok());
-    assert!(refused(vec![(8, Revision(2))]).is_err(), "not so far");
-    assert!(refused(vec![(10, Revision(3))]).is_err(), "not yet");
+    assert!(rejected(vec![(8, Revision(3))]).is_ok());
+    assert!(
+        rejected(vec![(8, Revision(2))]).is_err(),
+        "the compaction did not reach that revision"
+    );
+    assert!(
+        rejected(vec![(10, Revision(3))]).is_err(),
+        "the compaction was requested later"
+    );
 }
 
 #[test]
@@ -230,20 +247,20 @@ fn a_previous_value_tells_which_write_of_unknown_outcome_happened() {
 }
 
 #[test]
-fn a_write_makes_a_new_revision() {
-    assert!(judge(vec![(put("a"), 1, Some((2, done(1))))]).is_err());
+fn write_without_a_new_revision_is_a_violation() {
+    assert!(check_operations(vec![(put("a"), 1, Some((2, done(1))))]).is_err());
 }
 
 #[test]
-fn a_read_is_refused_only_what_was_compacted() {
+fn read_may_be_rejected_only_for_a_compacted_revision() {
     let may_be_refused = |at| {
         let (mut history, oldest) = (changes().0, Revision(3));
         let read = Request::Range(RangeRequest::new("a").with_revision(Revision(at)));
-        let refused = Response::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
+        let rejected = Response::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
         history.compactions.push((7, oldest));
         history
             .operations
-            .push(Operation::new("c", 8, read).with_answer(9, refused));
+            .push(Operation::new("c", 8, read).with_answer(9, rejected));
         check(&history).is_ok()
     };
     assert_eq!([2, 3].map(may_be_refused), [true, false]);

@@ -4,25 +4,28 @@ use super::{
 };
 use luthier_store::{Changes, Event, Revision};
 
-/// Every watch saw what happened to its keys.
-pub(super) fn check(history: &History, right: &Linearization) -> Result<(), Violation> {
+/// Checks that every watch received exactly the changes to its keys.
+pub(super) fn check(history: &History, linearization: &Linearization) -> Result<(), Violation> {
     for w in &history.watched {
-        let wrong = |what: String| Violation(format!("{}: {what}", w.watcher));
-        // nothing up to here is to come any more
-        let mut told = w.request.after.unwrap_or(Revision(0));
+        let violation = |what: String| Violation(format!("{}: {what}", w.watcher));
+        // All changes up to this revision have been delivered.
+        let mut delivered = w.request.after.unwrap_or(Revision(0));
         for (at, seen) in &w.seen {
             match seen {
                 Observation::Changes(c) => {
-                    item(w, right, told, c).map_err(|e| wrong(format!("at {at}, {e}")))?;
-                    told = told.max(c.revision);
+                    check_item(w, linearization, delivered, c)
+                        .map_err(|e| violation(format!("at {at}, {e}")))?;
+                    delivered = delivered.max(c.revision);
                 }
                 Observation::Compacted(oldest, again) => {
                     let asked = history.compactions.iter().filter(|(began, _)| began < at);
-                    if *oldest <= told || !asked.into_iter().any(|(_, to)| to >= oldest) {
-                        let what = format!("at {at}, refused though {told} was not compacted");
-                        return Err(wrong(what));
+                    if *oldest <= delivered || !asked.into_iter().any(|(_, to)| to >= oldest) {
+                        let what = format!(
+                            "at {at}, the watch failed although {delivered} was not compacted"
+                        );
+                        return Err(violation(what));
                     }
-                    told = *again;
+                    delivered = *again;
                 }
             }
         }
@@ -30,36 +33,36 @@ pub(super) fn check(history: &History, right: &Linearization) -> Result<(), Viol
     Ok(())
 }
 
-fn item(
+fn check_item(
     w: &WatchHistory,
-    right: &Linearization,
-    told: Revision,
+    linearization: &Linearization,
+    delivered: Revision,
     seen: &Changes,
 ) -> Result<(), String> {
     let now = seen.revision;
-    if now < told || now == told && !seen.events.is_empty() {
-        return Err(format!("revision {now} came after {told}"));
+    if now < delivered || now == delivered && !seen.events.is_empty() {
+        return Err(format!("revision {now} came after {delivered}"));
     }
-    if now > right.model.revision() {
-        return Err(format!("revision {now} never was"));
+    if now > linearization.model.revision() {
+        return Err(format!("revision {now} does not exist"));
     }
     let expected = |revision: u64| {
-        let events = right.model.events[revision as usize].iter();
+        let events = linearization.model.events[revision as usize].iter();
         events.filter(|e| w.request.keys.contains(&e.kv.key))
     };
-    // of progress, the revision itself was told before
+    // A progress notification also requires the changes of its own revision to have been delivered.
     let last = if seen.events.is_empty() {
         now.0 + 1
     } else {
         now.0
     };
-    if let Some(missed) = (told.0 + 1..last).find(|r| expected(*r).next().is_some()) {
-        return Err(format!("revision {missed} was left out before {now}"));
+    if let Some(missed) = (delivered.0 + 1..last).find(|r| expected(*r).next().is_some()) {
+        return Err(format!("revision {missed} was skipped before {now}"));
     }
     if seen.events.is_empty() {
         return match w.request.progress {
             true => Ok(()),
-            false => Err("nobody asked for progress".to_owned()),
+            false => Err("unrequested progress notification".to_owned()),
         };
     }
     let prev = |e: &Event| {

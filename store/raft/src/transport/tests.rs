@@ -1,9 +1,9 @@
-//! A whole member, given letters that are made by hand or by the fuzzer.
+//! Tests of a whole member that receives crafted or fuzzed messages.
 
 use super::*;
 use crate::{
     Options, RaftStore, SnapshotMetadata,
-    letter::{Piece, Received, Welcome},
+    message::{MemberList, SnapshotAck, SnapshotChunk},
     tcp,
 };
 use luthier_env::{Env, MemoryDisk};
@@ -17,39 +17,40 @@ use std::{
 const CLUSTER: u64 = 7;
 
 #[derive(Debug, Default)]
-struct Tap {
+struct RecordingTransport {
     inbox: OnceLock<Inbox>,
     sent: Mutex<Vec<PeerMessage>>,
 }
 
-impl Transport for Tap {
+impl Transport for RecordingTransport {
     fn open(&self, inbox: Inbox) {
         self.inbox.set(inbox).unwrap();
     }
-    fn send(&self, _: &Peer, letter: PeerMessage) {
-        self.sent.lock().unwrap().push(letter);
+    fn send(&self, _: &Peer, message: PeerMessage) {
+        self.sent.lock().unwrap().push(message);
     }
 }
 
-/// What member 1, which leads alone, sends when it is given these letters, and whether it then has the key of [`snapshot`].
-async fn reaction(letters: Vec<PeerMessage>) -> (Vec<PeerMessage>, bool) {
-    let (env, tap) = (Env::simulated(1), Arc::new(Tap::default()));
+/// Delivers `messages` to a single-member cluster with ID 1. Returns the messages that it sends,
+/// and whether it then has the key from [`snapshot`].
+async fn reaction(messages: Vec<PeerMessage>) -> (Vec<PeerMessage>, bool) {
+    let (env, transport) = (Env::simulated(1), Arc::new(RecordingTransport::default()));
     let options = Options::default()
         .with_log(8 << 10, 32 << 10)
         .with_cluster(CLUSTER);
-    let network = Network::new(tap.clone(), "1");
+    let network = Network::new(transport.clone(), "1");
     let store = RaftStore::open_member(&env, Arc::new(MemoryDisk::new()), options, network)
         .await
         .unwrap();
     store.put("own", "").await.unwrap();
-    for letter in letters {
-        tap.inbox.get().unwrap().deliver(letter);
+    for message in messages {
+        transport.inbox.get().unwrap().deliver(message);
         env.sleep(Duration::from_millis(30)).await;
     }
     let read = luthier_store::RangeRequest::new("sent").with_stale();
     let found = luthier_store::Store::range(&store, read).await.unwrap();
     (
-        std::mem::take(&mut tap.sent.lock().unwrap()),
+        std::mem::take(&mut transport.sent.lock().unwrap()),
         !found.kvs.is_empty(),
     )
 }
@@ -62,55 +63,55 @@ fn peer(id: u64) -> Peer {
     }
 }
 
-fn letter(to: u64) -> PeerMessage {
+fn message(to: u64) -> PeerMessage {
     PeerMessage {
         cluster: CLUSTER,
         ..PeerMessage::new(2, to)
     }
 }
 
-fn question(from: u64) -> PeerMessage {
+fn discovery_request(from: u64) -> PeerMessage {
     PeerMessage {
         join: Some(peer(from).into()),
         ..PeerMessage::new(from, 0)
     }
 }
 
-/// A later state, from member 2.
+/// Returns the chunks of a newer snapshot from member 2.
 fn snapshot(to: u64) -> Vec<PeerMessage> {
     let mut state = State::new();
     state
         .apply(&Command::Txn(Txn::new().then(Put::new("sent", "v"))))
         .unwrap();
-    let place = SnapshotMetadata {
+    let metadata = SnapshotMetadata {
         index: 50,
         term: 5,
         voters: vec![1, 2],
         peers: vec![peer(1), peer(2)],
         ..SnapshotMetadata::default()
     };
-    let piece = |(number, data)| PeerMessage {
-        piece: Some(
-            Piece {
+    let chunk = |(number, data)| PeerMessage {
+        chunk: Some(
+            SnapshotChunk {
                 term: 5,
-                place: Some(place.clone()),
+                metadata: Some(metadata.clone()),
                 number,
                 data,
             }
             .into(),
         ),
-        ..letter(to)
+        ..message(to)
     };
     (0..)
         .zip(state.save().chain([bytes::Bytes::new()]))
-        .map(piece)
+        .map(chunk)
         .collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_member_does_not_answer_its_own_question_to_join() {
-    assert_eq!(reaction(vec![question(2)]).await.0.len(), 1);
-    assert_eq!(reaction(vec![question(1)]).await.0, []);
+    assert_eq!(reaction(vec![discovery_request(2)]).await.0.len(), 1);
+    assert_eq!(reaction(vec![discovery_request(1)]).await.0, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,14 +125,14 @@ async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
     let join = |id, peers| PeerMessage {
         cluster: CLUSTER,
         join: Some(Peer { id, ..peer(2) }.into()),
-        welcome: Some(Welcome { peers }),
-        ..question(id)
+        member_list: Some(MemberList { peers }),
+        ..discovery_request(id)
     };
     let replaces = async |known| {
-        let letters = [vec![join(2, vec![])], vec![join(3, known); 3]].concat();
-        let (sent, _) = reaction(letters).await;
+        let messages = [vec![join(2, vec![])], vec![join(3, known); 3]].concat();
+        let (sent, _) = reaction(messages).await;
         sent.iter()
-            .flat_map(|l| &l.welcome)
+            .flat_map(|l| &l.member_list)
             .flat_map(|w| &w.peers)
             .any(|p| p.id == 3)
     };
@@ -140,62 +141,62 @@ async fn a_late_request_to_join_does_not_remove_the_successor_of_its_sender() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_that_begins_again_goes_on_with_what_has_arrived() {
-    let tap = Arc::new(Tap::default());
-    let parcel = crate::transfer::Parcel {
-        network: Network::new(tap.clone(), "1"),
+async fn restarted_snapshot_transfer_continues_after_the_received_chunks() {
+    let transport = Arc::new(RecordingTransport::default());
+    let snapshot_transfer = crate::transfer::SnapshotTransfer {
+        network: Network::new(transport.clone(), "1"),
         cluster: CLUSTER,
         from: 1,
         to: peer(2),
         term: 1,
-        place: SnapshotMetadata::first(1),
+        metadata: SnapshotMetadata::first(1),
     };
-    let (answer, answers) = tokio::sync::mpsc::channel(4);
-    // it has both pieces, and lacks the end
+    let (reply, acks) = tokio::sync::mpsc::channel(4);
+    // The recipient has both chunks, and lacks only the end marker.
     for (next, done) in [(2, false), (2, false), (0, true)] {
-        answer
-            .try_send(Received {
+        reply
+            .try_send(SnapshotAck {
                 next,
                 done,
-                ..Received::default()
+                ..SnapshotAck::default()
             })
             .unwrap();
     }
-    let pieces = futures::stream::iter(["a", "b"].map(|piece| Ok(piece.into())));
+    let chunks = futures::stream::iter(["a", "b"].map(|chunk| Ok(chunk.into())));
     assert!(
-        parcel
-            .send(Env::simulated(1), Box::pin(pieces), answers)
+        snapshot_transfer
+            .send(Env::simulated(1), Box::pin(chunks), acks)
             .await
     );
-    let sent = tap.sent.lock().unwrap();
+    let sent = transport.sent.lock().unwrap();
     assert!(
         sent.iter()
-            .map(|l| l.piece.as_ref().unwrap().number)
+            .map(|l| l.chunk.as_ref().unwrap().number)
             .eq(0..3)
     );
 }
 
-/// An input is what comes over a connection of a peer, inside TLS.
+/// The input is the byte stream of a peer connection, inside TLS.
 #[test]
 fn fuzz_peers() {
     let joining = vec![
-        question(2),
+        discovery_request(2),
         PeerMessage {
             cluster: CLUSTER,
-            ..question(2)
+            ..discovery_request(2)
         },
         PeerMessage {
-            welcome: Some(Welcome {
+            member_list: Some(MemberList {
                 peers: vec![peer(3)],
             }),
-            received: Some(Received {
+            ack: Some(SnapshotAck {
                 term: 2,
                 index: 4,
                 next: 1,
                 done: true,
             }),
             removed: Some(1),
-            ..letter(1)
+            ..message(1)
         },
     ];
     let frame =
@@ -203,11 +204,11 @@ fn fuzz_peers() {
     let seeds = [joining, snapshot(1)].map(|all| all.iter().flat_map(frame).collect());
     fuzz("peer", seeds.into(), |mut bytes| {
         in_virtual_time(async {
-            let mut letters = vec![];
+            let mut messages = vec![];
             while let Some(frame) = tcp::read(&mut bytes).await? {
-                letters.push(PeerMessage::decode(frame).map_err(std::io::Error::other)?);
+                messages.push(PeerMessage::decode(frame).map_err(std::io::Error::other)?);
             }
-            let (sent, installed) = reaction(letters).await;
+            let (sent, installed) = reaction(messages).await;
             std::io::Result::Ok(format!("{installed} {}", ".".repeat(sent.len())))
         })
     });

@@ -1,12 +1,12 @@
-//! Each kind of damage to a data directory has an error of its own, which says where it is.
+//! Tests that each kind of damage to a data directory produces a specific error that locates it.
 
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
 use luthier_store::{ErrorKind, Revision, StoreExt};
 use luthier_store_raft::{Options, RaftStore};
 use std::{io, sync::Arc};
 
-/// A directory with a checkpoint and several segments after it.
-async fn used(env: &Env, cluster: u64) -> MemoryDisk {
+/// Returns a disk with a checkpoint and several WAL segments after it.
+async fn populated_disk(env: &Env, cluster: u64) -> MemoryDisk {
     let disk = MemoryDisk::new();
     for log in [8 << 10, 1 << 30] {
         let options = Options::default()
@@ -14,9 +14,9 @@ async fn used(env: &Env, cluster: u64) -> MemoryDisk {
             .with_cluster(cluster);
         let store = RaftStore::open_on(env, Arc::new(disk.clone()), options)
             .await
-            .expect("opens");
+            .expect("failed to open the store");
         for _ in 0..40 {
-            store.put("k", "v").await.expect("writes");
+            store.put("k", "v").await.expect("write failed");
         }
         store.close().await;
     }
@@ -24,23 +24,28 @@ async fn used(env: &Env, cluster: u64) -> MemoryDisk {
 }
 
 fn files(disk: &MemoryDisk, prefix: &str) -> Vec<String> {
-    let mut names = disk.list().expect("lists");
+    let mut names = disk.list().expect("list failed");
     names.retain(|name| name.starts_with(prefix));
     names
 }
 
 fn flip_last(data: &mut [u8]) {
-    *data.iter_mut().rfind(|b| **b != 0).expect("in use") ^= 0x10;
+    *data
+        .iter_mut()
+        .rfind(|b| **b != 0)
+        .expect("the file is all zeros") ^= 0x10;
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_kind_of_damage_is_named() {
+async fn each_kind_of_damage_has_a_specific_error() {
     use ErrorKind::{Corrupt, Foreign, Unavailable};
     let env = Env::simulated(1);
-    let (whole, other) = (used(&env, 7).await, used(&env, 8).await);
+    let (whole, other) = (populated_disk(&env, 7).await, populated_disk(&env, 8).await);
     let (logs, state) = (
         files(&whole, "log-"),
-        files(&whole, "state-").pop().expect("one"),
+        files(&whole, "state-")
+            .pop()
+            .expect("there is no checkpoint"),
     );
     let [.., older, last, _made_ahead] = &logs[..] else {
         panic!("{logs:?}");
@@ -48,53 +53,54 @@ async fn each_kind_of_damage_is_named() {
     let mut foreign = vec![];
     other
         .damage(last, |data| foreign.clone_from(data))
-        .expect("there");
-    let refused = async |kind, words: &str, harm: &dyn Fn(&MemoryDisk) -> io::Result<()>| {
-        let disk = whole.after_crash(&mut Rng::new(1));
-        harm(&disk).expect("the file is there");
-        let opened = RaftStore::open_on(&env, Arc::new(disk), Options::default()).await;
-        let e = opened.expect_err(words);
-        assert!(
-            *e.kind() == kind && e.to_string().contains(words),
-            "{words}: {e}"
-        );
-    };
-    refused(Corrupt, "revisions from 81 on", &|d| {
+        .expect("the file is missing");
+    let assert_rejected =
+        async |kind, words: &str, damage: &dyn Fn(&MemoryDisk) -> io::Result<()>| {
+            let disk = whole.after_crash(&mut Rng::new(1));
+            damage(&disk).expect("failed to damage the disk");
+            let opened = RaftStore::open_on(&env, Arc::new(disk), Options::default()).await;
+            let e = opened.expect_err(words);
+            assert!(
+                *e.kind() == kind && e.to_string().contains(words),
+                "{words}: {e}"
+            );
+        };
+    assert_rejected(Corrupt, "revisions from 81 on", &|d| {
         d.damage(last, |f| flip_last(f))
     })
     .await;
-    refused(Corrupt, older, &|d| d.damage(older, |f| flip_last(f))).await;
-    refused(Corrupt, &state, &|d| d.damage(&state, |f| f[600] ^= 1)).await;
-    refused(Corrupt, &state, &|d| d.damage(&state, |f| f.truncate(600))).await;
-    refused(Corrupt, "shorter", &|d| {
+    assert_rejected(Corrupt, older, &|d| d.damage(older, |f| flip_last(f))).await;
+    assert_rejected(Corrupt, &state, &|d| d.damage(&state, |f| f[600] ^= 1)).await;
+    assert_rejected(Corrupt, &state, &|d| d.damage(&state, |f| f.truncate(600))).await;
+    assert_rejected(Corrupt, "shorter", &|d| {
         d.damage(last, |f| f.truncate(1024))
     })
     .await;
-    refused(Corrupt, "at stake", &|d| d.remove(older)).await;
-    refused(Corrupt, &format!("{older}: it is missing"), &|d| {
+    assert_rejected(Corrupt, "may be lost", &|d| d.remove(older)).await;
+    assert_rejected(Corrupt, &format!("{older}: it is missing"), &|d| {
         d.remove(older)
     })
     .await;
-    refused(Corrupt, &format!("{older} after byte"), &|d| {
-        d.damage(older, |f| *f.last_mut().expect("not empty") ^= 1)
+    assert_rejected(Corrupt, &format!("{older} after byte"), &|d| {
+        d.damage(older, |f| *f.last_mut().expect("the file is empty") ^= 1)
     })
     .await;
-    refused(Corrupt, &format!("{last}: it is a copy of {older}"), &|d| {
+    assert_rejected(Corrupt, &format!("{last}: it is a copy of {older}"), &|d| {
         let mut copy = vec![];
         d.damage(older, |f| copy.clone_from(f))?;
         d.damage(last, |f| f.clone_from(&copy))
     })
     .await;
-    refused(Corrupt, "the log is missing", &|d| {
+    assert_rejected(Corrupt, "the log is missing", &|d| {
         logs.iter().try_for_each(|l| d.remove(l))
     })
     .await;
-    refused(Corrupt, "the state is missing", &|d| {
+    assert_rejected(Corrupt, "the state is missing", &|d| {
         files(d, "state-").iter().try_for_each(|s| d.remove(s))
     })
     .await;
-    refused(Corrupt, "`identity` is missing", &|d| d.remove("identity")).await;
-    refused(Foreign, last, &|d| {
+    assert_rejected(Corrupt, "`identity` is missing", &|d| d.remove("identity")).await;
+    assert_rejected(Foreign, last, &|d| {
         d.damage(last, |f| f.clone_from(&foreign))
     })
     .await;
@@ -102,29 +108,37 @@ async fn each_kind_of_damage_is_named() {
         d.fail(Some(io::ErrorKind::ReadOnlyFilesystem));
         Ok(())
     };
-    refused(Unavailable, "read-only", &read_only).await;
+    assert_rejected(Unavailable, "read-only", &read_only).await;
 }
 
 #[tokio::test]
-async fn a_checkpoint_that_a_crash_left_unfinished_is_no_damage() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+async fn unfinished_checkpoint_is_not_corruption() {
+    let (env, dir) = (
+        Env::real(),
+        tempfile::tempdir().expect("failed to create the directory"),
+    );
     let store = RaftStore::open(&env, dir.path(), super::small())
         .await
-        .expect("new");
-    let written = store.put("k", "v").await.expect("writes");
+        .expect("failed to create the store");
+    let written = store.put("k", "v").await.expect("write failed");
     store.close().await;
-    let half = dir
+    let temp_file = dir
         .path()
         .join("state-0000000000000003-0000000000000001.new");
-    std::fs::write(half, "half").expect("written");
-    let found = RaftStore::read(&env, dir.path()).await.expect("whole");
+    std::fs::write(temp_file, "half").expect("write failed");
+    let found = RaftStore::read(&env, dir.path())
+        .await
+        .expect("failed to load the state");
     assert_eq!(found.state.status().revision, written);
 }
 
-/// Each recovery has the log begin one segment later.
+/// Each recovery moves the start of the WAL one segment later.
 #[tokio::test]
 async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<()> {
-    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+    let (env, dir) = (
+        Env::real(),
+        tempfile::tempdir().expect("failed to create the directory"),
+    );
     let open = || RaftStore::open(&env, dir.path(), super::small());
     open().await?.close().await;
     for _ in 0..2 {
@@ -139,11 +153,12 @@ async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<(
     Ok(())
 }
 
-/// A file system may keep any of the removals that were not synced. Two of them could leave a gap, which reads as damage.
+/// A file system may persist any subset of unsynced deletions. Two of them could leave a gap, which
+/// reads as corruption.
 #[tokio::test(start_paused = true)]
 async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
-    let (observed, (tell, undone)) = (disk.clone(), std::sync::mpsc::channel());
+    let (observed, (sender, undone)) = (disk.clone(), std::sync::mpsc::channel());
     disk.observe(move || {
         let oldest = files(&observed, "log-")
             .into_iter()
@@ -151,7 +166,7 @@ async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
             .unwrap_or_default();
         for seed in 0..16 {
             let left = files(&observed.after_crash(&mut Rng::new(seed)), "log-");
-            let _ = tell.send(left.iter().filter(|name| **name < oldest).count());
+            let _ = sender.send(left.iter().filter(|name| **name < oldest).count());
         }
     });
     let options = Options::default().with_log(4 << 10, 16 << 10);
@@ -165,7 +180,7 @@ async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
     assert_eq!(undone.try_iter().max(), Some(1));
 }
 
-/// Exactly one step on the disk fails, as when file descriptors run out for a moment.
+/// Exactly one disk operation fails, as when file descriptors are briefly exhausted.
 #[tokio::test(start_paused = true)]
 async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
     let (env, options) = (
@@ -191,7 +206,8 @@ async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
     }
 }
 
-/// A process that is killed leaves what it wrote in the page cache. The next one reads it there, and must not build on it unsynced.
+/// A killed process leaves its writes in the page cache. The next process reads them there, and
+/// must sync them before it depends on them.
 #[tokio::test(start_paused = true)]
 async fn a_power_cut_after_a_kill_and_a_restart_loses_nothing() {
     let (env, options) = (

@@ -1,4 +1,5 @@
-//! Crashes at any moment, torn writes, full disks and damage: nothing acknowledged is lost, and nothing half is there.
+//! Tests with crashes, torn writes, full disks and corruption: no acknowledged write is lost, and
+//! no write is partly applied.
 
 mod damage;
 
@@ -19,17 +20,17 @@ fn small() -> Options {
     Options::default().with_log(16 << 10, 48 << 10)
 }
 
-/// What a client knows: for each key the last value acknowledged, and the one under way.
-type Known = Arc<Mutex<BTreeMap<String, (Option<(u64, Revision)>, Option<u64>)>>>;
+/// For each key, the last acknowledged value and the value in flight.
+type Expected = Arc<Mutex<BTreeMap<String, (Option<(u64, Revision)>, Option<u64>)>>>;
 
-/// Writes counters under keys of its own, two in each transaction, until the store ends.
-async fn client(store: Arc<RaftStore>, known: Known, name: String) {
+/// Writes counters to two keys of its own in each transaction, until the store stops.
+async fn client(store: Arc<RaftStore>, expected: Expected, name: String) {
     for n in 0u64.. {
         let keys = [format!("{name}/a"), format!("{name}/b")];
         for k in &keys {
-            known
+            expected
                 .lock()
-                .expect("not poisoned")
+                .expect("mutex poisoned")
                 .entry(k.clone())
                 .or_default()
                 .1 = Some(n);
@@ -41,134 +42,150 @@ async fn client(store: Arc<RaftStore>, known: Known, name: String) {
             return;
         };
         for k in &keys {
-            known
+            expected
                 .lock()
-                .expect("not poisoned")
+                .expect("mutex poisoned")
                 .insert(k.clone(), (Some((n, done.revision)), None));
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn whenever_the_power_goes_all_that_was_acknowledged_is_there() {
+async fn acknowledged_writes_survive_power_loss_at_random_times() {
     let mut torn = 0;
     for seed in 0..15 {
-        let world = Env::simulated(seed);
-        let mut chance = Rng::new(seed);
+        let env = Env::simulated(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = MemoryDisk::new();
-        let known = Known::default();
-        for life in 0..4 {
-            let node = world.node(&format!("life {life}"), None);
+        let expected = Expected::default();
+        for incarnation in 0..4 {
+            let node = env.node(&format!("life {incarnation}"), None);
             let store = RaftStore::open_on(&node, Arc::new(disk.clone()), small()).await;
-            let store = Arc::new(store.unwrap_or_else(|e| panic!("seed {seed}, life {life}: {e}")));
+            let store =
+                Arc::new(store.unwrap_or_else(|e| panic!("seed {seed}, life {incarnation}: {e}")));
             let mut seen = BTreeMap::new();
-            for kv in store.list("").await.expect("reads").1 {
-                let text = String::from_utf8(kv.value.to_vec()).expect("text");
+            for kv in store.list("").await.expect("read failed").1 {
+                let text = String::from_utf8(kv.value.to_vec()).expect("invalid UTF-8");
                 let n: u64 = text
                     .split(' ')
                     .next()
                     .and_then(|n| n.parse().ok())
-                    .expect("a number");
+                    .expect("invalid number");
                 seen.insert(
-                    String::from_utf8(kv.key.to_vec()).expect("text"),
+                    String::from_utf8(kv.key.to_vec()).expect("invalid UTF-8"),
                     (n, kv.modified),
                 );
             }
-            for (key, (acknowledged, under_way)) in &*known.lock().expect("not poisoned") {
+            for (key, (acknowledged, in_flight)) in &*expected.lock().expect("mutex poisoned") {
                 let found = seen.get(key).copied();
-                let unfinished = found.is_some() && found.map(|f| f.0) == *under_way;
+                let unfinished = found.is_some() && found.map(|f| f.0) == *in_flight;
                 assert!(
                     found == *acknowledged || unfinished,
-                    "seed {seed}, life {life}: {key}"
+                    "seed {seed}, life {incarnation}: {key}"
                 );
                 torn += u32::from(unfinished);
             }
             for key in seen.keys().filter(|k| k.ends_with('a')) {
                 let other = key.replace("/a", "/b");
-                assert_eq!(seen[key], seen[&other], "seed {seed}: half a transaction");
+                assert_eq!(
+                    seen[key], seen[&other],
+                    "seed {seed}: a transaction was partly applied"
+                );
             }
             for c in 0..3 {
-                let work = client(store.clone(), known.clone(), format!("{life}.{c}"));
+                let work = client(
+                    store.clone(),
+                    expected.clone(),
+                    format!("{incarnation}.{c}"),
+                );
                 node.spawn("client", work).detach();
             }
-            for _ in 0..chance.below(20) {
+            for _ in 0..rng.below(20) {
                 tokio::task::yield_now().await;
             }
-            disk = disk.after_crash(&mut chance);
+            disk = disk.after_crash(&mut rng);
             node.kill();
         }
     }
-    assert!(torn > 0, "some writes lasted though nobody was told");
+    assert!(torn > 0, "no unacknowledged write survived a crash");
 }
 
-/// The power goes before each single thing that the store does to its disk: making, filling, renaming and removing segments and
-/// checkpoints, and every write and sync.
+/// Simulates a power loss before every disk operation: each write and sync, and each creation,
+/// rename and deletion of a segment or checkpoint.
 #[tokio::test(start_paused = true)]
-async fn at_every_step_on_the_disk_a_crash_loses_nothing() {
+async fn crash_before_any_disk_operation_loses_nothing() {
     let tiny = Options::default().with_log(4 << 10, 12 << 10);
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
     let acknowledged = Arc::new(Mutex::new(0u64));
     let left = Arc::new(Mutex::new(Vec::new()));
-    let mut chance = Rng::new(1);
-    let (observed, told, found) = (disk.clone(), acknowledged.clone(), left.clone());
+    let mut rng = Rng::new(1);
+    let (observed, acked, found) = (disk.clone(), acknowledged.clone(), left.clone());
     disk.observe(move || {
-        let told = *told.lock().expect("not poisoned");
-        let after = observed.after_crash(&mut chance);
-        found.lock().expect("not poisoned").push((told, after));
+        let acked = *acked.lock().expect("mutex poisoned");
+        let after = observed.after_crash(&mut rng);
+        found.lock().expect("mutex poisoned").push((acked, after));
     });
     let store = RaftStore::open_on(&env, Arc::new(disk), tiny)
         .await
-        .expect("new");
+        .expect("failed to create the store");
     for i in 1..=100 {
         store
             .put("n", format!("{i} {}", "x".repeat(300)))
             .await
-            .expect("writes");
+            .expect("write failed");
         if i % 10 == 0 {
-            store.compact(Revision(i)).await.expect("compacts");
+            store.compact(Revision(i)).await.expect("compaction failed");
         }
-        *acknowledged.lock().expect("not poisoned") = i;
+        *acknowledged.lock().expect("mutex poisoned") = i;
     }
     store.close().await;
-    let left = std::mem::take(&mut *left.lock().expect("not poisoned"));
-    let last = left.last().map(|(_, disk)| disk.list().expect("lists"));
+    let left = std::mem::take(&mut *left.lock().expect("mutex poisoned"));
+    let last = left
+        .last()
+        .map(|(_, disk)| disk.list().expect("list failed"));
     let begun = |n: &String| n.starts_with("state-") && !n.ends_with("01");
     assert!(
         last.is_some_and(|names| names.iter().any(begun)),
-        "a checkpoint was made"
+        "no checkpoint was written"
     );
     assert!(left.len() > 200, "{}", left.len());
-    for (step, (told, disk)) in left.into_iter().enumerate() {
+    for (step, (acked, disk)) in left.into_iter().enumerate() {
         let node = env.node(&format!("after {step}"), None);
         let store = RaftStore::open_on(&node, Arc::new(disk), tiny).await;
         let store = store.unwrap_or_else(|e| panic!("step {step}: {e}"));
-        let n = store.get("n").await.expect("reads").map_or(0, |kv| {
+        let n = store.get("n").await.expect("read failed").map_or(0, |kv| {
             let text = String::from_utf8_lossy(&kv.value).into_owned();
             text.split(' ')
                 .next()
                 .and_then(|n| n.parse().ok())
-                .expect("a number")
+                .expect("invalid number")
         });
-        assert!(n == told || n == told + 1, "step {step}: {n} after {told}");
-        store.put("n", "0").await.expect("it goes on");
+        assert!(
+            n == acked || n == acked + 1,
+            "step {step}: {n} after {acked}"
+        );
+        store
+            .put("n", "0")
+            .await
+            .expect("a write failed after recovery");
         node.kill();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn checkpoints_keep_the_log_short_and_history_whole() {
+async fn checkpoints_truncate_the_wal_and_preserve_history() {
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
-        .expect("new");
+        .expect("failed to create the store");
     for i in 0..2000 {
         store
             .put(format!("k{}", i % 10), vec![1; 200])
             .await
-            .expect("writes");
+            .expect("write failed");
     }
     store.close().await;
-    let names = disk.list().expect("lists");
+    let names = disk.list().expect("list failed");
     assert!(
         !names.iter().any(|n| n == "log-0000000000000001"),
         "{names:?}"
@@ -177,76 +194,101 @@ async fn checkpoints_keep_the_log_short_and_history_whole() {
     assert!(states.count() <= 2, "{names:?}");
     let store = RaftStore::open_on(&env, Arc::new(disk), small())
         .await
-        .expect("opens");
+        .expect("failed to open the store");
     for at in [2, 1000, 2001] {
         let then = RangeRequest::new(KeyRange::all()).with_revision(Revision(at));
-        let then = store.range(then).await.expect("never compacted");
+        let then = store
+            .range(then)
+            .await
+            .expect("an uncompacted revision is not readable");
         assert_eq!(then.kvs.len() as u64, (at - 1).min(10));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_refuses_puts_and_takes_them_again_when_there_is_room() {
+async fn full_disk_rejects_puts_until_space_is_freed() {
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
     let options = Options::default().with_log(256 << 10, 8 << 20);
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), options)
         .await
-        .expect("new");
-    store.put("k", "1").await.expect("writes");
+        .expect("failed to create the store");
+    store.put("k", "1").await.expect("write failed");
     disk.full(true);
-    let refused = loop {
+    let rejected = loop {
         if let Err(e) = store.put("k", vec![2; 10 << 10]).await {
             break e;
         }
     };
-    assert_eq!(refused.kind(), &ErrorKind::NoSpace);
-    assert!(store.delete("k").await.expect("deletions go on"));
+    assert_eq!(rejected.kind(), &ErrorKind::NoSpace);
+    assert!(
+        store
+            .delete("k")
+            .await
+            .expect("a delete failed on a full disk")
+    );
     disk.full(false);
-    store.put("k", "3").await.expect("there is room again");
+    store
+        .put("k", "3")
+        .await
+        .expect("a put failed after space was freed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failed_write_the_store_stops_and_what_was_acknowledged_is_there() {
+async fn disk_error_stops_writes_and_keeps_acknowledged_data() {
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
-        .expect("new");
-    store.put("k", "1").await.expect("writes");
+        .expect("failed to create the store");
+    store.put("k", "1").await.expect("write failed");
     disk.fail(Some(io::ErrorKind::Other));
-    let e = store.put("k", "2").await.expect_err("the disk fails");
+    let e = store
+        .put("k", "2")
+        .await
+        .expect_err("a write succeeded on a failing disk");
     assert_eq!(e.kind(), &ErrorKind::Indeterminate);
     disk.fail(None);
-    let e = store.put("k", "3").await.expect_err("nothing may follow");
+    let e = store
+        .put("k", "3")
+        .await
+        .expect_err("a write succeeded after a disk error");
     assert_eq!(e.kind(), &ErrorKind::Unavailable);
     assert_eq!(
         store
             .get("k")
             .await
-            .expect("reads go on")
-            .expect("there")
+            .expect("a read failed after a disk error")
+            .expect("the key is missing")
             .value,
         "1"
     );
     store.close().await;
     let store = RaftStore::open_on(&env, Arc::new(disk), small())
         .await
-        .expect("opens");
-    let value = store.get("k").await.expect("reads").expect("there").value;
+        .expect("failed to open the store");
+    let value = store
+        .get("k")
+        .await
+        .expect("read failed")
+        .expect("the key is missing")
+        .value;
     assert!(
         value == "1" || value == "2",
-        "acknowledged, or of unknown outcome"
+        "expected the acknowledged or the indeterminate value"
     );
 }
 
 #[tokio::test]
-async fn a_directory_has_one_store_at_a_time_and_one_cluster_for_ever() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+async fn directory_is_locked_to_one_store_and_bound_to_one_cluster() {
+    let (env, dir) = (
+        Env::real(),
+        tempfile::tempdir().expect("failed to create the directory"),
+    );
     let store = RaftStore::open(&env, dir.path(), small())
         .await
-        .expect("new");
+        .expect("failed to create the store");
     let e = RaftStore::open(&env, dir.path(), small())
         .await
-        .expect_err("it is open");
+        .expect_err("the directory was opened twice");
     assert_eq!(e.kind(), &ErrorKind::InUse);
     assert!(
         e.to_string().contains(&*dir.path().to_string_lossy()),
@@ -255,115 +297,130 @@ async fn a_directory_has_one_store_at_a_time_and_one_cluster_for_ever() {
     let file = dir.path().join("identity");
     let e = RaftStore::open(&env, &file, small())
         .await
-        .expect_err("a file");
+        .expect_err("a regular file was opened as a directory");
     assert!(
         e.to_string().contains("exists") || e.to_string().contains("directory"),
         "{e}"
     );
     let cluster = store.cluster();
     store.close().await;
-    let e = store.put("k", "").await.expect_err("closed");
+    let e = store
+        .put("k", "")
+        .await
+        .expect_err("a closed store accepted a write");
     assert_eq!(e.kind(), &ErrorKind::Unavailable);
     let other = small().with_cluster(cluster ^ 1);
     let e = RaftStore::open(&env, dir.path(), other)
         .await
-        .expect_err("another's");
+        .expect_err("the directory of another cluster was opened");
     assert_eq!(e.kind(), &ErrorKind::Foreign);
     let same = small().with_cluster(cluster);
     assert_eq!(
         RaftStore::open(&env, dir.path(), same)
             .await
-            .expect("its own")
+            .expect("failed to reopen the store")
             .cluster(),
         cluster
     );
 }
 
 #[tokio::test]
-async fn a_backup_becomes_another_store() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+async fn backup_is_restored_as_a_new_cluster() {
+    let (env, dir) = (
+        Env::real(),
+        tempfile::tempdir().expect("failed to create the directory"),
+    );
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
-    let store = RaftStore::open(&env, &old, small()).await.expect("new");
+    let store = RaftStore::open(&env, &old, small())
+        .await
+        .expect("failed to create the store");
     for i in 0..100 {
         store
             .put(format!("k{}", i % 7), vec![i; 10_000])
             .await
-            .expect("writes");
+            .expect("write failed");
     }
-    let pieces = store.backup().expect("it has").save().await.expect("saves");
-    store.put("later", "").await.expect("writes");
-    let pieces: Vec<_> = futures::StreamExt::collect(pieces).await;
-    assert!(pieces.len() > 3);
-    let cut = pieces[..pieces.len() - 1].to_vec();
-    State::load(cut).expect_err("the end is missing");
-    let state = || State::load(pieces.clone()).expect("whole");
+    let chunks = store
+        .backup()
+        .expect("the store has no backup API")
+        .save()
+        .await
+        .expect("backup failed");
+    store.put("later", "").await.expect("write failed");
+    let chunks: Vec<_> = futures::StreamExt::collect(chunks).await;
+    assert!(chunks.len() > 3);
+    let cut = chunks[..chunks.len() - 1].to_vec();
+    State::load(cut).expect_err("a truncated backup was loaded");
+    let state = || State::load(chunks.clone()).expect("failed to load the state");
     RaftStore::restore(&env, &new, small(), state())
         .await
-        .expect("empty");
+        .expect("restore failed");
     let e = RaftStore::restore(&env, &new, small(), state())
         .await
-        .expect_err("not empty any more");
+        .expect_err("restore overwrote a store");
     assert_eq!(e.kind(), &ErrorKind::InUse);
-    let copy = RaftStore::open(&env, &new, small()).await.expect("opens");
+    let copy = RaftStore::open(&env, &new, small())
+        .await
+        .expect("failed to open the store");
     assert_ne!(copy.cluster(), store.cluster());
     assert_eq!(
-        copy.status().await.expect("answers").revision,
+        copy.status().await.expect("request failed").revision,
         Revision(101)
     );
     assert_eq!(
-        copy.list("k").await.expect("reads").1,
-        store.list("k").await.expect("reads").1
+        copy.list("k").await.expect("read failed").1,
+        store.list("k").await.expect("read failed").1
     );
     copy.close().await;
     store.close().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_to_what_was_acknowledged_is_refused_with_its_revisions() {
+async fn corrupt_acknowledged_record_fails_open_and_names_its_revisions() {
     let (env, disk) = (Env::simulated(1), MemoryDisk::new());
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
-        .expect("new");
+        .expect("failed to create the store");
     for i in 2..20 {
         assert_eq!(
-            store.put("k", i.to_string()).await.expect("writes"),
+            store.put("k", i.to_string()).await.expect("write failed"),
             Revision(i)
         );
     }
     store.close().await;
     let log = disk
         .list()
-        .expect("lists")
+        .expect("list failed")
         .into_iter()
         .find(|n| n.starts_with("log-"))
-        .expect("a log");
+        .expect("there is no WAL segment");
     let flip = |data: &mut Vec<u8>| data[512 * 9 + 40] ^= 1;
-    disk.damage(&log, flip).expect("there");
+    disk.damage(&log, flip).expect("the file is missing");
     let e = RaftStore::open_on(&env, Arc::new(disk), small())
         .await
-        .expect_err("damaged");
+        .expect_err("a corrupt WAL was opened");
     assert_eq!(e.kind(), &ErrorKind::Corrupt);
     assert!(
-        e.to_string().contains("revisions 8 to 8 are at stake"),
+        e.to_string().contains("revisions 8 to 8 may be lost"),
         "{e}"
     );
 }
 
-/// The process is killed for good in the middle of its writes. The test runs itself as the victim.
+/// Kills a child process during its writes. The test runs itself as the child.
 #[test]
 fn kill_9_loses_nothing_that_was_acknowledged() {
     const DIR: &str = "LUTHIER_TEST_VICTIM";
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime");
+        .expect("failed to build the runtime");
     if let Ok(dir) = std::env::var(DIR) {
-        return runtime.block_on(victim(&dir));
+        return runtime.block_on(run_child(&dir));
     }
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let mut acknowledged = BTreeMap::new();
-    for life in 0..3 {
-        let mut child = Command::new(std::env::current_exe().expect("this test"))
+    for incarnation in 0..3 {
+        let mut child = Command::new(std::env::current_exe().expect("the test binary has no path"))
             .args([
                 "--exact",
                 "kill_9_loses_nothing_that_was_acknowledged",
@@ -372,35 +429,36 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
             .env(DIR, dir.path())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("the victim runs");
-        let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        let mut told = 0;
+            .expect("failed to spawn the child");
+        let lines = BufReader::new(child.stdout.take().expect("stdout is not piped")).lines();
+        let mut acked = 0;
         for line in lines {
-            let line = line.expect("text");
+            let line = line.expect("invalid UTF-8");
             let Some((key, revision)) = line.strip_prefix("wrote ").and_then(|l| l.split_once(' '))
             else {
                 continue;
             };
             acknowledged.insert(
                 key.to_owned(),
-                Revision(revision.parse().expect("a revision")),
+                Revision(revision.parse().expect("invalid revision")),
             );
-            told += 1;
-            if told == 300 {
-                child.kill().expect("it ran"); // lines that are still in the pipe count as well
+            acked += 1;
+            if acked == 300 {
+                // Keep reading, because the lines that are still in the pipe count too.
+                child.kill().expect("failed to kill the child");
             }
         }
-        child.wait().expect("it ended");
+        child.wait().expect("failed to wait for the child");
         assert!(
-            told >= 300,
-            "life {life}: the victim ended by itself after {told} writes"
+            acked >= 300,
+            "run {incarnation}: the child exited by itself after {acked} writes"
         );
     }
     runtime.block_on(async {
         let store = RaftStore::open(&Env::real(), dir.path(), small())
             .await
-            .expect("opens");
-        let found = store.list("").await.expect("reads").1;
+            .expect("failed to open the store");
+        let found = store.list("").await.expect("read failed").1;
         let found: BTreeMap<_, _> = found.iter().map(|kv| (&kv.key[..], kv.modified)).collect();
         for (key, revision) in &acknowledged {
             assert_eq!(found.get(key.as_bytes()), Some(revision), "{key}");
@@ -409,45 +467,53 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
     });
 }
 
-/// Writes new keys from several tasks at once, and says each that was acknowledged, until it is killed.
-async fn victim(dir: &str) {
+/// Writes new keys from several tasks and prints each acknowledged write, until it is killed.
+async fn run_child(dir: &str) {
     let env = Env::real();
-    let store = Arc::new(RaftStore::open(&env, dir, small()).await.expect("opens"));
-    let start = store.status().await.expect("answers").revision;
+    let store = Arc::new(
+        RaftStore::open(&env, dir, small())
+            .await
+            .expect("failed to open the store"),
+    );
+    let start = store.status().await.expect("request failed").revision;
     let write = async |task: u64| {
         for i in 0u64.. {
             let key = format!("{start}/{task}/{i}");
             let at = store
                 .put(key.clone(), vec![b'x'; 300])
                 .await
-                .expect("writes");
+                .expect("write failed");
             println!("wrote {key} {at}");
         }
     };
     let all = futures::future::join_all((0..8).map(write));
-    // an orphan must not fill the disk
+    // The timeout keeps an orphaned child from filling the disk.
     let _ = env.timeout(Duration::from_secs(300), all).await;
 }
 
-/// Every file of a real directory, each changed or cut in many places: it is noticed, or nothing is missing.
+/// Flips bits in and truncates every file of a real directory. Each change must be detected or
+/// harmless.
 #[tokio::test]
-async fn no_damage_loses_anything_without_a_word() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().expect("a directory"));
+async fn corruption_never_loses_data_silently() {
+    let (env, dir) = (
+        Env::real(),
+        tempfile::tempdir().expect("failed to create the directory"),
+    );
     let options = Options::default().with_log(32 << 10, 64 << 10);
     let store = RaftStore::open(&env, dir.path(), options).await;
-    let store = store.expect("new");
+    let store = store.expect("failed to create the store");
     for i in 0..150 {
         let key = format!("k{}", i % 20);
-        store.put(key, vec![b'x'; 700]).await.expect("writes");
+        store.put(key, vec![b'x'; 700]).await.expect("write failed");
     }
-    let all = store.list("").await.expect("reads");
+    let all = store.list("").await.expect("read failed");
     store.close().await;
-    let (mut chance, mut noticed) = (Rng::new(1), 0);
-    for entry in std::fs::read_dir(dir.path()).expect("lists") {
-        let file = entry.expect("there").path();
-        let whole = std::fs::read(&file).expect("reads");
+    let (mut rng, mut noticed) = (Rng::new(1), 0);
+    for entry in std::fs::read_dir(dir.path()).expect("list failed") {
+        let file = entry.expect("failed to read the directory entry").path();
+        let whole = std::fs::read(&file).expect("read failed");
         let cuts = (0..whole.len()).step_by(512).map(|at| (at, None));
-        let flips = (0..30).map(|_| (chance.below(whole.len().max(1) as u64), chance.below(8)));
+        let flips = (0..30).map(|_| (rng.below(whole.len().max(1) as u64), rng.below(8)));
         let flips = flips.map(|(at, bit)| (at as usize, Some(bit)));
         for (at, flipped) in cuts.chain(flips).filter(|_| !whole.is_empty()) {
             let mut data = whole.clone();
@@ -455,12 +521,12 @@ async fn no_damage_loses_anything_without_a_word() {
                 None => data.truncate(at),
                 Some(bit) => data[at] ^= 1 << bit,
             }
-            std::fs::write(&file, data).expect("writes");
+            std::fs::write(&file, data).expect("write failed");
             match RaftStore::read(&env, dir.path()).await {
                 Ok(found) => {
                     let now = found.state.range(&RangeRequest::new(KeyRange::all()));
                     assert_eq!(
-                        now.expect("reads").kvs,
+                        now.expect("read failed").kvs,
                         all.1,
                         "{file:?} at {at}, {flipped:?}"
                     );
@@ -479,13 +545,13 @@ async fn no_damage_loses_anything_without_a_word() {
                 }
             }
         }
-        std::fs::write(&file, whole).expect("writes");
+        std::fs::write(&file, whole).expect("write failed");
     }
     assert!(noticed > 100, "{noticed}");
 }
 
 #[test]
-fn a_directory_is_free_at_once_while_other_threads_start_processes() {
+fn lock_is_released_immediately_while_other_threads_fork() {
     let dir = tempfile::tempdir().unwrap();
     let disk = luthier_env::RealDisk::new(dir.path()).unwrap();
     std::thread::scope(|scope| {

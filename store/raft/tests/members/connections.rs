@@ -1,6 +1,6 @@
-//! The connections between members.
+//! Tests of the TCP connections between members.
 
-use crate::{LONG, MASTERS, tls, transport};
+use crate::{SERVER_GROUP, TIMEOUT, tls, transport};
 use luthier_env::Env;
 use luthier_pki::Authority;
 use luthier_store_raft::{Peer, PeerMessage, Transport};
@@ -11,9 +11,13 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 #[tokio::test]
-async fn the_end_of_an_idle_connection_is_noticed_before_the_next_letter() {
+async fn sender_detects_a_closed_idle_connection_before_the_next_message() {
     let env = Env::real();
-    let tls = tls(&env, &Authority::create(&env, "luthier").unwrap(), MASTERS);
+    let tls = tls(
+        &env,
+        &Authority::create(&env, "luthier").unwrap(),
+        SERVER_GROUP,
+    );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = Peer {
         address: listener.local_addr().unwrap().to_string(),
@@ -25,6 +29,6 @@ async fn the_end_of_an_idle_connection_is_noticed_before_the_next_letter() {
     let mut stream = TlsAcceptor::from(tls.server).accept(stream).await.unwrap();
     stream.read_u32_le().await.unwrap();
     stream.shutdown().await.unwrap();
-    let ended = env.timeout(LONG, stream.read_to_end(&mut vec![])).await;
-    assert!(ended.is_ok(), "the sender keeps it open");
+    let ended = env.timeout(TIMEOUT, stream.read_to_end(&mut vec![])).await;
+    assert!(ended.is_ok(), "the sender kept the connection open");
 }

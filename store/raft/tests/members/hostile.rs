@@ -1,6 +1,6 @@
-//! Random and mutated bytes at the peer port, outside TLS and inside.
+//! Tests that send random and mutated bytes to the peer port, outside and inside TLS.
 
-use super::{MASTERS, NAME, open, tls, until, voters};
+use super::{NAME, SERVER_GROUP, open, tls, until, voters};
 use luthier_env::{Env, Rng};
 use luthier_pki::Authority;
 use luthier_store::StoreExt;
@@ -12,15 +12,16 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Sends `bytes` with a few of them changed, or nearly all, and waits until the member hangs up.
+/// Sends `bytes` with anything from a few to nearly all of them changed, and waits for the member
+/// to close the connection.
 async fn garble(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     mut bytes: Vec<u8>,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) {
-    for _ in 0..1 << chance.below(10) {
-        let at = chance.below(bytes.len() as u64) as usize;
-        bytes[at] = chance.next_u64() as u8;
+    for _ in 0..1 << rng.below(10) {
+        let at = rng.below(bytes.len() as u64) as usize;
+        bytes[at] = rng.next_u64() as u8;
     }
     let _ = stream.write_all(&bytes).await;
     let _ = stream.shutdown().await;
@@ -28,44 +29,60 @@ async fn garble(
 }
 
 #[tokio::test]
-async fn garbage_at_the_peer_port_disturbs_nobody() {
+async fn garbage_on_the_peer_port_does_not_disturb_the_cluster() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
-    let tls = tls(&env, &Authority::create(&env, "luthier").unwrap(), MASTERS);
+    let tls = tls(
+        &env,
+        &Authority::create(&env, "luthier").unwrap(),
+        SERVER_GROUP,
+    );
     let (a, address) = open(&env, &dir.path().join("a"), tls.clone(), &[]).await;
     let (name, mut hello) = (ServerName::try_from(NAME).unwrap(), vec![]);
     let client = rustls::ClientConnection::new(tls.client.clone(), name.clone());
     client.unwrap().write_tls(&mut hello).unwrap();
-    let mut letter = PeerMessage::default();
-    (letter.cluster, letter.from, letter.to) = (a.cluster() ^ 0xffff_ffff, 2, a.member());
-    let letter = letter.encode();
-    let frames = [&(letter.len() as u32).to_le_bytes(), &letter[..]]
+    let mut message = PeerMessage::default();
+    (message.cluster, message.from, message.to) = (a.cluster() ^ 0xffff_ffff, 2, a.member());
+    let message = message.encode();
+    let frames = [&(message.len() as u32).to_le_bytes(), &message[..]]
         .concat()
         .repeat(8);
 
     let connect = async || TcpStream::connect(&address).await.unwrap();
-    let (_silent, mut chance) = (connect().await, Rng::new(1));
+    let (_silent, mut rng) = (connect().await, Rng::new(1));
     for _ in 0..100 {
-        garble(connect().await, hello.clone(), &mut chance).await;
+        garble(connect().await, hello.clone(), &mut rng).await;
         let inside = TlsConnector::from(tls.client.clone()).connect(name.clone(), connect().await);
-        garble(inside.await.unwrap(), frames.clone(), &mut chance).await;
-        a.put("k", "v").await.expect("it serves meanwhile");
+        garble(inside.await.unwrap(), frames.clone(), &mut rng).await;
+        a.put("k", "v")
+            .await
+            .expect("a write failed during the garbage");
     }
     let (b, _) = open(&env, &dir.path().join("b"), tls, &[address]).await;
-    until(&env, "members still get in", async || voters(&b).await == 2).await;
+    until(&env, "a new member can still join", async || {
+        voters(&b).await == 2
+    })
+    .await;
     b.close().await;
     a.close().await;
 }
 
 #[tokio::test]
-async fn silent_strangers_make_way_before_their_time_is_up() {
+async fn oldest_idle_handshake_is_evicted_before_its_timeout() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
-    let tls = tls(&env, &Authority::create(&env, "luthier").unwrap(), MASTERS);
+    let tls = tls(
+        &env,
+        &Authority::create(&env, "luthier").unwrap(),
+        SERVER_GROUP,
+    );
     let (a, address) = open(&env, dir.path(), tls, &[]).await;
-    let (began, mut strangers) = (env.now(), vec![]);
+    let (began, mut idle_clients) = (env.now(), vec![]);
     for _ in 0..130 {
-        strangers.push(TcpStream::connect(&address).await.unwrap());
+        idle_clients.push(TcpStream::connect(&address).await.unwrap());
     }
-    strangers[0].read_u8().await.unwrap_err();
-    assert!((env.now() - began).as_secs() < 5, "it has only timed out");
+    idle_clients[0].read_u8().await.unwrap_err();
+    assert!(
+        (env.now() - began).as_secs() < 5,
+        "it timed out instead of being evicted"
+    );
     a.close().await;
 }

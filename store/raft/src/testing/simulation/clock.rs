@@ -1,47 +1,48 @@
-//! The clocks of one host.
+//! The simulated clock of one host.
 
 use futures::future::BoxFuture;
-use luthier_env::{Clock, Env, Mono, Rng, Skewed, Wall};
+use luthier_env::{Clock, Env, MonotonicTime, Rng, SkewedClock, WallTime};
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-/// Wall time jumps either way. Monotonic time, which is the one that members read, jumps ahead.
+/// A clock whose wall time jumps in either direction, and whose monotonic time, which members use,
+/// jumps forward.
 #[derive(Debug)]
 pub(super) struct JumpingClock {
-    inner: Skewed,
+    inner: SkewedClock,
     millis_ahead: AtomicU64,
 }
 
 impl JumpingClock {
     pub(super) fn new(env: &Env) -> Self {
         Self {
-            inner: Skewed::new(env.clock().clone(), 0),
+            inner: SkewedClock::new(env.clock().clone(), 0),
             millis_ahead: AtomicU64::new(0),
         }
     }
 
-    /// By up to about half an hour on the wall, and a minute of monotonic time.
-    pub(super) fn jump(&self, chance: &mut Rng) {
-        self.inner.jump(chance.below(1 << 42) as i64 - (1 << 41));
-        self.millis_ahead.fetch_add(chance.below(60_000), Relaxed);
+    /// Moves wall time by up to about half an hour, and monotonic time by up to a minute.
+    pub(super) fn jump(&self, rng: &mut Rng) {
+        self.inner.jump(rng.below(1 << 42) as i64 - (1 << 41));
+        self.millis_ahead.fetch_add(rng.below(60_000), Relaxed);
     }
 
-    fn ahead(&self) -> Duration {
+    fn offset(&self) -> Duration {
         Duration::from_millis(self.millis_ahead.load(Relaxed))
     }
 }
 
 impl Clock for JumpingClock {
-    fn now(&self) -> Mono {
-        self.inner.now() + self.ahead()
+    fn now(&self) -> MonotonicTime {
+        self.inner.now() + self.offset()
     }
-    fn wall(&self) -> Wall {
+    fn wall(&self) -> WallTime {
         self.inner.wall()
     }
-    fn sleep_until(&self, at: Mono) -> BoxFuture<'static, ()> {
+    fn sleep_until(&self, at: MonotonicTime) -> BoxFuture<'static, ()> {
         self.inner
-            .sleep_until(Mono(at.0.saturating_sub(self.ahead())))
+            .sleep_until(MonotonicTime(at.0.saturating_sub(self.offset())))
     }
 }

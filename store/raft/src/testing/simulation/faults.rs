@@ -1,45 +1,49 @@
-//! What is done to members, their disks and their network.
+//! Fault injection for members, disks and the network.
 
-use super::{World, hosts::address, millis_below};
-use crate::testing::network::Weather;
+use super::{Sim, hosts::address, millis_below};
+use crate::testing::network::NetworkFaults;
 use luthier_env::Rng;
 use luthier_store::{ErrorKind, MemberRefusal, Membership};
 use std::{io, sync::Arc, time::Duration};
 
-/// What a [`Simulation`](super::Simulation) does to a cluster.
+/// A fault that a [`Simulation`](super::Simulation) injects.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A member loses its power for a while. Its disk keeps what was synced, and any sectors of the rest.
+    /// A member loses power for a while. Its disk keeps all synced data, and arbitrary sectors of
+    /// the rest.
     PowerCut,
-    /// The same before one of the next steps on its disk, such as between a write and its sync.
+    /// A member loses power just before one of its next disk operations, such as between a write
+    /// and its sync.
     TornWrite,
-    /// A disk fails from one of its next steps on, and the member is killed. What was not synced stays, until a power cut.
+    /// A disk starts failing at one of its next operations, and the member is killed. Unsynced data
+    /// remains until a power loss.
     DiskError,
-    /// No file of a member can grow.
+    /// A member's files cannot grow.
     FullDisk,
-    /// A minority and the rest do not hear each other.
+    /// A minority is partitioned from the rest.
     Partition,
-    /// The same in one direction only.
+    /// A minority is partitioned from the rest in one direction only.
     OneWayPartition,
-    /// One member does not reach one other.
+    /// One member cannot reach one other member.
     BrokenLink,
-    /// Letters are lost, repeated, delayed, and so reordered.
+    /// Messages are dropped, duplicated, delayed and thereby reordered.
     BadNetwork,
-    /// A member stands still, as under SIGSTOP.
+    /// A member is paused, as by SIGSTOP.
     Freeze,
-    /// The wall clock and the monotonic clock of a member jump.
+    /// A member's wall clock and monotonic clock jump.
     ClockJump,
-    /// A member is closed, which hands over its leadership, and opened again.
+    /// A member is closed, which transfers its leadership, and reopened.
     Restart,
-    /// A member is removed, wiped, and joins again as a learner.
+    /// A member is removed and wiped, and rejoins as a learner.
     Replacement,
-    /// All lose their power. In the election that follows letters are late, and whoever votes loses its power again.
+    /// All members lose power. In the following election, messages are delayed, and each member
+    /// that votes loses power again.
     Blackout,
 }
 
 impl Fault {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 13] = [
         Self::PowerCut,
         Self::TornWrite,
@@ -57,16 +61,16 @@ impl Fault {
     ];
 }
 
-impl World {
-    /// Injects one fault of any kind that is possible now.
-    pub(super) fn inject(self: &Arc<Self>, chance: &mut Rng) {
-        // a few outlast the ten seconds after which members give up on a request
-        let longest = if chance.below(50) == 0 { 14_000 } else { 2500 };
-        let length = millis_below(chance, longest);
+impl Sim {
+    /// Injects a random fault that is currently possible.
+    pub(super) fn inject(self: &Arc<Self>, rng: &mut Rng) {
+        // A few faults outlast the members' request timeout of ten seconds.
+        let longest = if rng.below(50) == 0 { 14_000 } else { 2500 };
+        let length = millis_below(rng, longest);
         loop {
-            let fault = Fault::ALL[chance.below(Fault::ALL.len() as u64) as usize];
+            let fault = Fault::ALL[rng.below(Fault::ALL.len() as u64) as usize];
             if self
-                .strike(fault, self.any_host(chance), length, chance)
+                .try_inject(fault, self.any_host(rng), length, rng)
                 .is_some()
             {
                 return;
@@ -74,22 +78,22 @@ impl World {
         }
     }
 
-    /// Has some members that start crash again while they recover or catch up.
-    pub(super) fn endanger_recovery(self: &Arc<Self>, i: usize, chance: &mut Rng) {
+    /// Occasionally crashes a starting member again while it recovers or catches up.
+    pub(super) fn crash_during_recovery(self: &Arc<Self>, i: usize, rng: &mut Rng) {
         let faults = [Fault::TornWrite, Fault::DiskError];
-        let stormy = self.state().stormy;
-        if stormy && let Some(fault) = faults.get(chance.below(16) as usize) {
-            self.strike(*fault, i, Duration::from_secs(1), chance);
+        let injecting_faults = self.state().injecting_faults;
+        if injecting_faults && let Some(fault) = faults.get(rng.below(16) as usize) {
+            self.try_inject(*fault, i, Duration::from_secs(1), rng);
         }
     }
 
-    /// `None`: it cannot be done to this member now.
-    fn strike(
+    /// Injects `fault` at host `i`, or returns `None` if that is not possible now.
+    fn try_inject(
         self: &Arc<Self>,
         fault: Fault,
         i: usize,
         length: Duration,
-        chance: &mut Rng,
+        rng: &mut Rng,
     ) -> Option<()> {
         match fault {
             Fault::PowerCut => self.cut_power(i, length),
@@ -97,7 +101,7 @@ impl World {
                 self.host(i).loses_power = fault == Fault::TornWrite;
                 self.host(i)
                     .disk
-                    .fail_after(chance.below(24), io::ErrorKind::Other);
+                    .fail_after(rng.below(24), io::ErrorKind::Other);
                 self.start_after(i, length);
             }
             Fault::FullDisk => {
@@ -106,11 +110,18 @@ impl World {
                 self.later(length, move |_| disk.full(false));
             }
             Fault::Partition | Fault::OneWayPartition | Fault::BrokenLink => {
-                self.cut(self.links(fault, i, chance), length);
+                self.cut(self.links(fault, i, rng), length);
             }
             Fault::BadNetwork => {
-                let [lost, twice, late] = [200, 200, 500].map(|most| chance.below(most));
-                self.spoil(Weather { lost, twice, late }, length);
+                let [lost, duplicated, delayed] = [200, 200, 500].map(|max| rng.below(max));
+                self.degrade_network(
+                    NetworkFaults {
+                        lost,
+                        duplicated,
+                        delayed,
+                    },
+                    length,
+                );
             }
             Fault::Freeze => {
                 self.store(i)?;
@@ -118,12 +129,12 @@ impl World {
                 process.freeze();
                 self.later(length, move |_| process.thaw());
             }
-            Fault::ClockJump => self.store(i).map(|_| self.host(i).clock.jump(chance))?,
+            Fault::ClockJump => self.store(i).map(|_| self.host(i).clock.jump(rng))?,
             Fault::Restart => {
                 let store = self.store(i)?;
                 self.spawn("close", async move { store.close().await });
             }
-            Fault::Replacement => self.replace(i, chance.fork("replacement"))?,
+            Fault::Replacement => self.replace(i, rng.fork("replacement"))?,
             Fault::Blackout => self.blackout(length + Duration::from_millis(500)),
         }
         self.note(format!("{fault:?} at {}, for {length:?}", address(i)));
@@ -131,15 +142,15 @@ impl World {
         Some(())
     }
 
-    /// The links, each from one host to another, that a fault of the network at `i` cuts.
-    fn links(&self, fault: Fault, i: usize, chance: &mut Rng) -> Vec<(usize, usize)> {
+    /// Returns the directed links that a network fault at host `i` cuts.
+    fn links(&self, fault: Fault, i: usize, rng: &mut Rng) -> Vec<(usize, usize)> {
         let hosts: Vec<_> = (i..self.hosts.len()).chain(0..i).collect();
-        let (few, rest) = hosts.split_at(1 + chance.below(hosts.len() as u64 / 2) as usize);
-        let out = few.iter().flat_map(|a| rest.iter().map(|b| (*a, *b)));
+        let (minority, rest) = hosts.split_at(1 + rng.below(hosts.len() as u64 / 2) as usize);
+        let out = minority.iter().flat_map(|a| rest.iter().map(|b| (*a, *b)));
         let back = out.clone().map(|(a, b)| (b, a));
         match fault {
-            Fault::BrokenLink => vec![(i, rest[chance.below(rest.len() as u64) as usize])],
-            Fault::OneWayPartition if chance.below(2) == 0 => out.collect(),
+            Fault::BrokenLink => vec![(i, rest[rng.below(rest.len() as u64) as usize])],
+            Fault::OneWayPartition if rng.below(2) == 0 => out.collect(),
             Fault::OneWayPartition => back.collect(),
             _ => out.chain(back).collect(),
         }
@@ -150,28 +161,28 @@ impl World {
             let (from, to) = (address(from), address(to));
             self.note(format!("{from} does not reach {to}"));
             self.network.cut(&from, &to);
-            self.later(length, move |world| world.network.heal(&from, &to));
+            self.later(length, move |sim| sim.network.heal(&from, &to));
         }
     }
 
-    fn spoil(self: &Arc<Self>, weather: Weather, length: Duration) {
-        self.network.set(weather);
-        self.later(length, |world| world.network.set(Weather::default()));
+    fn degrade_network(self: &Arc<Self>, faults: NetworkFaults, length: Duration) {
+        self.network.set(faults);
+        self.later(length, |sim| sim.network.set(NetworkFaults::default()));
     }
 
     fn blackout(self: &Arc<Self>, length: Duration) {
-        self.spoil(
-            Weather {
+        self.degrade_network(
+            NetworkFaults {
                 lost: 0,
-                twice: 500,
-                late: 700,
+                duplicated: 500,
+                delayed: 700,
             },
             length,
         );
         (0..self.hosts.len()).for_each(|i| self.cut_power(i, Duration::ZERO));
-        let world = self.clone();
+        let sim = self.clone();
         self.spawn("crashes of voters", async move {
-            let _ = world.env.timeout(length, world.crash_voters()).await;
+            let _ = sim.env.timeout(length, sim.crash_voters()).await;
         });
     }
 
@@ -184,28 +195,23 @@ impl World {
         }
     }
 
-    fn replace(self: &Arc<Self>, i: usize, mut chance: Rng) -> Option<()> {
+    fn replace(self: &Arc<Self>, i: usize, mut rng: Rng) -> Option<()> {
         let member = self.store(i)?.member();
         if std::mem::replace(&mut self.host(i).leaving, true) {
             return None;
         }
-        let world = self.clone();
+        let sim = self.clone();
         self.spawn("replacement", async move {
-            // an attempt of unknown outcome may have done it
+            // An earlier attempt with an unknown outcome may have removed the member.
             let gone = ErrorKind::Member(MemberRefusal::NotFound);
-            while let Err(e) = world
-                .any_store(&mut chance)
-                .await
-                .1
-                .remove_member(member)
-                .await
+            while let Err(e) = sim.any_store(&mut rng).await.1.remove_member(member).await
                 && *e.kind() != gone
             {
-                world.env.sleep(Duration::from_millis(500)).await;
+                sim.env.sleep(Duration::from_millis(500)).await;
             }
-            world.note(format!("{} was removed, and is wiped", address(i)));
-            world.host(i).wipe();
-            world.start(i);
+            sim.note(format!("{} was removed, and is wiped", address(i)));
+            sim.host(i).wipe();
+            sim.start(i);
         });
         Some(())
     }

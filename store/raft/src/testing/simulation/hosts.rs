@@ -1,6 +1,6 @@
-//! The machines on which members run, each with a supervisor that restarts its member.
+//! The simulated hosts, each with a supervisor that restarts its member.
 
-use super::{World, clock::JumpingClock, lock, millis_below};
+use super::{Sim, clock::JumpingClock, lock, millis_below};
 use crate::{Network, Options, RaftStore, member::REMOVED};
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
 use luthier_store::{Error, ErrorKind};
@@ -11,22 +11,24 @@ use std::{
 
 #[derive(Debug)]
 pub(super) struct Host {
-    /// Counts stops: what was planned for one life does not touch the next.
-    life: u64,
-    chance: Rng,
+    /// The number of stops, so that an action scheduled for one incarnation does not affect the
+    /// next.
+    incarnation: u64,
+    rng: Rng,
     pub(super) process: Env,
     pub(super) clock: Arc<JumpingClock>,
     pub(super) disk: MemoryDisk,
     pub(super) store: Option<Arc<RaftStore>>,
-    /// With an empty disk it joins the others, and begins no cluster.
+    /// Whether the member joins the others on an empty disk, instead of starting a cluster.
     joins: bool,
-    /// Its next stop takes what was not synced.
+    /// Whether the next stop discards unsynced data.
     pub(super) loses_power: bool,
-    /// Its removal was asked for.
+    /// Whether the member's removal was requested.
     pub(super) leaving: bool,
 }
 
-/// So small that a history has many segments and checkpoints, and that a member which was away for a while needs a snapshot.
+/// Returns options with a tiny WAL, so that a run has many segments and checkpoints, and a member
+/// that was down needs a snapshot.
 pub(in crate::testing) fn options() -> Options {
     Options::default()
         .with_log(8 << 10, 32 << 10)
@@ -40,8 +42,8 @@ pub(super) fn address(i: usize) -> String {
 impl Host {
     pub(super) fn new(env: &Env, i: usize) -> Self {
         Self {
-            life: 0,
-            chance: env.rng(&address(i)),
+            incarnation: 0,
+            rng: env.rng(&address(i)),
             process: env.node("none", None),
             clock: Arc::new(JumpingClock::new(env)),
             disk: MemoryDisk::new(),
@@ -58,7 +60,7 @@ impl Host {
     }
 }
 
-impl World {
+impl Sim {
     pub(super) fn host(&self, i: usize) -> MutexGuard<'_, Host> {
         lock(&self.hosts[i])
     }
@@ -67,13 +69,13 @@ impl World {
         self.host(i).store.clone()
     }
 
-    pub(super) fn any_host(&self, chance: &mut Rng) -> usize {
-        chance.below(self.hosts.len() as u64) as usize
+    pub(super) fn any_host(&self, rng: &mut Rng) -> usize {
+        rng.below(self.hosts.len() as u64) as usize
     }
 
-    /// A member that has opened its store, as soon as there is one. It may be frozen or cut off.
-    pub(super) async fn any_store(&self, chance: &mut Rng) -> (usize, Arc<RaftStore>) {
-        let first = self.any_host(chance);
+    /// Waits for any member that has opened its store. It may be paused or partitioned.
+    pub(super) async fn any_store(&self, rng: &mut Rng) -> (usize, Arc<RaftStore>) {
+        let first = self.any_host(rng);
         loop {
             let mut order = (first..self.hosts.len()).chain(0..first);
             if let Some(found) = order.find_map(|i| Some((i, self.store(i)?))) {
@@ -83,16 +85,16 @@ impl World {
         }
     }
 
-    /// Kills the member where it stands.
+    /// Kills the member immediately.
     fn stop(&self, i: usize) {
         let host = &mut *self.host(i);
         host.process.kill();
         host.store = None;
-        host.life += 1;
+        host.incarnation += 1;
         if std::mem::take(&mut host.loses_power) {
-            host.disk = host.disk.after_crash(&mut host.chance);
-            if let Some(planted) = self.setup.planted {
-                planted.after_crash(&host.disk);
+            host.disk = host.disk.after_crash(&mut host.rng);
+            if let Some(injected_bug) = self.setup.injected_bug {
+                injected_bug.after_crash(&host.disk);
             }
         }
         host.disk.fail(None);
@@ -104,49 +106,49 @@ impl World {
         self.start_after(i, length);
     }
 
-    /// Starts the member with what its disk has. One that still runs is killed first.
+    /// Starts the member from its disk, after killing it if it is still running.
     pub(super) fn start(self: &Arc<Self>, i: usize) {
         self.stop(i);
         let process = {
             let mut host = self.host(i);
-            let name = format!("{}{}", address(i), host.life);
+            let name = format!("{}{}", address(i), host.incarnation);
             host.process = self.env.node(&name, Some(host.clock.clone()));
             host.process.clone()
         };
-        self.endanger_recovery(i, &mut process.rng("recovery"));
+        self.crash_during_recovery(i, &mut process.rng("recovery"));
         process
             .spawn("supervisor", self.clone().supervise(i))
             .detach();
     }
 
-    /// Unless something else has stopped or started it by then.
+    /// Starts the member after `pause`, unless it has been stopped or started by then.
     pub(super) fn start_after(self: &Arc<Self>, i: usize, pause: Duration) {
-        let life = self.host(i).life;
-        self.later(pause, move |world| {
-            if world.host(i).life == life {
-                world.start(i);
+        let incarnation = self.host(i).incarnation;
+        self.later(pause, move |sim| {
+            if sim.host(i).incarnation == incarnation {
+                sim.start(i);
             }
         });
     }
 
     async fn supervise(self: Arc<Self>, i: usize) {
-        let why = match self.open(i).await.map(Arc::new) {
+        let cause = match self.open(i).await.map(Arc::new) {
             Ok(store) => {
                 self.note(format!("{} serves as {:x}", address(i), store.member()));
                 self.host(i).store = Some(store.clone());
                 self.opened.notify_waiters();
                 store.stopped().await
             }
-            Err(why) => why,
+            Err(cause) => cause,
         };
         self.host(i).store = None;
-        let what = format!("{} stops: {why}", address(i));
-        let expelled = *why.kind() == REMOVED && !self.host(i).leaving;
-        if expelled || *why.kind() == ErrorKind::Corrupt {
+        let what = format!("{} stops: {cause}", address(i));
+        let expelled = *cause.kind() == REMOVED && !self.host(i).leaving;
+        if expelled || *cause.kind() == ErrorKind::Corrupt {
             return self.failed(what);
         }
         self.note(what);
-        let pause = millis_below(&mut self.host(i).chance, 1000);
+        let pause = millis_below(&mut self.host(i).rng, 1000);
         self.start_after(i, pause);
     }
 
@@ -155,15 +157,15 @@ impl World {
         let others = (0..self.hosts.len()).filter(|other| host.joins && *other != i);
         let network =
             Network::new(self.network.at(&address(i)), address(i)).with_join(others.map(address));
-        let disk: Arc<dyn Disk> = match self.setup.planted {
-            Some(planted) => planted.disk(&host.disk),
+        let disk: Arc<dyn Disk> = match self.setup.injected_bug {
+            Some(injected_bug) => injected_bug.disk(&host.disk),
             None => Arc::new(host.disk.clone()),
         };
         let process = host.process.clone();
         async move { RaftStore::open_member(&process, disk, options(), network).await }
     }
 
-    /// Waits until each member knows that all vote.
+    /// Waits until every member sees all members as voters.
     pub(super) async fn all_vote(&self) {
         for i in 0..self.hosts.len() {
             while self.voters(i).await != Some(self.hosts.len()) {

@@ -1,6 +1,6 @@
-//! Watchers that go from member to member, and resume where they were.
+//! Watchers that move between members and resume from their last revision.
 
-use super::{World, clients::KEYS, millis_below};
+use super::{Sim, clients::KEYS, millis_below};
 use crate::{
     RaftStore,
     testing::history::{Observation, WatchHistory},
@@ -11,13 +11,13 @@ use luthier_store::{ErrorKind, KeyRange, Result, Revision, Store, WatchRequest};
 use std::{sync::Arc, time::Duration};
 
 struct Watcher {
-    world: Arc<World>,
+    sim: Arc<Sim>,
     number: usize,
     request: WatchRequest,
-    chance: Rng,
+    rng: Rng,
 }
 
-impl World {
+impl Sim {
     pub(super) fn start_watchers(self: &Arc<Self>) {
         let requests = [
             WatchRequest::new(KeyRange::all())
@@ -35,10 +35,10 @@ impl World {
                 .watched
                 .push(WatchHistory::new(&name, request.clone()));
             let watcher = Watcher {
-                world: self.clone(),
+                sim: self.clone(),
                 number,
                 request,
-                chance: self.env.rng(&name),
+                rng: self.env.rng(&name),
             };
             self.env.spawn(name, watcher.run()).detach();
         }
@@ -47,10 +47,10 @@ impl World {
 
 impl Watcher {
     async fn run(mut self) {
-        let env = self.world.env.clone();
+        let env = self.sim.env.clone();
         loop {
-            let (_, store) = self.world.any_store(&mut self.chance).await;
-            let stay = millis_below(&mut self.chance, 3000);
+            let (_, store) = self.sim.any_store(&mut self.rng).await;
+            let stay = millis_below(&mut self.rng, 3000);
             let _ = env.timeout(stay, self.visit(store)).await;
             env.sleep(Duration::from_millis(1)).await;
         }
@@ -66,16 +66,16 @@ impl Watcher {
 
     async fn follow(&mut self, store: &Arc<RaftStore>) -> Result<()> {
         let mut stream = store.watch(self.request.clone()).await?;
-        if let Some(planted) = self.world.setup.planted {
-            stream = planted.watch(stream, store.clone());
+        if let Some(injected_bug) = self.sim.setup.injected_bug {
+            stream = injected_bug.watch(stream, store.clone());
         }
-        for _ in 0..=self.chance.below(100) {
-            match self.chance.below(100) {
+        for _ in 0..=self.rng.below(100) {
+            match self.rng.below(100) {
                 0..4 => store.progress().await?,
-                // a slow reader, which compactions overtake
+                // Simulate a slow reader that compactions overtake.
                 4 if self.number > 0 => {
-                    let pause = millis_below(&mut self.chance, 1000);
-                    self.world.env.sleep(pause).await;
+                    let pause = millis_below(&mut self.rng, 1000);
+                    self.sim.env.sleep(pause).await;
                 }
                 _ => {}
             }
@@ -90,8 +90,8 @@ impl Watcher {
 
     fn saw(&mut self, seen: Observation, revision: Revision) {
         self.request.after = Some(revision);
-        self.world.state().watched[self.number] = revision;
-        self.world
+        self.sim.state().watched[self.number] = revision;
+        self.sim
             .record(|history, at| history.watched[self.number].seen.push((at, seen)));
     }
 }

@@ -1,21 +1,22 @@
 use luthier_env::{Disk, DiskFile, DiskLock, MemoryDisk};
 use std::{io, sync::Arc};
 
-/// A disk that stays as it is: what is written goes to memory, and is gone with it.
+/// A view of a disk that never modifies it. New files are kept in memory, and writes to existing
+/// files are discarded.
 #[derive(Debug)]
-pub(crate) struct Untouched {
+pub(crate) struct OverlayDisk {
     disk: Arc<dyn Disk>,
     written: MemoryDisk,
 }
 
-impl Untouched {
+impl OverlayDisk {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
         let written = MemoryDisk::new();
         Self { disk, written }
     }
 }
 
-impl Disk for Untouched {
+impl Disk for OverlayDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = self.disk.list()?;
         names.extend(self.written.list()?);
@@ -26,7 +27,7 @@ impl Disk for Untouched {
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         match self.written.open(name) {
             Ok(file) => Ok(file),
-            Err(_) => Ok(Box::new(UntouchedFile(self.disk.open(name)?))),
+            Err(_) => Ok(Box::new(ReadOnlyFile(self.disk.open(name)?))),
         }
     }
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
@@ -47,9 +48,9 @@ impl Disk for Untouched {
 }
 
 #[derive(Debug)]
-struct UntouchedFile(Box<dyn DiskFile>);
+struct ReadOnlyFile(Box<dyn DiskFile>);
 
-impl DiskFile for UntouchedFile {
+impl DiskFile for ReadOnlyFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -1,30 +1,32 @@
 use super::simulation::options;
-use crate::{checkpoint, directory, entries::WalRecord, log::Log, place::SnapshotMetadata};
+use crate::{checkpoint, directory, entries::WalRecord, log::Wal, metadata::SnapshotMetadata};
 use futures::{StreamExt, stream};
 use luthier_env::{Disk, DiskFile, DiskLock, MemoryDisk, Rng};
 use luthier_store::{Command, RangeRequest, Revision, Store, WatchStream};
 use prost::Message;
 use std::{io, sync::Arc};
 
-/// A fault in the store itself, to see whether the checkers notice. None of them is in the store's own code: what a member finds on
-/// its disk is forged, or what it says is changed on its way to the client.
+/// A simulated bug in the store, for testing that the checkers detect it.
+///
+/// None of these is in the store's own code. Each either alters what a member finds on its disk, or
+/// alters requests and responses between client and member.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InjectedBug {
-    /// The log is written and never synced.
+    /// The WAL is written but never synced.
     SkippedSync,
-    /// Ranges are answered from what a member has at hand.
+    /// Ranges are served from a member's local state.
     StaleReads,
     /// A watch loses a change when history is compacted.
     LostChange,
-    /// After a power cut, a member applies commands again that are in its state already.
+    /// After a power loss, a member reapplies commands that are already in its checkpoint.
     AppliedTwice,
-    /// After a power cut, a member does not know for whom it voted.
+    /// After a power loss, a member forgets its vote.
     ForgottenVote,
 }
 
 impl InjectedBug {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 5] = [
         Self::SkippedSync,
         Self::StaleReads,
@@ -33,18 +35,18 @@ impl InjectedBug {
         Self::ForgottenVote,
     ];
 
-    /// What a member takes for its disk.
+    /// Returns the disk that a member uses.
     pub(super) fn disk(self, disk: &MemoryDisk) -> Arc<dyn Disk> {
         match self {
-            Self::SkippedSync => Arc::new(Careless(disk.clone())),
+            Self::SkippedSync => Arc::new(NoSyncDisk(disk.clone())),
             _ => Arc::new(disk.clone()),
         }
     }
 
-    /// Forges what a power cut has left.
+    /// Alters the disk content after a power loss.
     pub(super) fn after_crash(self, disk: &MemoryDisk) {
         if directory::is_new(disk).unwrap_or(true) {
-            return; // a forgery there would be caught as damage, and not as this fault
+            return; // a change would be detected as corruption, not as this bug
         }
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         match self {
@@ -80,14 +82,14 @@ impl InjectedBug {
     }
 }
 
-/// The state has what the log says, and does not say so.
+/// Rewrites the checkpoint to include the WAL's commands, without advancing its index.
 fn apply_twice(disk: &Arc<dyn Disk>) -> Option<()> {
     let newest = checkpoint::list(&**disk).ok()?.pop()?;
-    let (place, _) = checkpoint::read(&**disk, options().cluster?, &newest).ok()?;
-    let new = directory::New {
+    let (metadata, _) = checkpoint::read(&**disk, options().cluster?, &newest).ok()?;
+    let new = directory::NewMember {
         cluster: 0,
         member: 1,
-        place: SnapshotMetadata::first(1),
+        metadata: SnapshotMetadata::first(1),
     };
     let opened = directory::load(disk.clone(), &new, &options(), Rng::new(0));
     let (files, mut node, _, machine) = opened.ok()?;
@@ -95,14 +97,14 @@ fn apply_twice(disk: &Arc<dyn Disk>) -> Option<()> {
         let _ = machine.apply(&Command::decode(command).ok()?);
     }
     let (segment, state) = (checkpoint::segment_of(&newest), machine.state());
-    checkpoint::write(disk, files.cluster, &place, segment, &state).ok()
+    checkpoint::write(disk, files.cluster, &metadata, segment, &state).ok()
 }
 
-/// The last record of the log says for whom a member voted.
+/// Appends a record that clears the vote, which the last WAL record determines.
 fn forget_vote(disk: &Arc<dyn Disk>) -> Option<()> {
     let mut last = WalRecord::default();
     let options = options();
-    let log = Log::open(disk.clone(), options.cluster?, options.segment, |_, r| {
+    let log = Wal::open(disk.clone(), options.cluster?, options.segment, |_, r| {
         last = WalRecord::decode(&r.body[..]).unwrap_or_default();
         Ok(last.entries.last().map(|e| e.index))
     });
@@ -117,23 +119,23 @@ fn forget_vote(disk: &Arc<dyn Disk>) -> Option<()> {
         .then(|| log.append(Revision(0), &body, None).ok())?
 }
 
-/// Says that the log lasts, and has done nothing for it.
+/// A disk that ignores syncs of WAL segments.
 #[derive(Debug)]
-struct Careless(MemoryDisk);
+struct NoSyncDisk(MemoryDisk);
 
 #[derive(Debug)]
-struct CarelessFile(Box<dyn DiskFile>);
+struct NoSyncFile(Box<dyn DiskFile>);
 
-impl Careless {
+impl NoSyncDisk {
     fn file(name: &str, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
         match name.starts_with("log-") {
-            true => Box::new(CarelessFile(file)),
+            true => Box::new(NoSyncFile(file)),
             false => file,
         }
     }
 }
 
-impl Disk for Careless {
+impl Disk for NoSyncDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.list()
     }
@@ -157,7 +159,7 @@ impl Disk for Careless {
     }
 }
 
-impl DiskFile for CarelessFile {
+impl DiskFile for NoSyncFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

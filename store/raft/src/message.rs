@@ -1,60 +1,73 @@
-//! What members send each other. The types are ours, as those of the raft library cannot be decoded safely, and all that makes no
-//! sense is refused before that library sees it: it would panic.
+//! The messages that members exchange.
+//!
+//! This crate has its own wire types, because those of raft-rs cannot be decoded safely. Invalid
+//! messages are rejected before they reach raft-rs, which would panic.
 
 use crate::{
     entries::LogEntry,
-    place::{Peer, ProposalId, SnapshotMetadata},
+    metadata::{Peer, ProposalId, SnapshotMetadata},
 };
 use bytes::Bytes;
 use luthier_store::{Error, ErrorKind, Result};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-/// What one member sends another.
+/// A message between two members: a Raft message, forwarded proposals, a snapshot chunk or a join
+/// request.
+///
+/// ```
+/// use luthier_store_raft::PeerMessage;
+///
+/// let mut message = PeerMessage::default();
+/// (message.cluster, message.from, message.to) = (7, 1, 2);
+/// assert_eq!(PeerMessage::decode(message.encode())?, message);
+/// # Ok::<_, luthier_store::Error>(())
+/// ```
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerMessage {
-    /// Who sends it.
+    /// The sender's member ID.
     #[prost(uint64, tag = "1")]
     pub from: u64,
-    /// For whom it is. 0: for whoever is found at the address.
+    /// The recipient's member ID, or 0 for any member at the destination address.
     #[prost(uint64, tag = "2")]
     pub to: u64,
-    /// A message of raft's.
+    /// A Raft protocol message.
     #[prost(message, optional, tag = "3")]
-    pub(crate) raft: Option<Raft>,
-    /// Proposals for the leader.
+    pub(crate) raft: Option<RaftMessage>,
+    /// Proposals forwarded to the leader.
     #[prost(message, optional, tag = "4")]
     pub(crate) forward: Option<Forward>,
-    /// A part of a state.
+    /// A chunk of a snapshot.
     #[prost(message, optional, boxed, tag = "5")]
-    pub(crate) piece: Option<Box<Piece>>,
-    /// How far a state has come in.
+    pub(crate) chunk: Option<Box<SnapshotChunk>>,
+    /// The acknowledgement of a snapshot chunk.
     #[prost(message, optional, tag = "6")]
-    pub(crate) received: Option<Received>,
-    /// You are no member any more, as of this term. The leader answers raft messages so, and any member other letters.
+    pub(crate) ack: Option<SnapshotAck>,
+    /// Notice that the recipient is no longer a member, as of this term. The leader sends it in
+    /// response to Raft messages, and any member in response to other messages.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) removed: Option<u64>,
-    /// The sender's cluster. 0: it wants to know which one it has found.
+    /// The sender's cluster ID, or 0 if the sender is still discovering the cluster.
     #[prost(uint64, tag = "8")]
     pub cluster: u64,
-    /// The sender wants to be a member.
+    /// A request to add the sender as a member.
     #[prost(message, optional, boxed, tag = "9")]
     pub(crate) join: Option<Box<Peer>>,
-    /// The members, for one who asked.
+    /// The peers that the sender knows.
     #[prost(message, optional, tag = "10")]
-    pub(crate) welcome: Option<Welcome>,
+    pub(crate) member_list: Option<MemberList>,
 }
 
-/// Who the members are, for one who may become one.
+/// A list of members, for a peer that is joining or may lack their addresses.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Welcome {
+pub(crate) struct MemberList {
     #[prost(message, repeated, tag = "1")]
     pub(crate) peers: Vec<Peer>,
 }
 
-/// The part of the raft library's message that travels.
+/// The fields of a raft-rs `Message` that are sent over the network.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Raft {
+pub(crate) struct RaftMessage {
     #[prost(uint32, tag = "1")]
     pub(crate) kind: u32,
     #[prost(uint64, tag = "2")]
@@ -77,11 +90,11 @@ pub(crate) struct Raft {
     pub(crate) context: Bytes,
 }
 
-/// Proposals of a follower, in the order of their numbers.
+/// A follower's proposals, ordered by sequence number.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Forward {
     #[prost(uint64, tag = "1")]
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     #[prost(message, repeated, tag = "2")]
     pub(crate) proposals: Vec<Proposal>,
 }
@@ -90,52 +103,54 @@ pub(crate) struct Forward {
 pub(crate) struct Proposal {
     #[prost(uint64, tag = "1")]
     pub(crate) number: u64,
-    /// As in a [`LogEntry`].
+    /// The entry type, as in [`LogEntry::kind`].
     #[prost(uint32, tag = "2")]
     pub(crate) kind: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) data: Bytes,
 }
 
-/// A part of a state on its way to a member that fell behind.
+/// One chunk of a snapshot for a lagging member.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Piece {
-    /// The leader's term: with the index of the state, the name of this sending.
+pub(crate) struct SnapshotChunk {
+    /// The leader's term. Together with the snapshot's index, it identifies the transfer.
     #[prost(uint64, tag = "1")]
     pub(crate) term: u64,
-    /// Where the state stands. Said with each piece: it is small, and any may be the first that arrives.
+    /// The snapshot's metadata. Sent with every chunk, because it is small and any chunk may arrive
+    /// first.
     #[prost(message, optional, tag = "2")]
-    pub(crate) place: Option<SnapshotMetadata>,
-    /// From 0.
+    pub(crate) metadata: Option<SnapshotMetadata>,
+    /// The chunk's sequence number, starting at 0.
     #[prost(uint64, tag = "3")]
     pub(crate) number: u64,
-    /// Empty: that was all.
+    /// The chunk's data. An empty chunk marks the end of the snapshot.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) data: Bytes,
 }
 
-/// The answer to a [`Piece`].
+/// The response to a [`SnapshotChunk`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Received {
+pub(crate) struct SnapshotAck {
     #[prost(uint64, tag = "1")]
     pub(crate) term: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) index: u64,
-    /// The number of the next piece that is wanted.
+    /// The sequence number of the next expected chunk.
     #[prost(uint64, tag = "3")]
     pub(crate) next: u64,
-    /// The state is in use, or superfluous.
+    /// Whether the snapshot is installed or no longer needed.
     #[prost(bool, tag = "4")]
     pub(crate) done: bool,
 }
 
-/// No index or term comes so far. Beyond, the raft library's sums could overflow.
-pub(crate) const FAR: u64 = 1 << 62;
-/// The longest context that anybody sends.
-const CONTEXT: usize = 64;
+/// Exclusive upper bound on indexes and terms. Larger values could overflow arithmetic in raft-rs.
+pub(crate) const INDEX_AND_TERM_LIMIT: u64 = 1 << 62;
+/// Maximum length of a message's context.
+const MAX_CONTEXT_BYTES: usize = 64;
 
-/// What raft's members say to each other over a network. All else stays within one, or has a form of our own.
-const KINDS: [MessageType; 11] = [
+/// The Raft message types that are sent as such. The others are local to a member, or have their
+/// own wire type here.
+const WIRE_MESSAGE_TYPES: [MessageType; 11] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
     MessageType::MsgRequestVote,
@@ -149,48 +164,49 @@ const KINDS: [MessageType; 11] = [
     MessageType::MsgRequestPreVoteResponse,
 ];
 
-fn refused(what: &str) -> Error {
+fn invalid(what: &str) -> Error {
     Error::new(ErrorKind::Corrupt, "receive").with_subject(what)
 }
 
 impl PeerMessage {
-    /// As bytes, for a transport.
+    /// Encodes the message for a transport.
     pub fn encode(&self) -> Bytes {
         self.encode_to_vec().into()
     }
 
-    /// What [`encode`](Self::encode) made of one.
+    /// Decodes and validates the output of [`encode`](Self::encode).
     ///
     /// # Errors
-    /// [`Corrupt`](ErrorKind::Corrupt)
+    ///
+    /// [`Corrupt`](ErrorKind::Corrupt) if the message is malformed or invalid.
     pub fn decode(bytes: Bytes) -> Result<Self> {
-        let letter = <Self as prost::Message>::decode(bytes);
-        let letter = letter.map_err(|e| refused("a letter").with_source(e))?;
-        if letter.from == 0 || letter.from == letter.to {
-            return Err(refused("a letter from nobody"));
+        let message = <Self as prost::Message>::decode(bytes);
+        let message = message.map_err(|e| invalid("a malformed peer message").with_source(e))?;
+        if message.from == 0 || message.from == message.to {
+            return Err(invalid("a peer message with an invalid sender"));
         }
-        if let Some(raft) = &letter.raft {
+        if let Some(raft) = &message.raft {
             raft.check()?;
         }
-        if let Some(place) = letter.piece.as_ref().map(|p| &p.place) {
-            place
+        if let Some(metadata) = message.chunk.as_ref().map(|p| &p.metadata) {
+            metadata
                 .as_ref()
-                .ok_or_else(|| refused("a state"))
+                .ok_or_else(|| invalid("a snapshot chunk without metadata"))
                 .and_then(SnapshotMetadata::check)?;
         }
-        if letter.cluster == 0 && letter.join.is_none() {
-            return Err(refused("a letter from no cluster"));
+        if message.cluster == 0 && message.join.is_none() {
+            return Err(invalid("a peer message without a cluster ID"));
         }
-        if letter.join.as_ref().is_some_and(|p| p.id != letter.from) {
-            return Err(refused("a letter for another"));
+        if message.join.as_ref().is_some_and(|p| p.id != message.from) {
+            return Err(invalid("a join request on behalf of another member"));
         }
-        for p in letter.forward.iter().flat_map(|f| &f.proposals) {
+        for p in message.forward.iter().flat_map(|f| &f.proposals) {
             LogEntry::check_kind(p.kind, &p.data)?;
         }
-        Ok(letter)
+        Ok(message)
     }
 
-    /// With nothing in it.
+    /// Creates a message without a payload.
     pub(crate) fn new(from: u64, to: u64) -> Self {
         Self {
             from,
@@ -199,7 +215,7 @@ impl PeerMessage {
         }
     }
 
-    /// Whether the sender votes for the receiver.
+    /// Returns whether the message grants a vote to its recipient.
     #[cfg(feature = "testing")]
     pub(crate) fn is_vote(&self) -> bool {
         let votes = MessageType::MsgRequestVoteResponse;
@@ -208,8 +224,8 @@ impl PeerMessage {
             .is_some_and(|r| r.kind() == Some(votes) && !r.reject)
     }
 
-    pub(crate) fn of_raft(m: Message) -> Self {
-        let raft = Raft {
+    pub(crate) fn from_raft(m: Message) -> Self {
+        let raft = RaftMessage {
             kind: m.msg_type as u32,
             term: m.term,
             log_term: m.log_term,
@@ -228,15 +244,20 @@ impl PeerMessage {
     }
 }
 
-impl Raft {
+impl RaftMessage {
     pub(crate) fn kind(&self) -> Option<MessageType> {
-        KINDS.into_iter().find(|k| *k as u32 == self.kind)
+        WIRE_MESSAGE_TYPES
+            .into_iter()
+            .find(|k| *k as u32 == self.kind)
     }
 
-    /// Refuses what no state of the receiver could make sense of. What depends on it, the node checks.
+    /// Rejects messages that are invalid in any state of the recipient. The node does the checks
+    /// that depend on its state.
     fn check(&self) -> Result<()> {
-        let kind = self.kind().ok_or_else(|| refused("a kind of message"))?;
-        let figures = [
+        let kind = self
+            .kind()
+            .ok_or_else(|| invalid("an unknown Raft message type"))?;
+        let values = [
             self.term,
             self.log_term,
             self.index,
@@ -244,30 +265,34 @@ impl Raft {
             self.commit_term,
             self.reject_hint,
         ];
-        if figures.iter().any(|f| *f >= FAR) || self.context.len() > CONTEXT {
-            return Err(refused("a figure out of range"));
+        if values.iter().any(|f| *f >= INDEX_AND_TERM_LIMIT)
+            || self.context.len() > MAX_CONTEXT_BYTES
+        {
+            return Err(invalid("an index, term or context that is out of range"));
         }
         let reads = matches!(
             kind,
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp
         );
         if reads {
-            let [question] = &self.entries[..] else {
-                return Err(refused("a read"));
+            let [request] = &self.entries[..] else {
+                return Err(invalid("an invalid ReadIndex message"));
             };
-            let asks = kind == MessageType::MsgReadIndex;
-            if question.data.len() > CONTEXT || (self.term == 0) != asks {
-                return Err(refused("a read"));
+            let is_request = kind == MessageType::MsgReadIndex;
+            if request.data.len() > MAX_CONTEXT_BYTES || (self.term == 0) != is_request {
+                return Err(invalid("an invalid ReadIndex message"));
             }
             return Ok(());
         }
         if self.term == 0 || kind != MessageType::MsgAppend && !self.entries.is_empty() {
-            return Err(refused("a message"));
+            return Err(invalid(
+                "a Raft message without a term or with unexpected entries",
+            ));
         }
         let mut before = (self.index, self.log_term);
         for e in &self.entries {
             if e.index != before.0 + 1 || e.term < before.1 || e.term > self.term {
-                return Err(refused("entries that do not follow each other"));
+                return Err(invalid("log entries that are out of sequence"));
             }
             e.check()?;
             before = (e.index, e.term);
@@ -275,7 +300,7 @@ impl Raft {
         Ok(())
     }
 
-    /// The raft library's message. Call it on what was checked.
+    /// Converts a validated message to the raft-rs type.
     pub(crate) fn into_message(self, from: u64, to: u64) -> Option<Message> {
         let kind = self.kind()?;
         let entries: Vec<_> = self.entries.into_iter().map(LogEntry::into_entry).collect();
@@ -298,10 +323,10 @@ impl Raft {
 }
 
 impl Proposal {
-    pub(crate) fn turn(&self, member: u64, life: u64) -> ProposalId {
+    pub(crate) fn proposal_id(&self, member: u64, incarnation: u64) -> ProposalId {
         ProposalId {
             member,
-            life,
+            life: incarnation,
             number: self.number,
         }
     }
