@@ -1,6 +1,6 @@
-//! Work that takes the processor time which nobody else wants.
+//! Low-priority work that runs on idle CPU time.
 
-use crate::{Env, Gone, Mono};
+use crate::{Env, MonotonicTime, TaskError};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
@@ -8,51 +8,56 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// The one thread of a node in the idle scheduling class. It begins with its first work, and ends with the node.
+/// A node's thread in the idle scheduling class. It starts on first use and exits when the node is
+/// dropped.
 #[derive(Debug, Default)]
 pub(crate) struct IdleThread {
     slices: OnceLock<mpsc::Sender<Slice>>,
-    /// Until then it is passed over.
-    boosted_until: Mutex<Mono>,
+    /// Until this time, slices bypass the idle thread and run at normal priority.
+    boosted_until: Mutex<MonotonicTime>,
 }
 
 type Slice = Box<dyn FnOnce() + Send>;
 
-/// A slice that takes so long has found the machine without idle time.
-const STARVED: Duration = Duration::from_millis(50);
-/// After that, the work goes on at normal priority so long.
-const BOOST: Duration = Duration::from_secs(1);
+/// A slice that takes longer than this counts as starved of CPU time.
+const STARVATION_THRESHOLD: Duration = Duration::from_millis(50);
+/// Duration for which slices run at normal priority after one was starved.
+const BOOST_DURATION: Duration = Duration::from_secs(1);
 
 impl Env {
-    /// Runs one slice of long work on a thread that runs when a processor is idle (`SCHED_IDLE` on Linux). In a simulation it runs
-    /// at once, in place. Its I/O has the lowest priority of the best-effort class.
+    /// Runs one slice of a long job on a thread that is scheduled only when a CPU is idle
+    /// (`SCHED_IDLE` on Linux).
+    ///
+    /// The thread's I/O has the lowest priority of the best-effort class. In a simulation the slice
+    /// runs inline.
     ///
     /// # Guarantees
-    /// Work goes on where the machine is never idle too: after a slice that took 50 ms, those of the next second have normal priority.
+    /// The job makes progress even on a machine that is never idle: after a slice takes more than
+    /// 50 ms, slices run at normal priority for one second.
     ///
     /// # Assumptions
-    /// A slice takes about a millisecond, and no lock that others wait for.
+    /// A slice takes about a millisecond and holds no contended lock.
     ///
     /// # Errors
-    /// [`Gone`] if it panicked.
+    /// Returns [`TaskError`] if the slice panics.
     pub async fn background<T: Send + 'static>(
         &self,
         slice: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Gone> {
-        let began = self.now();
-        if self.is_simulated() || began < *self.idle.boosted_until() {
+    ) -> Result<T, TaskError> {
+        let started = self.now();
+        if self.is_simulated() || started < *self.idle.boosted_until() {
             return self.blocking(slice).await;
         }
         let done = self.idle.run(slice).await;
-        if self.now() - began > STARVED {
-            *self.idle.boosted_until() = self.now() + BOOST;
+        if self.now() - started > STARVATION_THRESHOLD {
+            *self.idle.boosted_until() = self.now() + BOOST_DURATION;
         }
         done
     }
 }
 
 impl IdleThread {
-    fn boosted_until(&self) -> MutexGuard<'_, Mono> {
+    fn boosted_until(&self) -> MutexGuard<'_, MonotonicTime> {
         self.boosted_until
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -61,28 +66,28 @@ impl IdleThread {
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Gone> {
-        let (answer, done) = oneshot::channel();
-        let slice = Box::new(move || drop(answer.send(work())));
+    ) -> Result<T, TaskError> {
+        let (result_tx, done) = oneshot::channel();
+        let slice = Box::new(move || drop(result_tx.send(work())));
         self.slices
             .get_or_init(start)
             .send(slice)
             .await
-            .map_err(|_| Gone)?;
-        done.await.map_err(|_| Gone)
+            .map_err(|_| TaskError)?;
+        done.await.map_err(|_| TaskError)
     }
 }
 
 fn start() -> mpsc::Sender<Slice> {
-    let (slices, mut taken) = mpsc::channel::<Slice>(16);
+    let (slices, mut receiver) = mpsc::channel::<Slice>(16);
     let serve = move || {
         #[cfg(target_os = "linux")]
         crate::linux::enter_idle_class();
-        while let Some(slice) = taken.blocking_recv() {
-            let _ = catch_unwind(AssertUnwindSafe(slice)); // whoever waits for it is told
+        while let Some(slice) = receiver.blocking_recv() {
+            let _ = catch_unwind(AssertUnwindSafe(slice)); // the caller sees the closed channel
         }
     };
-    // without a thread the channel is closed, which tells them too
+    // If the thread cannot be spawned, the channel closes and callers get an error.
     let _ = std::thread::Builder::new()
         .name("background".to_owned())
         .spawn(serve);
@@ -94,31 +99,31 @@ fn start() -> mpsc::Sender<Slice> {
 mod tests {
     use super::*;
 
-    /// Field 41 of proc_pid_stat(5).
+    /// Returns whether the thread's policy, field 41 of proc_pid_stat(5), is `SCHED_IDLE`.
     fn is_idle_class() -> bool {
         let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
         stat.rsplit_once(") ").unwrap().1.split(' ').nth(38) == Some("5")
     }
 
     #[tokio::test]
-    async fn work_runs_in_the_idle_class_after_a_panic_too() {
+    async fn background_thread_stays_in_idle_class_after_panic() {
         let env = Env::real();
         assert_eq!(
             env.background::<()>(|| panic!("on purpose")).await,
-            Err(Gone)
+            Err(TaskError)
         );
         assert_eq!(env.idle.run(is_idle_class).await, Ok(true));
     }
 
     #[tokio::test]
-    async fn its_io_is_not_of_the_idle_class() {
-        // a child has the priority of the thread that starts it
-        let ask = || std::process::Command::new("ionice").output();
-        let Ok(said) = Env::real().idle.run(ask).await.unwrap() else {
+    async fn background_io_has_lowest_best_effort_priority() {
+        // A child process inherits the I/O priority of the thread that spawns it.
+        let run_ionice = || std::process::Command::new("ionice").output();
+        let Ok(output) = Env::real().idle.run(run_ionice).await.unwrap() else {
             return eprintln!("SKIPPED the priority of background I/O: there is no ionice");
         };
         assert_eq!(
-            String::from_utf8_lossy(&said.stdout),
+            String::from_utf8_lossy(&output.stdout),
             "best-effort: prio 7\n"
         );
     }
@@ -126,12 +131,12 @@ mod tests {
     #[tokio::test]
     #[expect(
         clippy::disallowed_methods,
-        reason = "stands for a machine without idle time"
+        reason = "simulates a machine that is never idle"
     )]
-    async fn work_that_starves_goes_on_at_normal_priority() {
+    async fn starved_work_continues_at_normal_priority() {
         let env = Env::real();
         let slow = || {
-            std::thread::sleep(STARVED);
+            std::thread::sleep(STARVATION_THRESHOLD);
             is_idle_class()
         };
         assert_eq!(env.background(slow).await, Ok(true));

@@ -1,31 +1,42 @@
 use tokio_util::sync::CancellationToken;
 
-/// Tells tasks to end. Clones share one state; a [`child`](Self::child) ends with its parent but not the other way round.
+/// A cancellation token that signals tasks to stop.
+///
+/// Clones share one state. Cancelling a token cancels each [`child`](Self::child), but cancelling a
+/// child does not affect its parent.
+///
+/// ```
+/// let parent = luthier_env::Cancel::new();
+/// let child = parent.child();
+/// parent.cancel();
+/// assert!(child.is_cancelled());
+/// ```
 #[derive(Clone, Debug, Default)]
+#[doc(alias = "CancellationToken")]
 pub struct Cancel(CancellationToken);
 
 impl Cancel {
-    /// A new one, not cancelled.
+    /// Creates a token that is not cancelled.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One that is cancelled with this one, or alone.
+    /// Returns a token that is cancelled with this one and can also be cancelled on its own.
     pub fn child(&self) -> Self {
         Self(self.0.child_token())
     }
 
-    /// Cancels this and all children, for good.
+    /// Permanently cancels this token and all its children.
     pub fn cancel(&self) {
         self.0.cancel();
     }
 
-    /// Whether [`cancel`](Self::cancel) was called here or on a parent.
+    /// Returns whether [`cancel`](Self::cancel) was called on this token or an ancestor.
     pub fn is_cancelled(&self) -> bool {
         self.0.is_cancelled()
     }
 
-    /// Waits until cancelled. Safe to drop at any time.
+    /// Waits until the token is cancelled. The future is cancel safe.
     pub fn cancelled(&self) -> impl Future<Output = ()> + Send + 'static {
         self.0.clone().cancelled_owned()
     }

@@ -9,48 +9,62 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Time since the clock was made; it never goes back.
+/// A point in monotonic time, measured from the creation of the clock.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Mono(pub Duration);
+#[doc(alias = "Instant")]
+pub struct MonotonicTime(pub Duration);
 
-/// Wall time in nanoseconds since 1970-01-01T00:00:00Z. It may jump.
+/// A point in wall-clock time, in nanoseconds since the Unix epoch. Wall clocks can jump.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Wall(pub u64);
+#[doc(alias = "Timestamp")]
+pub struct WallTime(pub u64);
 
-impl std::ops::Add<Duration> for Mono {
+impl std::ops::Add<Duration> for MonotonicTime {
     type Output = Self;
     fn add(self, d: Duration) -> Self {
         Self(self.0.saturating_add(d))
     }
 }
 
-impl std::ops::Sub for Mono {
+impl std::ops::Sub for MonotonicTime {
     type Output = Duration;
-    /// Zero when `earlier` is later.
+    /// Returns the time since `earlier`, saturating at zero.
     fn sub(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// A source of time.
+/// A source of monotonic and wall-clock time.
+///
+/// ```
+/// use luthier_env::{Clock, SkewedClock, VirtualClock, WallTime};
+/// use std::sync::Arc;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let clock = SkewedClock::new(Arc::new(VirtualClock::new(WallTime(1_000))), 0);
+/// clock.jump(-400);
+/// assert_eq!(clock.wall(), WallTime(600));
+/// # });
+/// ```
 pub trait Clock: Debug + Send + Sync + 'static {
-    /// Monotonic time.
-    fn now(&self) -> Mono;
-    /// What a calendar says.
-    fn wall(&self) -> Wall;
+    /// Returns the current monotonic time.
+    fn now(&self) -> MonotonicTime;
+    /// Returns the current wall-clock time.
+    fn wall(&self) -> WallTime;
     /// Waits until `at` on the monotonic clock.
-    fn sleep_until(&self, at: Mono) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
-/// The machine's clocks. Make it inside a tokio runtime.
+/// The operating system's clocks. Must be created inside a tokio runtime.
 #[derive(Debug)]
 pub struct SystemClock(Instant);
 
 impl SystemClock {
-    /// Monotonic time begins now.
+    /// Creates a clock whose monotonic time starts at zero.
     #[expect(
         clippy::disallowed_methods,
-        reason = "the place where real time comes in"
+        reason = "this type wraps the system clock"
     )]
     pub fn new() -> Self {
         Self(Instant::now())
@@ -64,38 +78,40 @@ impl Default for SystemClock {
 }
 
 impl Clock for SystemClock {
-    fn now(&self) -> Mono {
-        Mono(self.0.elapsed())
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(self.0.elapsed())
     }
     #[expect(
         clippy::disallowed_methods,
-        reason = "the place where real time comes in"
+        reason = "this type wraps the system clock"
     )]
-    fn wall(&self) -> Wall {
+    fn wall(&self) -> WallTime {
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        Wall(since.as_nanos() as u64)
+        WallTime(since.as_nanos() as u64)
     }
     #[expect(
         clippy::disallowed_methods,
-        reason = "the place where real time comes in"
+        reason = "this type wraps the system clock"
     )]
-    fn sleep_until(&self, at: Mono) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(tokio::time::sleep_until(self.0 + at.0))
     }
 }
 
-/// tokio's own time, wall time included: under paused time it goes on only when nothing else can.
+/// A clock that derives both monotonic and wall-clock time from tokio's timer.
+///
+/// Under paused time it advances only when all tasks are idle.
 #[derive(Debug)]
 pub struct VirtualClock {
     base: SystemClock,
-    epoch: Wall,
+    epoch: WallTime,
 }
 
 impl VirtualClock {
-    /// Wall time begins at `epoch`.
-    pub fn new(epoch: Wall) -> Self {
+    /// Creates a clock whose wall-clock time starts at `epoch`.
+    pub fn new(epoch: WallTime) -> Self {
         Self {
             base: SystemClock::new(),
             epoch,
@@ -104,51 +120,51 @@ impl VirtualClock {
 }
 
 impl Clock for VirtualClock {
-    fn now(&self) -> Mono {
+    fn now(&self) -> MonotonicTime {
         self.base.now()
     }
-    fn wall(&self) -> Wall {
-        Wall(self.epoch.0 + self.now().0.as_nanos() as u64)
+    fn wall(&self) -> WallTime {
+        WallTime(self.epoch.0 + self.now().0.as_nanos() as u64)
     }
-    fn sleep_until(&self, at: Mono) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         self.base.sleep_until(at)
     }
 }
 
-/// One node's view of a clock: its wall time is off by an offset that can be changed while it runs.
+/// A clock that adds an adjustable offset to another clock's wall-clock time, to simulate skew.
 #[derive(Debug)]
-pub struct Skewed {
+pub struct SkewedClock {
     inner: Arc<dyn Clock>,
     offset: AtomicI64,
 }
 
-impl Skewed {
-    /// `offset` in nanoseconds is added to wall time.
+impl SkewedClock {
+    /// Wraps `inner`, adding `offset` nanoseconds to its wall-clock time.
     pub fn new(inner: Arc<dyn Clock>, offset: i64) -> Self {
         Self {
             inner,
             offset: AtomicI64::new(offset),
         }
     }
-    /// Lets wall time jump by so many nanoseconds.
+    /// Steps the wall-clock time by `by` nanoseconds, which may be negative.
     pub fn jump(&self, by: i64) {
         self.offset.fetch_add(by, Relaxed);
     }
 }
 
-impl Clock for Skewed {
-    fn now(&self) -> Mono {
+impl Clock for SkewedClock {
+    fn now(&self) -> MonotonicTime {
         self.inner.now()
     }
-    fn wall(&self) -> Wall {
-        Wall(
+    fn wall(&self) -> WallTime {
+        WallTime(
             self.inner
                 .wall()
                 .0
                 .saturating_add_signed(self.offset.load(Relaxed)),
         )
     }
-    fn sleep_until(&self, at: Mono) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         self.inner.sleep_until(at)
     }
 }

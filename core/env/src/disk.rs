@@ -1,3 +1,5 @@
+//! The storage abstraction for code that must survive a crash.
+
 use std::{any::Any, fmt::Debug, io};
 
 mod memory;
@@ -6,70 +8,84 @@ mod real;
 pub use memory::MemoryDisk;
 pub use real::{RealDisk, replace_file};
 
-/// One directory on something that keeps data, as those see it who must survive a crash. Names are plain, without folders.
+/// A flat directory of files with explicit durability. File names contain no path separators.
 ///
 /// # Guarantees
-/// - What was written before [`DiskFile::sync`] returned is there after a crash. Of later writes, any 512-byte sector may be
-///   there or not, each whole.
-/// - Names made, changed and removed before [`sync`](Self::sync) returned are so after a crash. Of later ones some first may be.
+/// - Data written before [`DiskFile::sync`] returned survives a crash. Each 512-byte sector written
+///   later is either fully persisted or lost.
+/// - Creations, renames and removals made before [`sync`](Self::sync) returned survive a crash. Of
+///   later ones, only a prefix may survive.
+///
+/// ```
+/// use luthier_env::{Disk, MemoryDisk, Rng};
+///
+/// let disk = MemoryDisk::new();
+/// let mut file = disk.create("wal")?;
+/// file.write(0, b"entry")?;
+/// file.sync()?;
+/// disk.sync()?;
+/// let recovered = disk.after_crash(&mut Rng::new(1));
+/// assert_eq!(recovered.open("wal")?.len()?, 5);
+/// # Ok::<(), std::io::Error>(())
+/// ```
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// The names there are, in order.
+    /// Returns the file names in sorted order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Opens a file that is there. On a disk that is read-only, it may be the writes that fail.
+    /// Opens an existing file. On a read-only disk, opening may succeed and writes then fail.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Makes an empty file that only its owner can read; one of this name is emptied.
+    /// Creates an empty file that only its owner can read, truncating any file of that name.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Gives a file another name, in place of any file that has it.
+    /// Renames a file, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes the names last.
+    /// Makes all creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// Takes the directory for oneself, until the [`DiskLock`] is dropped or the process ends.
+    /// Locks the directory until the [`DiskLock`] is dropped or the process exits.
     ///
     /// # Errors
-    /// [`WouldBlock`](io::ErrorKind::WouldBlock) if another has it.
+    /// Returns [`WouldBlock`](io::ErrorKind::WouldBlock) if the directory is already locked.
     fn lock(&self) -> io::Result<DiskLock>;
 }
 
-/// An open file. Positions and lengths are in bytes.
-#[expect(
-    clippy::len_without_is_empty,
-    reason = "a length on a disk, not a collection"
-)]
+/// An open file on a [`Disk`]. Offsets and lengths are in bytes.
+#[expect(clippy::len_without_is_empty, reason = "a file is not a collection")]
 pub trait DiskFile: Debug + Send {
-    /// How long it is.
+    /// Returns the length of the file.
     fn len(&self) -> io::Result<u64>;
-    /// Fills `out` from `at` on.
+    /// Fills `out` with the bytes at offset `at`.
     ///
     /// # Errors
-    /// [`UnexpectedEof`](io::ErrorKind::UnexpectedEof) if the file ends before.
+    /// Returns [`UnexpectedEof`](io::ErrorKind::UnexpectedEof) if the file is too short.
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Writes `data` at `at`, beyond the end too.
+    /// Writes `data` at offset `at`, extending the file if necessary.
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()>;
-    /// [`write`](Self::write) for data that is synced next and not read soon. Whole pages of 4 KiB may go past the system's cache
-    /// (`O_DIRECT` on Linux), which takes less time and processor.
+    /// Writes data that will be synced next and not read soon.
+    ///
+    /// Unlike with [`write`](Self::write), whole 4 KiB pages may bypass the page cache (`O_DIRECT`
+    /// on Linux), which reduces latency and CPU use.
     fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
         self.write(at, data)
     }
-    /// Makes content and length last. After an error nothing is known of what was written since the last one.
+    /// Makes the file's content and length durable. After an error, the state of all data written
+    /// since the last sync is unknown.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// A directory taken by [`Disk::lock`].
+/// A guard that holds the lock acquired by [`Disk::lock`].
 #[derive(Debug)]
 pub struct DiskLock {
-    _held: Box<dyn Held>,
+    _guard: Box<dyn Guard>,
 }
 
-trait Held: Any + Debug + Send + Sync {}
-impl<T: Any + Debug + Send + Sync> Held for T {}
+trait Guard: Any + Debug + Send + Sync {}
+impl<T: Any + Debug + Send + Sync> Guard for T {}
 
 impl DiskLock {
-    /// Held as long as `held` is not dropped.
+    /// Wraps `held`, a value that releases the lock when it is dropped.
     pub fn new(held: impl Any + Debug + Send + Sync) -> Self {
         Self {
-            _held: Box::new(held),
+            _guard: Box::new(held),
         }
     }
 }

@@ -1,11 +1,13 @@
 #![allow(
     clippy::disallowed_types,
-    reason = "the one place that gives them a fixed hasher"
+    reason = "these aliases supply a fixed hasher"
 )]
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
-/// std's map with a hasher that is the same in every run. For keys that no stranger chooses, and where order is never seen.
+/// A `HashMap` with a fixed hasher, for deterministic runs.
+///
+/// Use it only where keys are trusted and iteration order is not observable.
 pub type HashMap<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
-/// std's set with a hasher that is the same in every run. See [`HashMap`].
+/// A `HashSet` with a fixed hasher. The caveats of [`HashMap`] apply.
 pub type HashSet<K> = std::collections::HashSet<K, BuildHasherDefault<DefaultHasher>>;

@@ -1,6 +1,6 @@
-//! Named health checks, and the rate-limited log of what keeps failing.
+//! Named health checks, with rate-limited logging of persistent failures.
 
-use crate::{Clock, Mono};
+use crate::{Clock, MonotonicTime};
 use std::{
     collections::BTreeMap,
     fmt::{self, Display},
@@ -11,24 +11,24 @@ use std::{
     time::Duration,
 };
 
-/// How long failures must go on, without a success between them, before they are reported.
+/// Time for which failures must persist, with no success in between, before they are reported.
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
-/// How often a failure that goes on is logged again.
+/// Interval at which a persistent failure is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(300);
-/// Bounds the log of one check name, whose subjects often fail together.
-const LINES_PER_WINDOW: u32 = 5;
+/// Maximum warnings per check name in one `LOG_WINDOW`. Subjects of a name often fail together.
+const MAX_LINES_PER_WINDOW: u32 = 5;
 const LOG_WINDOW: Duration = Duration::from_secs(30);
 const MAX_CAUSE_BYTES: usize = 1024;
 
-/// The endpoints that a failing [`Check`] fails, beside its own.
+/// The aggregate health endpoints that a failing [`Check`] affects, in addition to its own.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Impact {
-    /// None. For failures that one object or one peer causes, and that leave the rest working.
+    /// Affects none. For failures confined to one object or peer.
     Advisory,
-    /// `/healthz`: the process cannot do some of its work.
+    /// Fails `/healthz`: the process cannot do some of its work.
     Unhealthy,
-    /// `/healthz` and `/readyz`: the process should get no requests.
+    /// Fails `/healthz` and `/readyz`: the process should receive no requests.
     Unready,
 }
 
@@ -50,31 +50,33 @@ struct Registry {
 struct Group {
     failures: BTreeMap<u64, Failure>,
     total: u64,
-    window_start: Mono,
+    window_start: MonotonicTime,
     lines_in_window: u32,
 }
 
 #[derive(Debug)]
 struct Failure {
-    since: Mono,
+    since: MonotonicTime,
     /// The impact and the message, once the grace period is over.
     reported: Option<(Impact, String)>,
-    logged_at: Option<Mono>,
+    logged_at: Option<MonotonicTime>,
 }
 
-/// One activity that can keep failing: a watch, a connection, the reconciles of a key.
+/// A health check for one activity, such as a watch, a connection or the reconciles of a key.
 ///
 /// # Guarantees
-/// - Once failures have gone on for 5 s without a success, the check fails and the cause is logged
-///   at `warn`, and again every 5 minutes. The recovery from a logged failure is logged at `info`.
+/// - Once failures have persisted for 5 s without a success, the check fails and the cause is
+///   logged at `warn`, and again every 5 minutes. Recovery from a logged failure is logged at
+///   `info`.
 /// - Checks of one name log at most 5 warnings in 30 s.
-/// - Dropping a check withdraws its failure.
+/// - Dropping a check clears its failure.
 ///
 /// ```
 /// use luthier_env::{Env, Impact};
 /// use std::time::Duration;
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
 /// let env = Env::simulated(1);
 /// let check = env.check("database", "db.example:5432", Impact::Unhealthy);
 /// check.failed("connection refused");
@@ -95,7 +97,7 @@ pub struct Check {
     subject: String,
     impact: Impact,
     grace: Duration,
-    /// Keeps [`passed`](Self::passed) free of the lock while nothing fails.
+    /// Lets [`passed`](Self::passed) skip the lock while the check is healthy.
     has_failed: AtomicBool,
 }
 
@@ -122,10 +124,10 @@ impl Health {
         }
     }
 
-    /// Returns the subject and cause of the gravest failure under the check `name`, if it fails.
+    /// Returns the subject and cause of the most severe failure of the check `name`, if any.
     pub fn failure(&self, name: &str) -> Option<String> {
         let registry = self.lock();
-        let (_, message) = registry.groups.get(name)?.gravest()?;
+        let (_, message) = registry.groups.get(name)?.most_severe()?;
         Some(message.clone())
     }
 
@@ -149,7 +151,7 @@ impl Health {
         };
         let registry = self.lock();
         let groups = registry.groups.iter().filter(|_| threshold.is_some());
-        let groups = groups.map(|(name, group)| (*name, group.gravest()));
+        let groups = groups.map(|(name, group)| (*name, group.most_severe()));
         let mut checks = [("ping", None)].into_iter().chain(groups);
         if let Some(only) = only {
             return Some(match checks.find(|(name, _)| *name == only)?.1 {
@@ -214,13 +216,14 @@ impl Group {
         self.failures.values().filter_map(|f| f.reported.as_ref())
     }
 
-    fn gravest(&self) -> Option<&(Impact, String)> {
+    fn most_severe(&self) -> Option<&(Impact, String)> {
         self.reported().max_by_key(|(impact, _)| *impact)
     }
 }
 
 impl Check {
-    /// Sets how long failures must go on before they are reported. With zero the first one is.
+    /// Sets the grace period for which failures must persist before they are reported. With zero,
+    /// the first failure is reported.
     #[must_use]
     pub fn with_grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
@@ -248,7 +251,7 @@ impl Check {
 
     /// Records a success, which ends the failure.
     pub fn passed(&self) {
-        if self.withdraw().is_some_and(|f| f.logged_at.is_some()) {
+        if self.clear_failure().is_some_and(|f| f.logged_at.is_some()) {
             tracing::info!(check = self.name, "{}: recovered", self.subject);
         }
     }
@@ -274,7 +277,8 @@ impl Check {
             (group.window_start, group.lines_in_window) = (now, 0);
         }
         let is_recent = |at| now - at < REMINDER_INTERVAL;
-        if failure.logged_at.is_some_and(is_recent) || group.lines_in_window >= LINES_PER_WINDOW {
+        if failure.logged_at.is_some_and(is_recent) || group.lines_in_window >= MAX_LINES_PER_WINDOW
+        {
             return None;
         }
         group.lines_in_window += 1;
@@ -282,7 +286,7 @@ impl Check {
         Some(lasted)
     }
 
-    fn withdraw(&self) -> Option<Failure> {
+    fn clear_failure(&self) -> Option<Failure> {
         if !self.has_failed.load(Relaxed) {
             return None;
         }
@@ -295,7 +299,7 @@ impl Check {
 
 impl Drop for Check {
     fn drop(&mut self) {
-        self.withdraw();
+        self.clear_failure();
     }
 }
 

@@ -6,16 +6,17 @@
 
 use std::{fs::File, io, os::fd::AsRawFd};
 
-/// Where a sandbox forbids it, the thread keeps its priority.
+/// Moves the current thread to `SCHED_IDLE`. Has no effect if a sandbox forbids the calls.
 ///
-/// Its I/O stays in the best-effort class, which it would leave too. The disk's scheduler holds idle I/O back, and with it any sync that
-/// needs the same block of inodes or the same commit of the file system's journal.
+/// The thread's I/O is explicitly kept in the best-effort class. The I/O scheduler delays
+/// idle-class I/O, and with it every sync that needs the same inode block or journal commit.
 pub(crate) fn enter_idle_class() {
-    // of ioprio_set(2)
+    // Constants from ioprio_set(2).
     const WHO_PROCESS: libc::c_long = 1;
     const THIS_THREAD: libc::c_long = 0;
     const LOWEST_BEST_EFFORT: libc::c_long = 2 << 13 | 7;
-    // SAFETY: the first call takes integers. `sched_param` is plain integers, and the second only reads it.
+    // SAFETY: the first call takes integers. `sched_param` is plain integers, and the second only
+    // reads it.
     unsafe {
         libc::syscall(
             libc::SYS_ioprio_set,
@@ -27,7 +28,7 @@ pub(crate) fn enter_idle_class() {
     }
 }
 
-/// Turns `O_DIRECT` on or off, for a file that has no other status flag.
+/// Sets or clears `O_DIRECT`. The file must have no other status flags.
 pub(crate) fn set_direct(file: &File, direct: bool) -> io::Result<()> {
     let flags = if direct { libc::O_DIRECT } else { 0 };
     // SAFETY: the descriptor is open, and the call takes integers.

@@ -1,5 +1,7 @@
+//! The [`Env`] handle and the tasks it spawns.
+
 use crate::{
-    Check, Clock, Health, Impact, Mono, Rng, SystemClock, VirtualClock, Wall,
+    Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime,
     background::IdleThread,
 };
 use std::{
@@ -12,11 +14,24 @@ use std::{
 };
 use tokio::{sync::oneshot, task::AbortHandle};
 
-/// What a node is given: time, chance and a place to run its tasks. Clones are the same node.
+/// A node's access to time, random numbers and tasks. Clones refer to the same node.
+///
+/// ```
+/// use luthier_env::{Env, TaskError};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let node = Env::simulated(1).node("a", None);
+/// assert_eq!(node.spawn("sum", async { 1 + 2 }).await, Ok(3));
+/// let server = node.spawn("server", std::future::pending::<()>());
+/// node.kill();
+/// assert_eq!(server.await, Err(TaskError));
+/// # });
+/// ```
 #[derive(Clone, Debug)]
 pub struct Env {
     clock: Arc<dyn Clock>,
-    chance: Rng,
+    root_rng: Rng,
     simulated: bool,
     tasks: Arc<Mutex<Tasks>>,
     health: Health,
@@ -29,19 +44,20 @@ struct Tasks {
     live: BTreeMap<u64, (String, AbortHandle)>,
     killed: bool,
     frozen: bool,
-    /// Of tasks that were to go on while the node was frozen.
-    held: Vec<Waker>,
+    /// Wakers of the tasks that were polled while the node was frozen.
+    suspended: Vec<Waker>,
 }
 
-/// The time limit of [`Env::timeout`] was reached.
+/// The error returned when [`Env::timeout`] expires.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Elapsed;
 
-/// The task was killed or panicked before it had a result.
+/// The error returned when a task is aborted or panics before it produces a result.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Gone;
+#[doc(alias = "JoinError")]
+pub struct TaskError;
 
-macro_rules! say {
+macro_rules! impl_error {
     ($t:ty, $text:literal) => {
         impl std::fmt::Display for $t {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -51,17 +67,18 @@ macro_rules! say {
         impl std::error::Error for $t {}
     };
 }
-say!(Elapsed, "time limit reached");
-say!(Gone, "the task ended without a result");
+impl_error!(Elapsed, "time limit reached");
+impl_error!(TaskError, "the task ended without a result");
 
 impl Env {
-    /// The machine's clocks and a seed of its own. Call it inside a tokio runtime.
+    /// Creates an environment with the system clock and a random seed. Must be called inside a
+    /// tokio runtime.
     ///
     /// # Panics
-    /// When the system has no randomness to give.
+    /// Panics if the operating system's random number generator fails.
     pub fn real() -> Self {
         let mut seed = [0; 8];
-        getrandom::fill(&mut seed).expect("the system gives random bytes");
+        getrandom::fill(&mut seed).expect("the system random number generator should be available");
         Self::with(
             Arc::new(SystemClock::new()),
             u64::from_ne_bytes(seed),
@@ -69,10 +86,12 @@ impl Env {
         )
     }
 
-    /// tokio's time and a given seed; wall time begins at 2026-01-01T00:00:00Z. Meant for a runtime with paused time.
+    /// Creates a deterministic environment from `seed`, for a runtime with paused time.
+    ///
+    /// Wall-clock time starts at 2026-01-01T00:00:00Z.
     pub fn simulated(seed: u64) -> Self {
         Self::with(
-            Arc::new(VirtualClock::new(Wall(1_767_225_600_000_000_000))),
+            Arc::new(VirtualClock::new(WallTime(1_767_225_600_000_000_000))),
             seed,
             true,
         )
@@ -81,7 +100,7 @@ impl Env {
     fn with(clock: Arc<dyn Clock>, seed: u64, simulated: bool) -> Self {
         Self {
             clock,
-            chance: Rng::new(seed),
+            root_rng: Rng::new(seed),
             simulated,
             tasks: Arc::default(),
             health: Health::default(),
@@ -89,11 +108,12 @@ impl Env {
         }
     }
 
-    /// Another node: its own tasks and chance, and a clock of its own if one is given.
+    /// Creates another node with its own tasks, random streams and health checks. It shares this
+    /// node's clock unless `clock` is given.
     pub fn node(&self, name: &str, clock: Option<Arc<dyn Clock>>) -> Self {
         Self {
             clock: clock.unwrap_or_else(|| self.clock.clone()),
-            chance: self.chance.fork(name),
+            root_rng: self.root_rng.fork(name),
             simulated: self.simulated,
             tasks: Arc::default(),
             health: Health::default(),
@@ -106,42 +126,42 @@ impl Env {
         &self.health
     }
 
-    /// Registers an activity under the health check `name`, such as `watch`. `subject` tells it
-    /// from the others of that name in the log: an address, a resource or a key.
+    /// Registers an activity under the health check `name`, such as `watch`. `subject` identifies
+    /// it in the log: an address, a resource or a key.
     pub fn check(&self, name: &'static str, subject: impl Into<String>, impact: Impact) -> Check {
         self.health
             .register(self.clock.clone(), name, subject.into(), impact)
     }
 
-    /// The clock itself, for those who put another on top.
+    /// Returns the clock, for example to wrap it in a [`SkewedClock`](crate::SkewedClock).
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// Monotonic time.
-    pub fn now(&self) -> Mono {
+    /// Returns the current monotonic time.
+    pub fn now(&self) -> MonotonicTime {
         self.clock.now()
     }
 
-    /// Wall time.
-    pub fn wall(&self) -> Wall {
+    /// Returns the current wall-clock time.
+    pub fn wall(&self) -> WallTime {
         self.clock.wall()
     }
 
-    /// Waits for so long.
+    /// Waits until `d` has elapsed.
     pub fn sleep(&self, d: Duration) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         self.clock.sleep_until(self.now() + d)
     }
 
-    /// Waits until then.
-    pub fn sleep_until(&self, at: Mono) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    /// Waits until the monotonic time `at`.
+    pub fn sleep_until(&self, at: MonotonicTime) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         self.clock.sleep_until(at)
     }
 
-    /// The result of `work`, unless it takes longer than `limit`; then `work` is dropped.
+    /// Awaits `work` for at most `limit`.
     ///
     /// # Errors
-    /// [`Elapsed`].
+    /// Returns [`Elapsed`] and drops `work` if the limit is reached first.
     pub async fn timeout<T>(
         &self,
         limit: Duration,
@@ -153,18 +173,21 @@ impl Env {
         }
     }
 
-    /// The stream of chance called `name`: the same each time it is asked for, so keep it where more than one draw is needed.
+    /// Returns the random stream `name`. Every call restarts the same stream, so keep the generator
+    /// to draw more than once.
     pub fn rng(&self, name: &str) -> Rng {
-        self.chance.fork(name)
+        self.root_rng.fork(name)
     }
 
-    /// Fills `out` with bytes fit for secrets: the system's in production; those of the stream `name` in a simulation.
+    /// Fills `out` with cryptographically secure random bytes. In a simulation, the bytes come from
+    /// the deterministic stream `name` instead.
     ///
     /// # Panics
-    /// When the system has no randomness to give.
+    /// Panics if the operating system's random number generator fails.
     pub fn secret(&self, name: &str, out: &mut [u8]) {
         if !self.simulated {
-            return getrandom::fill(out).expect("the system gives random bytes");
+            return getrandom::fill(out)
+                .expect("the system random number generator should be available");
         }
         let mut rng = self.rng(name);
         for chunk in out.chunks_mut(8) {
@@ -172,16 +195,16 @@ impl Env {
         }
     }
 
-    /// Whether this is a simulation. Only for what cannot be simulated (threads, sockets), never for behaviour.
+    /// Returns whether this is a simulation. Use it only to avoid resources that cannot be
+    /// simulated (threads, sockets), never to change behaviour.
     pub fn is_simulated(&self) -> bool {
         self.simulated
     }
 
-    /// Runs `work` as a task of this node. It goes on when the [`Task`] is dropped; after [`kill`](Self::kill) nothing starts.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the place where tasks are spawned"
-    )]
+    /// Spawns `work` as a task of this node.
+    ///
+    /// Dropping the [`Task`] detaches it. After [`kill`](Self::kill), `work` is never started.
+    #[expect(clippy::disallowed_methods, reason = "this method wraps tokio::spawn")]
     pub fn spawn<T: Send + 'static>(
         &self,
         name: impl Into<String>,
@@ -197,18 +220,20 @@ impl Env {
         }
         let id = tasks.next;
         tasks.next += 1;
-        let entry = Entry {
+        let entry = TaskGuard {
             id,
             tasks: self.tasks.clone(),
         };
         let simulated = self.simulated;
         let abort = tokio::spawn(async move {
-            let entry = entry; // leaves the list when the task ends in any way
+            let entry = entry; // deregisters the task however it ends
             let mut work = pin!(work);
-            let done = poll_fn(|cx| match simulated && lock(&entry.tasks).holds(cx) {
-                true => Poll::Pending,
-                false => work.as_mut().poll(cx),
-            });
+            let done = poll_fn(
+                |cx| match simulated && lock(&entry.tasks).suspend_if_frozen(cx) {
+                    true => Poll::Pending,
+                    false => work.as_mut().poll(cx),
+                },
+            );
             let _ = tx.send(done.await);
         })
         .abort_handle();
@@ -219,8 +244,9 @@ impl Env {
         }
     }
 
-    /// Runs `work` on a thread of its own, so that nothing else on this machine's runtimes can hold it up; in a simulation it is
-    /// a task like others. Linux shows the first 15 bytes of `name`.
+    /// Runs `work` on a dedicated thread, so that tasks on other runtimes cannot delay it.
+    ///
+    /// In a simulation it is an ordinary task. Linux shows the first 15 bytes of `name`.
     pub fn thread<T: Send + 'static>(
         &self,
         name: impl Into<String>,
@@ -230,13 +256,13 @@ impl Env {
         if self.simulated {
             return self.spawn(name, work);
         }
-        let gone = || Task {
+        let failed_task = || Task {
             done: oneshot::channel().1,
             abort: None,
         };
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        let Ok(runtime) = builder.enable_time().build().map(OwnRuntime::new) else {
-            return gone();
+        let Ok(runtime) = builder.enable_time().build().map(DedicatedRuntime::new) else {
+            return failed_task();
         };
         let (running, ended) = oneshot::channel::<()>();
         let task = {
@@ -252,29 +278,31 @@ impl Env {
         };
         match thread.spawn(run) {
             Ok(_) => task,
-            Err(_) => gone(),
+            Err(_) => failed_task(),
         }
     }
 
-    /// Runs blocking work without holding up others; in a simulation it runs at once, in place.
+    /// Runs blocking code on tokio's blocking thread pool. In a simulation it runs inline.
     ///
     /// # Errors
-    /// [`Gone`] if it panicked.
+    /// Returns [`TaskError`] if `work` panics.
     #[expect(
         clippy::disallowed_methods,
-        reason = "the place where blocking work is handed over"
+        reason = "this method wraps spawn_blocking"
     )]
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Gone> {
+    ) -> Result<T, TaskError> {
         if self.simulated {
             return Ok(work());
         }
-        tokio::task::spawn_blocking(work).await.map_err(|_| Gone)
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|_| TaskError)
     }
 
-    /// Ends every task of this node where it stands, as a power cut would, and starts no other.
+    /// Aborts every task of this node, as a power loss would, and prevents new tasks from starting.
     pub fn kill(&self) {
         let live = {
             let mut tasks = lock(&self.tasks);
@@ -286,23 +314,24 @@ impl Env {
         }
     }
 
-    /// Holds every task of this node of a simulation where it stands, as SIGSTOP does with a process. Time goes on.
+    /// Suspends every task of this simulated node, like SIGSTOP. Time continues to advance.
     pub fn freeze(&self) {
         debug_assert!(self.simulated, "only simulated nodes can be frozen");
         lock(&self.tasks).frozen = true;
     }
 
-    /// Lets a frozen node go on.
+    /// Resumes a node suspended by [`freeze`](Self::freeze).
     pub fn thaw(&self) {
-        let held = {
+        let suspended = {
             let mut tasks = lock(&self.tasks);
             tasks.frozen = false;
-            std::mem::take(&mut tasks.held)
+            std::mem::take(&mut tasks.suspended)
         };
-        held.into_iter().for_each(Waker::wake);
+        suspended.into_iter().for_each(Waker::wake);
     }
 
-    /// The names of the tasks that still run, oldest first.
+    /// Returns the names of the tasks that are still running, oldest first.
+    #[doc(alias = "running_tasks")]
     pub fn stragglers(&self) -> Vec<String> {
         lock(&self.tasks)
             .live
@@ -313,10 +342,10 @@ impl Env {
 }
 
 impl Tasks {
-    /// Whether a task may not go on; it is woken when the node thaws.
-    fn holds(&mut self, cx: &Context<'_>) -> bool {
+    /// Returns whether the node is frozen. If so, registers the task to be woken on thaw.
+    fn suspend_if_frozen(&mut self, cx: &Context<'_>) -> bool {
         if self.frozen {
-            self.held.push(cx.waker().clone());
+            self.suspended.push(cx.waker().clone());
         }
         self.frozen
     }
@@ -326,19 +355,21 @@ fn lock(tasks: &Mutex<Tasks>) -> MutexGuard<'_, Tasks> {
     tasks.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A runtime that may be dropped anywhere, inside another one too.
-struct OwnRuntime(Option<tokio::runtime::Runtime>);
+/// A runtime that can be dropped anywhere, including inside another runtime.
+struct DedicatedRuntime(Option<tokio::runtime::Runtime>);
 
-impl OwnRuntime {
+impl DedicatedRuntime {
     fn new(runtime: tokio::runtime::Runtime) -> Self {
         Self(Some(runtime))
     }
     fn get(&self) -> &tokio::runtime::Runtime {
-        self.0.as_ref().expect("taken only when dropped")
+        self.0
+            .as_ref()
+            .expect("the runtime should be present until drop")
     }
 }
 
-impl Drop for OwnRuntime {
+impl Drop for DedicatedRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -346,30 +377,32 @@ impl Drop for OwnRuntime {
     }
 }
 
-struct Entry {
+/// A guard that removes a task from its node's list of live tasks when dropped.
+struct TaskGuard {
     id: u64,
     tasks: Arc<Mutex<Tasks>>,
 }
 
-impl Drop for Entry {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         lock(&self.tasks).live.remove(&self.id);
     }
 }
 
-/// A spawned task: await it for its result, drop it to let it run on.
+/// A handle to a spawned task. Await it for the result. Dropping it detaches the task.
 #[derive(Debug)]
-#[must_use = "call detach() to let it run on its own"]
+#[must_use = "call detach() to run the task in the background"]
+#[doc(alias = "JoinHandle")]
 pub struct Task<T> {
     done: oneshot::Receiver<T>,
     abort: Option<AbortHandle>,
 }
 
 impl<T> Task<T> {
-    /// Lets it run on; its result is lost.
+    /// Lets the task continue in the background and discards its result.
     pub fn detach(self) {}
 
-    /// Ends it at the await where it stands.
+    /// Aborts the task at its current await point.
     pub fn abort(&self) {
         if let Some(a) = &self.abort {
             a.abort();
@@ -378,9 +411,9 @@ impl<T> Task<T> {
 }
 
 impl<T> Future for Task<T> {
-    type Output = Result<T, Gone>;
+    type Output = Result<T, TaskError>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.done).poll(cx).map_err(|_| Gone)
+        Pin::new(&mut self.done).poll(cx).map_err(|_| TaskError)
     }
 }
 
@@ -389,38 +422,38 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_frozen_node_goes_on_where_it_stood() {
-        let world = Env::simulated(1);
-        let node = world.node("a", None);
+    async fn frozen_node_resumes_tasks_on_thaw() {
+        let root = Env::simulated(1);
+        let node = root.node("a", None);
         let inner = node.clone();
         let work = node.spawn("work", async move {
             inner.sleep(Duration::from_secs(5)).await;
             inner.now()
         });
-        world.sleep(Duration::from_secs(1)).await;
+        root.sleep(Duration::from_secs(1)).await;
         node.freeze();
-        world.sleep(Duration::from_secs(59)).await;
+        root.sleep(Duration::from_secs(59)).await;
         assert_eq!(node.stragglers(), ["work"]);
         node.thaw();
-        assert_eq!(work.await, Ok(Mono(Duration::from_secs(60))));
+        assert_eq!(work.await, Ok(MonotonicTime(Duration::from_secs(60))));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_killed_node_runs_nothing_and_others_go_on() {
-        let world = Env::simulated(1);
-        let (a, b) = (world.node("a", None), world.node("b", None));
+    async fn kill_aborts_only_tasks_of_that_node() {
+        let root = Env::simulated(1);
+        let (a, b) = (root.node("a", None), root.node("b", None));
         let (ea, eb) = (a.clone(), b.clone());
         let ta = a.spawn("a", async move { ea.sleep(Duration::from_secs(5)).await });
         let tb = b.spawn("b", async move { eb.sleep(Duration::from_secs(5)).await });
         a.kill();
-        assert_eq!(ta.await, Err(Gone));
+        assert_eq!(ta.await, Err(TaskError));
         assert_eq!(tb.await, Ok(()));
-        assert_eq!(a.spawn("late", async {}).await, Err(Gone));
+        assert_eq!(a.spawn("late", async {}).await, Err(TaskError));
         assert!(a.stragglers().is_empty() && b.stragglers().is_empty());
     }
 
     #[tokio::test]
-    async fn a_thread_has_its_name_and_time_and_ends_with_its_node() {
+    async fn thread_is_named_has_timers_and_ends_on_kill() {
         let env = Env::real();
         let inside = env.clone();
         let name = env.thread("worker", async move {
@@ -430,11 +463,11 @@ mod tests {
         assert_eq!(name.await, Ok(Some("worker".to_owned())));
         let forever = env.thread("forever", std::future::pending::<()>());
         env.kill();
-        assert_eq!(forever.await, Err(Gone));
+        assert_eq!(forever.await, Err(TaskError));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_time_limit_drops_the_work() {
+    async fn timeout_fails_pending_work_and_passes_ready_work() {
         let env = Env::simulated(1);
         assert_eq!(
             env.timeout(Duration::from_secs(1), std::future::pending::<()>())

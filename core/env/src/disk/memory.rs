@@ -6,7 +6,9 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// A directory in memory that can lose its power and run full. Clones are the same directory.
+/// An in-memory [`Disk`] with fault injection: power loss, I/O errors, corruption and a full disk.
+///
+/// Clones refer to the same directory.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk(Arc<Mutex<Directory>>);
 
@@ -15,17 +17,17 @@ type Names = BTreeMap<String, Arc<Mutex<Content>>>;
 #[derive(Debug, Default)]
 struct Directory {
     names: Names,
-    /// The names as last synced, then after each change since but the last.
-    past: Vec<Names>,
+    /// Earlier states of `names` that a crash can restore, starting with the last synced one.
+    crash_states: Vec<Names>,
     faults: Arc<Mutex<Faults>>,
     lock: Arc<()>,
 }
 
 #[derive(Default)]
 struct Faults {
-    fails: Option<io::ErrorKind>,
-    /// So many steps succeed before it fails.
-    grace: u64,
+    error: Option<io::ErrorKind>,
+    /// Number of operations that succeed before `error` takes effect.
+    steps_until_error: u64,
     full: bool,
     observer: Option<Observer>,
 }
@@ -34,81 +36,83 @@ type Observer = Box<dyn FnMut() + Send>;
 
 impl fmt::Debug for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}, full: {}", self.fails, self.full)
+        write!(f, "{:?}, full: {}", self.error, self.full)
     }
 }
 
 #[derive(Clone, Debug, Default)]
 struct Content {
-    now: Vec<u8>,
+    current: Vec<u8>,
     synced: Vec<u8>,
-    /// Sectors written since.
+    /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
 }
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 impl MemoryDisk {
-    /// An empty one.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What is found after a power cut at this moment: all that was synced, and of the rest what `chance` leaves. This one stays
-    /// as it is, for those who still hold it.
-    pub fn after_crash(&self, chance: &mut Rng) -> Self {
+    /// Returns a copy of the disk as a power loss now would leave it: all synced data, and a subset
+    /// of unsynced changes chosen by `rng`. This disk is not modified.
+    pub fn after_crash(&self, rng: &mut Rng) -> Self {
         let dir = lock(&self.0);
-        let choices: Vec<_> = dir.past.iter().chain([&dir.names]).collect();
-        let names = choices[chance.below(choices.len() as u64) as usize];
+        let choices: Vec<_> = dir.crash_states.iter().chain([&dir.names]).collect();
+        let names = choices[rng.below(choices.len() as u64) as usize];
         let names: Names = names
             .iter()
             .map(|(name, file)| {
-                let left = lock(file).left(chance);
-                (name.clone(), Arc::new(Mutex::new(left)))
+                let content = lock(file).after_crash(rng);
+                (name.clone(), Arc::new(Mutex::new(content)))
             })
             .collect();
         Self(Arc::new(Mutex::new(Directory {
-            past: vec![names.clone()],
+            crash_states: vec![names.clone()],
             names,
             ..Directory::default()
         })))
     }
 
-    /// From now on everything that changes the disk fails so; `None`: no more.
+    /// Makes every later mutating operation fail with `kind`. `None` clears the fault.
     pub fn fail(&self, kind: Option<io::ErrorKind>) {
         self.plan_failure(0, kind);
     }
 
-    /// [`fail`](Self::fail) after so many more steps that change the disk: it stays as a crash at that step would find it.
+    /// Makes mutating operations fail with `kind` after `steps` more have succeeded, leaving the
+    /// disk as a crash at that step would find it.
     pub fn fail_after(&self, steps: u64, kind: io::ErrorKind) {
         self.plan_failure(steps, Some(kind));
     }
 
-    fn plan_failure(&self, grace: u64, kind: Option<io::ErrorKind>) {
+    fn plan_failure(&self, steps_until_error: u64, kind: Option<io::ErrorKind>) {
         let faults = self.faults();
         let mut faults = lock(&faults);
-        (faults.grace, faults.fails) = (grace, kind);
+        (faults.steps_until_error, faults.error) = (steps_until_error, kind);
     }
 
-    /// Whether no file can become longer, with [`StorageFull`](io::ErrorKind::StorageFull).
+    /// Sets whether writes that extend a file fail with
+    /// [`StorageFull`](io::ErrorKind::StorageFull).
     pub fn full(&self, full: bool) {
         lock(&lock(&self.0).faults).full = full;
     }
 
-    /// Calls `each` before everything that changes this disk: the moments at which a crash can find it in another state.
+    /// Calls `each` before every mutating operation, that is, at every distinct crash point.
     pub fn observe(&self, each: impl FnMut() + Send + 'static) {
         lock(&lock(&self.0).faults).observer = Some(Box::new(each));
     }
 
-    /// Changes bits of a file as a bad medium would, unseen by those who write.
+    /// Corrupts the content of a file silently, as faulty media would.
     ///
     /// # Errors
-    /// [`NotFound`](io::ErrorKind::NotFound)
+    /// Returns [`NotFound`](io::ErrorKind::NotFound) if the file does not exist.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let file = self.file(name)?;
         let mut file = lock(&file);
-        change(&mut file.now);
-        file.synced = file.now.clone();
+        change(&mut file.current);
+        file.synced = file.current.clone();
         Ok(())
     }
 
@@ -118,19 +122,20 @@ impl MemoryDisk {
         file.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// To be called without any lock held: an observer looks at the disk.
-    fn begin(faults: &Mutex<Faults>) -> io::Result<()> {
+    /// Runs the observer and returns any injected error. No lock may be held, because the observer
+    /// can access the disk.
+    fn before_mutation(faults: &Mutex<Faults>) -> io::Result<()> {
         let observer = lock(faults).observer.take();
         if let Some(mut observer) = observer {
             observer();
             lock(faults).observer.get_or_insert(observer);
         }
         let mut faults = lock(faults);
-        if faults.grace > 0 {
-            faults.grace -= 1;
+        if faults.steps_until_error > 0 {
+            faults.steps_until_error -= 1;
             return Ok(());
         }
-        faults.fails.map_or(Ok(()), |kind| Err(kind.into()))
+        faults.error.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     fn faults(&self) -> Arc<Mutex<Faults>> {
@@ -140,7 +145,7 @@ impl MemoryDisk {
     fn change(&self, change: impl FnOnce(&mut Names) -> io::Result<()>) -> io::Result<()> {
         let mut dir = lock(&self.0);
         let before = dir.names.clone();
-        dir.past.push(before);
+        dir.crash_states.push(before);
         change(&mut dir.names)
     }
 
@@ -151,18 +156,18 @@ impl MemoryDisk {
 }
 
 impl Content {
-    fn left(&self, chance: &mut Rng) -> Self {
+    fn after_crash(&self, rng: &mut Rng) -> Self {
         let mut found = self.synced.clone();
         for sector in &self.dirty {
-            let (from, to) = (sector * SECTOR, (sector + 1) * SECTOR);
-            if chance.below(2) == 0 {
-                let data = &self.now[from.min(self.now.len())..to.min(self.now.len())];
+            let (from, to) = (sector * SECTOR_BYTES, (sector + 1) * SECTOR_BYTES);
+            if rng.below(2) == 0 {
+                let data = &self.current[from.min(self.current.len())..to.min(self.current.len())];
                 found.resize(found.len().max(from + data.len()), 0);
                 found[from..from + data.len()].copy_from_slice(data);
             }
         }
         Self {
-            now: found.clone(),
+            current: found.clone(),
             synced: found,
             dirty: BTreeSet::new(),
         }
@@ -182,7 +187,7 @@ impl Disk for MemoryDisk {
         Ok(self.handle(file))
     }
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Self::begin(&self.faults())?;
+        Self::before_mutation(&self.faults())?;
         let file = Arc::new(Mutex::new(Content::default()));
         let handle = self.handle(file.clone());
         self.change(|names| {
@@ -192,7 +197,7 @@ impl Disk for MemoryDisk {
         Ok(handle)
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        Self::begin(&self.faults())?;
+        Self::before_mutation(&self.faults())?;
         self.change(|names| {
             let file = names.remove(from).ok_or(io::ErrorKind::NotFound)?;
             names.insert(to.to_owned(), file);
@@ -200,16 +205,16 @@ impl Disk for MemoryDisk {
         })
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        Self::begin(&self.faults())?;
+        Self::before_mutation(&self.faults())?;
         self.change(|names| {
             names.remove(name).ok_or(io::ErrorKind::NotFound)?;
             Ok(())
         })
     }
     fn sync(&self) -> io::Result<()> {
-        Self::begin(&self.faults())?;
+        Self::before_mutation(&self.faults())?;
         let mut dir = lock(&self.0);
-        dir.past = vec![dir.names.clone()];
+        dir.crash_states = vec![dir.names.clone()];
         Ok(())
     }
     fn lock(&self) -> io::Result<DiskLock> {
@@ -229,35 +234,44 @@ struct MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.content).now.len() as u64)
+        Ok(lock(&self.content).current.len() as u64)
     }
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
         let content = lock(&self.content);
-        let found = content.now.get(at as usize..at as usize + out.len());
+        let found = content.current.get(at as usize..at as usize + out.len());
         out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
-        MemoryDisk::begin(&self.faults)?;
+        MemoryDisk::before_mutation(&self.faults)?;
         let (from, to) = (at as usize, at as usize + data.len());
         let mut content = lock(&self.content);
-        if to > content.now.len() && lock(&self.faults).full {
+        if to > content.current.len() && lock(&self.faults).full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let length = content.now.len().max(to);
-        content.now.resize(length, 0);
-        content.now[from..to].copy_from_slice(data);
-        content.dirty.extend(from / SECTOR..to.div_ceil(SECTOR));
+        let length = content.current.len().max(to);
+        content.current.resize(length, 0);
+        content.current[from..to].copy_from_slice(data);
+        content
+            .dirty
+            .extend(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES));
         Ok(())
     }
     fn sync(&mut self) -> io::Result<()> {
-        MemoryDisk::begin(&self.faults)?;
+        MemoryDisk::before_mutation(&self.faults)?;
         let mut content = lock(&self.content);
-        let Content { now, synced, dirty } = &mut *content;
-        synced.resize(now.len(), 0);
+        let Content {
+            current,
+            synced,
+            dirty,
+        } = &mut *content;
+        synced.resize(current.len(), 0);
         for sector in std::mem::take(dirty) {
-            let (from, to) = (sector * SECTOR, ((sector + 1) * SECTOR).min(now.len()));
-            synced[from..to].copy_from_slice(&now[from..to]);
+            let (from, to) = (
+                sector * SECTOR_BYTES,
+                ((sector + 1) * SECTOR_BYTES).min(current.len()),
+            );
+            synced[from..to].copy_from_slice(&current[from..to]);
         }
         Ok(())
     }
@@ -268,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
+    fn crash_keeps_synced_data_and_tears_unsynced_writes() {
         let disk = MemoryDisk::new();
         let mut file = disk.create("a").unwrap();
         file.write(0, &[1; 4096]).unwrap();
@@ -287,7 +301,7 @@ mod tests {
             found.read(1024, &mut rest).unwrap();
             assert!(
                 rest.chunks(512).all(|s| s.iter().all(|b| *b == s[0])),
-                "a sector is whole"
+                "a sector was partially written"
             );
             torn += usize::from(rest.contains(&2) && rest.contains(&1));
             without_b += usize::from(after.open("b").is_err());
@@ -299,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn it_fails_from_the_step_that_was_named() {
+    fn fail_after_fails_from_the_given_step() {
         let disk = MemoryDisk::new();
         disk.fail_after(2, io::ErrorKind::Other);
         let mut file = disk.create("a").unwrap();
@@ -308,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn one_has_it_at_a_time() {
-        let here = tempfile::tempdir().unwrap();
-        let real = || crate::RealDisk::new(here.path().join("a/b")).unwrap();
+    fn lock_is_exclusive_until_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let real = || crate::RealDisk::new(dir.path().join("a/b")).unwrap();
         let disks: [(Box<dyn Disk>, Box<dyn Disk>); 2] = [
             (Box::new(real()), Box::new(real())),
             (Box::new(MemoryDisk::new()), Box::new(MemoryDisk::new())),
@@ -325,10 +339,10 @@ mod tests {
     }
 
     #[test]
-    fn both_disks_do_the_same() {
-        let here = tempfile::tempdir().unwrap();
+    fn real_and_memory_disks_behave_alike() {
+        let dir = tempfile::tempdir().unwrap();
         let disks: [Box<dyn Disk>; 2] = [
-            Box::new(crate::RealDisk::new(here.path()).unwrap()),
+            Box::new(crate::RealDisk::new(dir.path()).unwrap()),
             Box::new(MemoryDisk::new()),
         ];
         for disk in disks {

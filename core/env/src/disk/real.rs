@@ -6,21 +6,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A directory of the machine.
+/// A [`Disk`] backed by a directory of the local file system.
 #[derive(Debug)]
 pub struct RealDisk {
     path: PathBuf,
     writable: bool,
 }
 
-/// Its presence means nothing; who holds the lock on it has the directory.
-const LOCK: &str = "lock";
+/// Name of the lock file. Only the advisory lock on it matters, not its existence.
+const LOCK_FILE: &str = "lock";
 
 impl RealDisk {
-    /// The directory `path`, made if it is missing, for its owner alone.
+    /// Opens the directory `path`, creating it with mode 0700 if it is missing.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn new(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
         let missing: Vec<_> = path.ancestors().take_while(|p| !p.exists()).collect();
@@ -29,7 +29,8 @@ impl RealDisk {
             .mode(0o700)
             .create(&path)?;
         for parent in missing.iter().filter_map(|p| p.parent()) {
-            File::open(parent)?.sync_all()?; // or a power cut takes the directory with all that is in it
+            // Sync the parent, or a power loss could drop the new directory and its content.
+            File::open(parent)?.sync_all()?;
         }
         Ok(Self {
             path,
@@ -37,8 +38,10 @@ impl RealDisk {
         })
     }
 
-    /// The directory `path`, of which nothing is changed: it may be on a file system that is read-only, as after a failure. Its
-    /// [lock](Disk::lock) keeps out writers, but no other reader.
+    /// Opens the directory `path` without modifying it, so it may be on a file system that was
+    /// remounted read-only after a failure.
+    ///
+    /// Its [lock](Disk::lock) excludes writers but not other readers.
     pub fn read_only(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
@@ -54,7 +57,7 @@ impl RealDisk {
             .open(self.path.join(name))
     }
 
-    fn may_change(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         match self.writable {
             true => Ok(()),
             false => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
@@ -62,19 +65,22 @@ impl RealDisk {
     }
 }
 
-/// Replaces a small file by one that only its owner can read. After a crash it is the old one or the new, and once this has returned the new.
+/// Atomically and durably replaces a small file with one that only its owner can read.
+///
+/// After a crash the file has either the old or the new content. Once this function returns, it has
+/// the new content.
 ///
 /// # Assumptions
-/// Nobody else writes it, or the file beside it whose name ends with a further `.new`.
+/// There is no concurrent writer of the file or of its temporary sibling, `<path>.new`.
 ///
 /// # Errors
-/// Those of the file system.
+/// Returns any file system error.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let new = path.with_added_extension("new");
     match fs::remove_file(&new) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {} // what an interrupted write left behind may have another mode
+        _ => {} // a file left by an interrupted write may have had another mode
     }
     let mut file = OpenOptions::new()
         .write(true)
@@ -93,7 +99,7 @@ impl Disk for RealDisk {
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             if let Ok(name) = entry.file_name().into_string()
-                && name != LOCK
+                && name != LOCK_FILE
                 && entry.file_type()?.is_file()
             {
                 names.push(name);
@@ -106,50 +112,51 @@ impl Disk for RealDisk {
         Ok(Box::new(self.file(name, &mut OpenOptions::new())?))
     }
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        self.may_change()?;
+        self.check_writable()?;
         Ok(Box::new(self.file(
             name,
             OpenOptions::new().create(true).truncate(true),
         )?))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.may_change()?;
+        self.check_writable()?;
         fs::rename(self.path.join(from), self.path.join(to))
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.may_change()?;
+        self.check_writable()?;
         fs::remove_file(self.path.join(name))
     }
     fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
     fn lock(&self) -> io::Result<DiskLock> {
-        let file = match self.file(LOCK, OpenOptions::new().create(self.writable)) {
-            // whoever had the directory would have made the file
+        let file = match self.file(LOCK_FILE, OpenOptions::new().create(self.writable)) {
+            // A writer would have created the lock file, so there is none.
             Err(e) if e.kind() == io::ErrorKind::NotFound && !self.writable => {
                 return Ok(DiskLock::new(()));
             }
             file => file?,
         };
-        // NFS gives no exclusive lock on a file that is open for reading
-        let taken = if self.writable {
+        // NFS refuses an exclusive lock on a file that is open read-only.
+        let lock_result = if self.writable {
             file.try_lock()
         } else {
             file.try_lock_shared()
         };
-        match taken {
-            Ok(()) => Ok(DiskLock::new(Locked(file))),
+        match lock_result {
+            Ok(()) => Ok(DiskLock::new(FileLockGuard(file))),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(e)) => Err(e),
         }
     }
 }
 
-/// Closing the file would not free the lock while a child process, between fork and exec, has a copy of the descriptor.
+/// A guard that unlocks the file explicitly. Closing it would not release the lock while a child
+/// process holds a copy of the descriptor between fork and exec.
 #[derive(Debug)]
-struct Locked(File);
+struct FileLockGuard(File);
 
-impl Drop for Locked {
+impl Drop for FileLockGuard {
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
@@ -168,25 +175,26 @@ impl DiskFile for File {
     #[cfg(target_os = "linux")]
     fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
         use crate::linux::set_direct;
-        const PAGE: usize = 4096;
-        let whole = at.is_multiple_of(PAGE as u64) && data.len().is_multiple_of(PAGE);
-        // one large write would be cached as one folio, and all of it be synced for each later change
+        const PAGE_BYTES: usize = 4096;
+        let aligned = at.is_multiple_of(PAGE_BYTES as u64) && data.len().is_multiple_of(PAGE_BYTES);
+        // One large write would be cached as a single folio, and every later change would sync all
+        // of it.
         let by_pages = |file: &Self| {
-            let mut pages = data.chunks(PAGE).zip((at..).step_by(PAGE));
+            let mut pages = data.chunks(PAGE_BYTES).zip((at..).step_by(PAGE_BYTES));
             pages.try_for_each(|(page, at)| file.write_all_at(page, at))
         };
-        if !whole || set_direct(self, true).is_err() {
+        if !aligned || set_direct(self, true).is_err() {
             return by_pages(self);
         }
-        // the memory has to be aligned too
-        let mut buffer = Vec::<u8>::with_capacity(PAGE + data.len());
-        let start = buffer.as_ptr().addr().wrapping_neg() % PAGE;
+        // `O_DIRECT` also requires an aligned buffer.
+        let mut buffer = Vec::<u8>::with_capacity(PAGE_BYTES + data.len());
+        let start = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
         buffer.resize(start, 0);
         buffer.extend_from_slice(data);
         let written = self.write_all_at(&buffer[start..], at);
         set_direct(self, false)?;
         match written {
-            // the file system wants larger blocks
+            // The file system requires larger blocks.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => by_pages(self),
             written => written,
         }
@@ -202,7 +210,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_read_only_disk_changes_nothing_and_respects_the_lock() {
+    fn read_only_disk_rejects_changes_and_respects_lock() {
         let dir = tempfile::tempdir().unwrap();
         let (writer, reader) = (
             RealDisk::new(&dir).unwrap(),
@@ -225,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_writes_mix_with_others_whether_they_are_whole_pages_or_not() {
+    fn aligned_and_unaligned_direct_writes_mix_with_buffered_writes() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = RealDisk::new(&dir).unwrap().create("a").unwrap();
         let mut expected = vec![0; 20_480];
@@ -247,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_is_private_whatever_was_left_behind() {
+    fn replace_file_sets_mode_0600_despite_stale_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         for left in [path.clone(), path.with_added_extension("new")] {
