@@ -1,4 +1,4 @@
-//! Compiles the protocol, without protoc.
+//! Compiles the protobuf definitions without protoc.
 
 use std::{error::Error, fs, path::PathBuf};
 
@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .include_source_info(true)
         .include_imports(true)
         .open_files(SERVICES)?;
-    // for the server's reflection
+    // Descriptors for gRPC server reflection.
     let descriptors = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     fs::write(descriptors, compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()

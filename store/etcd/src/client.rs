@@ -1,4 +1,4 @@
-//! Any etcd as a [`Store`].
+//! The client: a [`Store`] backed by etcd.
 
 mod channel;
 mod lease;
@@ -10,7 +10,7 @@ use crate::{
         self, CompactionRequest, SnapshotRequest, StatusRequest, kv_client::KvClient,
         maintenance_client::MaintenanceClient,
     },
-    status::{understand, wants_login},
+    status::{from_status, needs_login},
     wire,
 };
 use async_trait::async_trait;
@@ -18,7 +18,7 @@ pub use channel::Channel;
 use futures::StreamExt;
 use luthier_env::{Check, Env, Impact};
 use luthier_store::{
-    Backup, BackupStream, Error, ErrorKind, Keys, Leases, RangeRequest, RangeResponse, Result,
+    Backup, BackupStream, Error, ErrorKind, KeyRange, Leases, RangeRequest, RangeResponse, Result,
     Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use std::{
@@ -32,28 +32,36 @@ use std::{
 };
 use tonic::Status;
 
-/// So many keys are asked for at a time.
-const PAGE: usize = 5_000;
-/// A long read whose revision was compacted meanwhile begins anew so often.
-const ANEW: usize = 3;
+/// Maximum number of keys requested per page.
+const PAGE_KEYS: usize = 5_000;
+/// Maximum attempts at a paginated read whose revision is compacted between pages.
+const MAX_READ_ATTEMPTS: usize = 3;
 
-/// A [`Store`] that is an etcd, version 3.4 or later, or anything that speaks its protocol.
+/// A [`Store`] backed by etcd 3.4 or later, or by any server that implements the etcd v3 API.
 ///
 /// # Guarantees
-/// - A read that fails because of a server or a connection is tried at the other endpoints. A write is tried again only if
-///   nothing of it was sent; otherwise its outcome is told as [`Indeterminate`](ErrorKind::Indeterminate), and the next one goes
-///   to another endpoint.
-/// - A watch goes on where it was when its connection is lost, at another endpoint if need be.
+/// - A read that fails because of a server or connection error is retried on the other endpoints. A
+///   write is retried only if it was not sent. Otherwise it fails with
+///   [`Indeterminate`](ErrorKind::Indeterminate), and the next request goes to another endpoint.
+/// - A watch resumes from its last revision after a connection loss, on another endpoint if
+///   necessary.
 /// - If etcd has meanwhile lost revisions that the watch had seen, as after a restore, the watch
 ///   ends: with [`Future`](ErrorKind::Future), or with [`Compacted`](ErrorKind::Compacted) if etcd
 ///   has given those revisions to other writes.
 /// - Requests that keep failing are logged, and fail the health check `etcd-connection`.
 ///
 /// # Caveats
-/// [`Store::progress`] needs an etcd that answers it truly: 3.4.31, 3.5.13 or later. [`Leases::keep_alive`] does not say which
-/// keys a lease has. A backup is in etcd's own format. [`Store::status`] and progress need a user who may read all keys; the size is 0
-/// where etcd tells it to root alone. A watch
-/// that is not read holds up to 2 MiB. etcd may apply the write that exceeds its quota, and still answer [`NoSpace`](ErrorKind::NoSpace).
+/// - [`Store::progress`] needs etcd 3.4.31, 3.5.13 or later.
+/// - [`Leases::keep_alive`] does not return the keys attached to the lease.
+/// - Backups are in etcd's own format.
+/// - [`Store::status`] and [`Store::progress`] need permission to read all keys. The size is
+///   reported as 0 if etcd restricts the Status RPC to root.
+/// - A watch that is not polled buffers up to 2 MiB.
+/// - etcd may apply the write that exceeds its quota and still return
+///   [`NoSpace`](ErrorKind::NoSpace).
+///
+/// # Examples
+/// See the [crate documentation](crate).
 #[derive(Clone, Debug)]
 pub struct EtcdStore(Arc<Shared>);
 
@@ -62,11 +70,11 @@ struct Shared {
     options: ClientOptions,
     channel: Channel,
     connection: Check,
-    /// Compaction has come at least so far.
+    /// A lower bound for etcd's compacted revision.
     compacted: AtomicU64,
-    /// The server answers questions for progress, and truly.
-    progress: bool,
-    watches: Mutex<Vec<Weak<watch::Wanted>>>,
+    /// Whether the server handles watch progress requests correctly.
+    supports_progress: bool,
+    watches: Mutex<Vec<Weak<watch::ProgressTarget>>>,
 }
 
 impl fmt::Debug for Shared {
@@ -75,22 +83,34 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Where an etcd is and how to get in.
+/// Endpoints and credentials for connecting to etcd.
+///
+/// ```
+/// use luthier_store_etcd::ClientOptions;
+/// use std::time::Duration;
+///
+/// let options = ClientOptions::new(["http://10.0.0.1:2379", "http://10.0.0.2:2379"])
+///     .with_user("root", "secret")
+///     .with_timeout(Duration::from_secs(5));
+/// assert_eq!(options.endpoints.len(), 2);
+/// assert!(!format!("{options:?}").contains("secret"));
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// The members, as `https://host:port` or `unix://path`.
+    /// The members' client URLs, as `https://host:port`, `http://host:port` or `unix://path`.
     pub endpoints: Vec<String>,
-    /// For endpoints with `https`: whom to trust, and what certificate to show.
+    /// The trusted CAs and client certificate for `https` endpoints.
     pub tls: Option<Arc<rustls::ClientConfig>>,
-    /// Name and password, where the cluster has users.
+    /// The user name and password, if etcd has authentication enabled.
     pub user: Option<(String, String)>,
-    /// How long one request may take at one endpoint, and how long connecting before it: 10 s unless changed.
+    /// The timeout per endpoint, applied separately to connecting and to each request. Defaults to
+    /// 10 s.
     pub timeout: Duration,
 }
 
 impl fmt::Debug for ClientOptions {
-    /// Without the password.
+    /// Omits the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientOptions")
             .field("endpoints", &self.endpoints)
@@ -100,7 +120,7 @@ impl fmt::Debug for ClientOptions {
 }
 
 impl ClientOptions {
-    /// The members that answer at these URLs.
+    /// Creates options for the given endpoint URLs, without TLS or authentication.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
@@ -109,17 +129,17 @@ impl ClientOptions {
             timeout: Duration::from_secs(10),
         }
     }
-    /// Sets whom to trust, and what certificate to show.
+    /// Sets the trusted CAs and client certificate.
     pub fn with_tls(mut self, tls: Arc<rustls::ClientConfig>) -> Self {
         self.tls = Some(tls);
         self
     }
-    /// Sets name and password.
+    /// Sets the user name and password.
     pub fn with_user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some((name.into(), password.into()));
         self
     }
-    /// Bounds one request at one endpoint.
+    /// Sets the connect and request timeout per endpoint.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -127,31 +147,35 @@ impl ClientOptions {
 }
 
 impl EtcdStore {
-    /// Connects, and makes sure that there is an etcd which lets us in.
+    /// Connects to etcd, authenticates if a user is set, and queries the server version.
     ///
     /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid) if an endpoint is not one, [`Unavailable`](ErrorKind::Unavailable) if none answers as it should.
+    /// [`Invalid`](ErrorKind::Invalid) if an endpoint is malformed.
+    /// [`Unavailable`](ErrorKind::Unavailable) if no endpoint responds or authentication fails.
     pub async fn connect(env: &Env, options: ClientOptions) -> Result<Self> {
         let channel = Channel::new(env, &options.endpoints, options.tls.clone());
-        let channel = channel
-            .map_err(|why| Error::new(ErrorKind::Invalid, "connect to etcd").with_subject(why))?;
+        let channel = channel.map_err(|reason| {
+            Error::new(ErrorKind::Invalid, "connect to etcd").with_subject(reason)
+        })?;
         let mut shared = Shared {
             env: env.clone(),
             connection: connection_check(env, &options),
             options,
             channel,
             compacted: AtomicU64::new(0),
-            progress: false,
+            supports_progress: false,
             watches: Mutex::default(),
         };
         if let Some(user) = shared.options.user.clone() {
             let login = |c: Channel, (name, password): (String, String)| async move {
                 c.login(&name, &password).await
             };
-            shared.ask("log in to etcd", user, login).await?;
+            shared
+                .send_idempotent("log in to etcd", user, login)
+                .await?;
         }
         let status = shared.member_status("connect to etcd").await?;
-        shared.progress = status.is_none_or(|status| reports_progress(&status.version));
+        shared.supports_progress = status.is_none_or(|status| reports_progress(&status.version));
         Ok(Self(Arc::new(shared)))
     }
 }
@@ -161,7 +185,8 @@ fn connection_check(env: &Env, options: &ClientOptions) -> Check {
     env.check("etcd-connection", subject, Impact::Unhealthy)
 }
 
-/// Earlier versions told of progress that had not been made.
+/// Returns whether this etcd version sends correct progress notifications. Earlier versions could
+/// send one ahead of pending events.
 fn reports_progress(version: &str) -> bool {
     let release = version.split('-').next().unwrap_or_default();
     let mut numbers = release.split('.').map(|n| n.parse::<u32>().unwrap_or(0));
@@ -181,22 +206,22 @@ fn maintenance(channel: Channel) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
-type Answered<T> = std::result::Result<T, Status>;
+type RpcResult<T> = std::result::Result<T, Status>;
 
 impl Shared {
-    fn watches(&self) -> MutexGuard<'_, Vec<Weak<watch::Wanted>>> {
+    fn watches(&self) -> MutexGuard<'_, Vec<Weak<watch::ProgressTarget>>> {
         self.watches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends what changes nothing: to one endpoint after the other, until one answers.
-    async fn ask<R: Clone, T, F>(
+    /// Sends an idempotent request, trying each endpoint in turn until one responds.
+    async fn send_idempotent<R: Clone, T, F>(
         &self,
         op: &'static str,
         request: R,
         send: impl Fn(Channel, R) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Answered<T>>,
+        F: Future<Output = RpcResult<T>>,
     {
         self.send(op, false, request, send).await
     }
@@ -210,7 +235,7 @@ impl Shared {
         send: impl Fn(Channel, R) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Answered<T>>,
+        F: Future<Output = RpcResult<T>>,
     {
         let sent = self.send_with_retries(op, writes, request, send).await;
         match &sent {
@@ -222,7 +247,7 @@ impl Shared {
         sent
     }
 
-    /// Sends a request, again where that does no harm.
+    /// Sends a request, and retries it where that is safe.
     async fn send_with_retries<R: Clone, T, F>(
         &self,
         op: &'static str,
@@ -231,35 +256,36 @@ impl Shared {
         send: impl Fn(Channel, R) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Answered<T>>,
+        F: Future<Output = RpcResult<T>>,
     {
         let (mut left, mut logged_in) = (self.options.endpoints.len(), false);
         loop {
             let connection = self.channel.connect(self.options.timeout).await;
-            let connection = connection.map_err(|why| understand(why.into(), op, false))?;
+            let connection = connection.map_err(|reason| from_status(reason.into(), op, false))?;
             let sent = send(self.channel.clone(), request.clone());
-            let mut status = match self.in_time(sent).await {
-                Ok(answer) => return Ok(answer),
+            let mut status = match self.with_timeout(sent).await {
+                Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            let turned_away = wants_login(&status);
+            let auth_failed = needs_login(&status);
             if let Some((name, password)) = &self.options.user
-                && turned_away
+                && auth_failed
                 && !logged_in
             {
-                let Err(failed) = self.in_time(self.channel.login(name, password)).await else {
+                let Err(failed) = self.with_timeout(self.channel.login(name, password)).await
+                else {
                     logged_in = true;
                     continue;
                 };
                 status = failed;
             }
             let unsent = status.source().is_some_and(|s| s.is::<channel::NotSent>());
-            let error = understand(status, op, writes && !unsent && !turned_away);
+            let error = from_status(status, op, writes && !unsent && !auth_failed);
             if matches!(
                 error.kind(),
                 ErrorKind::Unavailable | ErrorKind::Indeterminate
             ) {
-                self.channel.leave(connection);
+                self.channel.abandon(connection);
             }
             left -= 1;
             if *error.kind() != ErrorKind::Unavailable || unsent || left == 0 {
@@ -268,51 +294,54 @@ impl Shared {
         }
     }
 
-    async fn in_time<T>(&self, call: impl Future<Output = Answered<T>>) -> Answered<T> {
-        let answered = self.env.timeout(self.options.timeout, Box::pin(call)).await;
-        answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+    async fn with_timeout<T>(&self, call: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
+        let result = self.env.timeout(self.options.timeout, Box::pin(call)).await;
+        result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request to etcd timed out")))
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         let read = |c, r| async move { kv(c).range(r).await };
-        let answer = self.ask("range", requests::range(request), read).await?;
-        let answer = answer.into_inner();
-        let at = requests::revision(answer.header);
-        Ok(requests::range_answer(answer, at))
+        let response = self
+            .send_idempotent("range", requests::range(request), read)
+            .await?;
+        let response = response.into_inner();
+        let at = requests::revision(response.header);
+        Ok(requests::range_response(response, at))
     }
 
-    /// `None`: only root may ask, as in some releases from 3.5.28 on.
+    /// Returns the member's status, or `None` if the RPC is restricted to root, as in some releases
+    /// from 3.5.28 on.
     async fn member_status(&self, op: &'static str) -> Result<Option<proto::StatusResponse>> {
-        let look = |c, r| async move {
+        let query = |c, r| async move {
             match maintenance(c).status(r).await {
                 Err(e) if e.code() == tonic::Code::PermissionDenied => Ok(None),
-                answer => answer.map(|status| Some(status.into_inner())),
+                response => response.map(|status| Some(status.into_inner())),
             }
         };
-        self.ask(op, StatusRequest {}, look).await
+        self.send_idempotent(op, StatusRequest {}, query).await
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     async fn revision(&self) -> Result<Revision> {
-        Ok(self.range(nothing()).await?.revision)
+        Ok(self.range(probe()).await?.revision)
     }
 
-    /// All pages of a range, as of one revision.
-    async fn pages(&self, request: &RangeRequest) -> Result<RangeResponse> {
+    /// Reads all pages of a range at one revision.
+    async fn range_all(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let wanted = match request.limit {
             0 => usize::MAX,
             limit => limit,
         };
         let mut page = request.clone();
         if !request.count_only {
-            page.limit = wanted.min(PAGE);
+            page.limit = wanted.min(PAGE_KEYS);
         }
         let mut found = self.range(page.clone()).await?;
         while found.more && found.kvs.len() < wanted {
             let Some(last) = found.kvs.last() else { break };
             page.keys = page.keys.after(&last.key);
             page.at.get_or_insert(found.revision);
-            page.limit = (wanted - found.kvs.len()).min(PAGE);
+            page.limit = (wanted - found.kvs.len()).min(PAGE_KEYS);
             let next = self.range(page.clone()).await?;
             found.kvs.extend(next.kvs);
             found.more = next.more;
@@ -320,36 +349,37 @@ impl Shared {
         Ok(found)
     }
 
-    /// Whether a revision cannot be read any more.
-    async fn gone(&self, at: u64) -> Result<bool> {
-        match self.range(nothing().with_revision(Revision(at))).await {
+    /// Returns whether revision `at` has been compacted.
+    async fn is_compacted(&self, at: u64) -> Result<bool> {
+        match self.range(probe().with_revision(Revision(at))).await {
             Ok(_) => Ok(false),
             Err(e) if matches!(e.kind(), ErrorKind::Compacted { .. }) => Ok(true),
             Err(e) => Err(e),
         }
     }
 
-    /// The oldest revision that can be read. etcd does not tell, but refuses what is older: a few questions find the edge.
+    /// Returns the oldest readable revision. etcd does not report it, so this does a binary search
+    /// with reads.
     async fn oldest(&self) -> Result<Revision> {
         let known = self.compacted.load(Ordering::Acquire);
-        if !self.gone(known.max(1)).await? {
+        if !self.is_compacted(known.max(1)).await? {
             return Ok(Revision(known));
         }
-        let (mut gone_at, mut there) = (known.max(1), self.revision().await?.0);
-        while there > gone_at + 1 {
-            let middle = gone_at + (there - gone_at) / 2;
-            if self.gone(middle).await? {
-                gone_at = middle;
+        let (mut compacted, mut readable) = (known.max(1), self.revision().await?.0);
+        while readable > compacted + 1 {
+            let middle = compacted + (readable - compacted) / 2;
+            if self.is_compacted(middle).await? {
+                compacted = middle;
             } else {
-                there = middle;
+                readable = middle;
             }
         }
-        self.compacted.fetch_max(there, Ordering::AcqRel);
-        Ok(Revision(there))
+        self.compacted.fetch_max(readable, Ordering::AcqRel);
+        Ok(Revision(readable))
     }
 
-    /// Adds the revisions that an error names, and etcd does not.
-    async fn complete(&self, error: Error) -> Error {
+    /// Fills in the revision of a `Compacted` or `Future` error, which etcd does not report.
+    async fn add_revision(&self, error: Error) -> Error {
         let kind = match error.kind() {
             ErrorKind::Compacted { .. } => self
                 .oldest()
@@ -363,34 +393,35 @@ impl Shared {
         };
         match kind {
             Ok(kind) => Error::new(kind, error.op()).with_subject(error.subject()),
-            Err(_) => error, // it says enough without
+            Err(_) => error, // The original error is usable without the revision.
         }
     }
 }
 
-/// A read that costs nothing, for what its answer says beside.
-fn nothing() -> RangeRequest {
-    RangeRequest::new(Keys::one(&[0][..])).with_count_only()
+/// Returns a cheap read, sent only for its response header or error.
+fn probe() -> RangeRequest {
+    RangeRequest::new(KeyRange::one(&[0][..])).with_count_only()
 }
 
 #[async_trait]
 impl Store for EtcdStore {
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
-        for _ in 0..ANEW {
-            match self.0.pages(&request).await {
-                // compacted between two pages, or the next was asked of a member that is behind
+        for _ in 0..MAX_READ_ATTEMPTS {
+            match self.0.range_all(&request).await {
+                // The revision was compacted between two pages, or a later page was read from a
+                // lagging member.
                 Err(e)
                     if request.at.is_none()
                         && matches!(
                             e.kind(),
                             ErrorKind::Compacted { .. } | ErrorKind::Future { .. }
                         ) => {}
-                Err(e) => return Err(self.0.complete(e.with_key(request.keys.start())).await),
+                Err(e) => return Err(self.0.add_revision(e.with_key(request.keys.start())).await),
                 found => return found,
             }
         }
         Err(Error::new(ErrorKind::Unavailable, "range")
-            .with_subject("compaction is faster than the read"))
+            .with_subject("the revision was compacted during every attempt to read the range"))
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
@@ -399,19 +430,19 @@ impl Store for EtcdStore {
         let request = requests::txn(txn)?;
         let send = |c, r| async move { kv(c).txn(r).await };
         match self.0.send("txn", writes, request, send).await {
-            Ok(answer) => {
-                let answer = answer.into_inner();
-                let at = requests::revision(answer.header);
-                Ok(requests::txn_answer(answer, at))
+            Ok(response) => {
+                let response = response.into_inner();
+                let at = requests::revision(response.header);
+                Ok(requests::txn_response(response, at))
             }
-            Err(e) => Err(self.0.complete(e).await),
+            Err(e) => Err(self.0.add_revision(e).await),
         }
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
         match watch::watch(self.0.clone(), request).await {
             Ok(stream) => Ok(stream),
-            Err(e) => Err(self.0.complete(e).await),
+            Err(e) => Err(self.0.add_revision(e).await),
         }
     }
 
@@ -421,15 +452,16 @@ impl Store for EtcdStore {
             physical: false,
         };
         let send = |c, r| async move { kv(c).compact(r).await };
-        match self.0.ask("compact", request, send).await {
-            Err(e) if matches!(e.kind(), ErrorKind::Compacted { .. }) => Ok(()), // that far already
-            Err(e) => Err(self.0.complete(e).await),
+        match self.0.send_idempotent("compact", request, send).await {
+            // Already compacted.
+            Err(e) if matches!(e.kind(), ErrorKind::Compacted { .. }) => Ok(()),
+            Err(e) => Err(self.0.add_revision(e).await),
             Ok(_) => Ok(()),
         }
     }
 
     async fn status(&self) -> Result<StoreStatus> {
-        let count = RangeRequest::new(Keys::all()).with_count_only();
+        let count = RangeRequest::new(KeyRange::all()).with_count_only();
         let count = self.0.range(count).await?;
         let status = self.0.member_status("status").await?.unwrap_or_default();
         Ok(StoreStatus::new(count.revision, self.0.oldest().await?)
@@ -437,14 +469,14 @@ impl Store for EtcdStore {
     }
 
     async fn progress(&self) -> Result<()> {
-        if !self.0.progress {
+        if !self.0.supports_progress {
             return Err(Error::new(ErrorKind::Unsupported, "progress")
                 .with_subject("etcd before 3.4.31 or 3.5.13"));
         }
         let now = self.0.revision().await?;
         self.0.watches().retain(|watch| match watch.upgrade() {
             Some(watch) => {
-                watch.want(now);
+                watch.raise_to(now);
                 true
             }
             None => false,
@@ -465,11 +497,14 @@ impl Store for EtcdStore {
 impl Backup for EtcdStore {
     async fn save(&self) -> Result<BackupStream> {
         let send = |c, r| async move { maintenance(c).snapshot(r).await };
-        let parts = self.0.ask("save", SnapshotRequest {}, send).await?;
+        let parts = self
+            .0
+            .send_idempotent("save", SnapshotRequest {}, send)
+            .await?;
         let parts = parts.into_inner();
-        let blob = |part: Answered<proto::SnapshotResponse>| {
+        let blob = |part: RpcResult<proto::SnapshotResponse>| {
             part.map(|p| p.blob)
-                .map_err(|e| understand(e, "save", false))
+                .map_err(|e| from_status(e, "save", false))
         };
         Ok(Box::pin(parts.map(blob)))
     }
@@ -480,8 +515,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_believed_from_the_versions_that_mend_it() {
-        for (version, fine) in [
+    fn progress_is_trusted_only_from_fixed_etcd_versions() {
+        for (version, expected) in [
             ("3.4.23", false),
             ("3.4.31", true),
             ("3.5.1", false),
@@ -491,7 +526,7 @@ mod tests {
             ("4.0.0", true),
             ("", false),
         ] {
-            assert_eq!(reports_progress(version), fine, "{version}");
+            assert_eq!(reports_progress(version), expected, "{version}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Messages as bytes, with buffers of their size: those of tonic are made for larger ones.
+//! A protobuf codec with smaller buffers than tonic's default.
 
 use bytes::BufMut;
 use prost::Message;
@@ -9,12 +9,12 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// A usual message fits, and several of a stream are sent together.
-fn small() -> BufferSettings {
+/// Returns buffer settings that fit a typical message and batch those of a stream.
+fn small_buffers() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
 }
 
-/// What the services here are made with.
+/// The codec used by the generated clients and servers.
 #[derive(Debug)]
 pub(crate) struct Codec<T, U>(PhantomData<(T, U)>);
 
@@ -43,7 +43,7 @@ where
 }
 
 pub(crate) fn decoder<U>() -> ProstDecoder<U> {
-    ProstDecoder::new(small())
+    ProstDecoder::new(small_buffers())
 }
 
 #[derive(Debug)]
@@ -53,12 +53,12 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
 
-    /// In one piece: tonic's buffer is slow to take single bytes.
+    /// Writes the message in one call, because tonic's buffer is slow for single bytes.
     fn encode(&mut self, message: T, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
         into.put_slice(&message.encode_to_vec());
         Ok(())
     }
     fn buffer_settings(&self) -> BufferSettings {
-        small()
+        small_buffers()
     }
 }

@@ -1,6 +1,6 @@
-//! One write to the socket for all that a connection has to say at a time.
+//! Write coalescing: one socket write for all pending output of a connection.
 //!
-//! h2 flushes after every message of more than 256 bytes, which makes a system call of each.
+//! h2 flushes after every message over 256 bytes, which would cost a system call each.
 
 use std::{
     io,
@@ -10,24 +10,27 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// Bytes that are held back at most.
-const BUFFER: usize = 64 << 10;
+/// Maximum number of bytes buffered before a write.
+const BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for S {}
 
-/// A socket that ignores flushes until it is [uncorked](Self::poll_uncork). Clones are the same socket, for use in one task.
+/// A socket that ignores flushes until it is [uncorked](Self::poll_uncork).
+///
+/// Clones share the socket and must be used from one task.
 #[derive(Clone)]
 pub(crate) struct Corked(Arc<Mutex<dyn Socket>>);
 
 impl Corked {
     pub(crate) fn new(socket: impl Socket) -> Self {
         Self(Arc::new(Mutex::new(BufWriter::with_capacity(
-            BUFFER, socket,
+            BUFFER_BYTES,
+            socket,
         ))))
     }
 
-    /// Sends what was held back.
+    /// Flushes the buffered bytes.
     pub(crate) fn poll_uncork(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.with(|socket| socket.poll_flush(cx))
     }

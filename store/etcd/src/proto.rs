@@ -1,4 +1,4 @@
-//! The messages and services of the protocol, for a client or server of one's own.
+//! Generated etcd v3 messages, clients and servers, for direct use of the protocol.
 #![allow(
     missing_docs,
     missing_debug_implementations,
@@ -6,7 +6,7 @@
     clippy::all,
     clippy::pedantic,
     clippy::unwrap_used,
-    reason = "made by the build"
+    reason = "generated code"
 )]
 
 pub mod mvccpb {
@@ -18,5 +18,5 @@ pub mod etcdserverpb {
 pub use etcdserverpb::*;
 pub use mvccpb::*;
 
-/// The same, for reflection.
+/// The encoded file descriptors, for gRPC reflection.
 pub(crate) const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -1,13 +1,14 @@
-//! Any [`Store`] as an etcd.
+//! The server: the etcd v3 API on top of any [`Store`].
 
 mod auth;
 mod cluster;
+mod counts;
 mod feeds;
-mod flight;
 mod frames;
 #[cfg(test)]
-mod fuzz;
+mod fuzz_tests;
 mod http;
+mod inflight;
 mod kv;
 mod leader;
 mod lease;
@@ -17,100 +18,145 @@ mod preface;
 mod probes;
 mod range;
 mod scans;
-mod totals;
 mod txn;
 mod unary;
 mod watch;
 
 use crate::proto::ResponseHeader;
 pub use cluster::peer_address;
-use flight::Flight;
+use counts::CountCache;
 use futures::future::BoxFuture;
-use http::Offer;
+use http::ListenerMode;
+use inflight::InflightBudget;
 use luthier_env::{Cancel, Env};
 use luthier_store::{Revision, Store};
-use scans::Scans;
+use scans::ScanLimiter;
 use std::{sync::Arc, task::Context, time::Duration};
 use tokio::{
     net::{TcpListener, UnixListener},
     sync::Semaphore,
 };
-use totals::Totals;
 
-/// The version of etcd's protocol that is spoken. Clients look at it before they use what older ones lack.
+/// The etcd version that the server reports. Clients use it to detect features.
 pub(crate) const VERSION: &str = "3.7.0";
 
-/// Serves a [`Store`] to clients of etcd.
+/// An etcd v3 server on top of a [`Store`].
 ///
 /// # Guarantees
-/// - What a client is told, the store has promised: this end keeps nothing of its own, and may be started any number of times
-///   over one store.
-/// - Errors have etcd's codes and texts, by which its clients tell them apart.
-/// - A client that does not read costs a place in the store's history, and no more; others do not wait for it.
+/// - Responses carry the store's guarantees. The server has no persistent state, so several can
+///   serve one store.
+/// - Errors have etcd's codes and messages, which its clients match on.
+/// - A client that stops reading only holds a position in the store's history, and does not block
+///   other clients.
 ///
 /// # Caveats
-/// Users and roles are not there: whoever the TLS configuration lets in may do everything. A defragmentation is answered at
-/// once, as there is nothing to defragment. When 20 or more watches want the same keys, changes that follow each other closely are
-/// sent together, up to 20 ms late.
+/// - There are no users or roles. Every client that passes TLS has full access.
+/// - Defragment is a no-op.
+/// - When 20 or more watches cover the same keys, events in quick succession are batched and
+///   delayed by up to 20 ms.
+///
+/// # Examples
+/// ```
+/// use luthier_env::{Cancel, Env};
+/// use luthier_store::{MemoryStore, StoreExt};
+/// use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, ServerOptions};
+/// use std::sync::Arc;
+///
+/// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+/// let env = Env::real();
+/// let store = Arc::new(MemoryStore::new(&env));
+/// let server = EtcdServer::new(&env, store.clone(), ServerOptions::default());
+/// let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+/// let url = format!("http://{}", listener.local_addr()?);
+/// env.spawn("etcd", async move { server.serve(listener, None, Cancel::new()).await }).detach();
+///
+/// let client = EtcdStore::connect(&env, ClientOptions::new([url])).await?;
+/// client.put("k", "v").await?;
+/// assert!(store.get("k").await?.is_some());
+/// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+/// ```
 #[derive(Clone, Debug)]
 pub struct EtcdServer {
-    core: Arc<Core>,
+    core: Arc<ServerState>,
 }
 
-/// What all services share.
+/// State shared by all services.
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct ServerState {
     env: Env,
     store: Arc<dyn Store>,
     options: ServerOptions,
-    requests: Flight,
-    replies: Flight,
+    requests: InflightBudget,
+    replies: InflightBudget,
     feeds: Arc<feeds::Feeds>,
-    scans: Scans,
+    scans: ScanLimiter,
     snapshots: Arc<Semaphore>,
-    totals: Totals,
-    /// The bytes of [`ServerOptions::watches`] that are free.
+    counts: CountCache,
+    /// The unused bytes of [`ServerOptions::watches`].
     watches: Arc<Semaphore>,
 }
 
-/// How an [`EtcdServer`] introduces itself, and what it takes at most.
+/// The identity and limits of an [`EtcdServer`].
+///
+/// ```
+/// use luthier_store_etcd::{Member, ServerOptions};
+///
+/// let options = ServerOptions::default().with_member(Member::new(7, "a")).with_txn_ops(256);
+/// assert_eq!((options.member.id, options.txn_ops), (7, 256));
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ServerOptions {
-    /// The number of the cluster, in every answer.
+    /// The cluster ID sent in every response header.
+    #[doc(alias = "cluster_id")]
     pub cluster: u64,
-    /// The member's number, name and addresses.
+    /// The ID, name and URLs of the local member.
     pub member: Member,
-    /// Bytes of one request: 1.5 MiB unless changed, as with etcd.
+    /// Maximum request size in bytes. Defaults to 1.5 MiB, like etcd's `--max-request-bytes`.
+    #[doc(alias = "max_request_bytes")]
     pub request: usize,
-    /// Operations of one transaction, on each side: 128 unless changed, as with etcd.
+    /// Maximum operations per transaction branch. Defaults to 128, like etcd's `--max-txn-ops`.
+    #[doc(alias = "max_txn_ops")]
     pub txn_ops: usize,
-    /// Bytes of large replies that clients have yet to read, of all connections together: 512 MiB unless changed. Large requests
-    /// that are still arriving have as much again.
+    /// Maximum bytes of large responses that clients have not read yet, across all connections.
+    /// Defaults to 512 MiB. Partially received large requests have a separate budget of the same
+    /// size.
+    #[doc(alias = "max_inflight_bytes")]
     pub replies: usize,
-    /// Bytes of all watches together, each accounted 2 KiB and three times its keys: 1 GiB unless changed. A further one is canceled
-    /// when it is created, with etcd's text for too many requests.
+    /// Maximum bytes of all watches, each counted as 2 KiB plus three times the size of its key
+    /// range. Defaults to 1 GiB. Further watches are canceled on creation with etcd's "too many
+    /// requests".
+    #[doc(alias = "max_watch_bytes")]
     pub watches: usize,
-    /// How often a watch that asked for it hears that nothing happened: every 10 minutes unless changed, as with etcd.
+    /// The interval of progress notifications for idle watches that request them. Defaults to 10
+    /// minutes, as in etcd.
+    #[doc(alias = "watch_progress_notify_interval")]
     pub progress: Duration,
 }
 
-/// A member of a cluster, as clients see it.
+/// A cluster member as reported to clients.
+///
+/// ```
+/// use luthier_store_etcd::Member;
+///
+/// let member = Member::new(1, "a").with_client_urls(["https://10.0.0.1:2379".to_owned()]);
+/// assert_eq!(member.client_urls, ["https://10.0.0.1:2379"]);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Its name.
+    /// The human-readable member name.
     pub name: String,
-    /// Where clients reach it.
+    /// The URLs advertised to clients.
     pub client_urls: Vec<String>,
-    /// Where other members reach it.
+    /// The URLs advertised to other members.
     pub peer_urls: Vec<String>,
 }
 
 impl Member {
-    /// A member with its number and name.
+    /// Creates a member without URLs.
     pub fn new(id: u64, name: impl Into<String>) -> Self {
         Self {
             id,
@@ -118,12 +164,12 @@ impl Member {
             ..Self::default()
         }
     }
-    /// Sets where clients reach it.
+    /// Sets the URLs advertised to clients.
     pub fn with_client_urls(mut self, urls: impl IntoIterator<Item = String>) -> Self {
         self.client_urls = urls.into_iter().collect();
         self
     }
-    /// Sets where other members reach it.
+    /// Sets the URLs advertised to other members.
     pub fn with_peer_urls(mut self, urls: impl IntoIterator<Item = String>) -> Self {
         self.peer_urls = urls.into_iter().collect();
         self
@@ -145,37 +191,37 @@ impl Default for ServerOptions {
 }
 
 impl ServerOptions {
-    /// Sets the number of the cluster.
+    /// Sets the cluster ID.
     pub fn with_cluster(mut self, cluster: u64) -> Self {
         self.cluster = cluster;
         self
     }
-    /// Says who answers.
+    /// Sets the identity of the local member.
     pub fn with_member(mut self, member: Member) -> Self {
         self.member = member;
         self
     }
-    /// Bounds requests, in bytes.
+    /// Sets the maximum request size in bytes.
     pub fn with_request(mut self, bytes: usize) -> Self {
         self.request = bytes;
         self
     }
-    /// Bounds the operations of a transaction.
+    /// Sets the maximum number of operations per transaction branch.
     pub fn with_txn_ops(mut self, operations: usize) -> Self {
         self.txn_ops = operations;
         self
     }
-    /// Bounds the replies that wait to be read, in bytes.
+    /// Sets the maximum bytes of unread responses. See [`replies`](Self::replies).
     pub fn with_replies(mut self, bytes: usize) -> Self {
         self.replies = bytes;
         self
     }
-    /// Bounds all watches together, in bytes.
+    /// Sets the maximum bytes of all watches. See [`watches`](Self::watches).
     pub fn with_watches(mut self, bytes: usize) -> Self {
         self.watches = bytes;
         self
     }
-    /// Sets how often quiet watches hear that they are.
+    /// Sets the interval of progress notifications for idle watches.
     pub fn with_progress(mut self, every: Duration) -> Self {
         self.progress = every;
         self
@@ -183,51 +229,55 @@ impl ServerOptions {
 }
 
 impl EtcdServer {
-    /// A server over `store`.
+    /// Creates a server for `store`.
     pub fn new(env: &Env, store: Arc<dyn Store>, options: ServerOptions) -> Self {
-        let replies = Flight::new(options.replies);
-        let core = Arc::new(Core {
+        let replies = InflightBudget::new(options.replies);
+        let core = Arc::new(ServerState {
             env: env.clone(),
             store,
-            requests: Flight::new(options.replies),
+            requests: InflightBudget::new(options.replies),
             feeds: feeds::Feeds::new(env, replies.clone()),
             replies,
-            scans: Scans::default(),
-            snapshots: Arc::new(Semaphore::new(maintenance::SNAPSHOTS)),
-            totals: Totals::default(),
+            scans: ScanLimiter::default(),
+            snapshots: Arc::new(Semaphore::new(maintenance::MAX_SNAPSHOTS)),
+            counts: CountCache::default(),
             watches: Arc::new(Semaphore::new(options.watches.min(Semaphore::MAX_PERMITS))),
             options,
         });
         Self { core }
     }
 
-    /// Worker threads for a runtime that does little but this: one for each core, less one for the store's own thread.
+    /// Returns the recommended number of worker threads for a runtime dedicated to this server: one
+    /// per core, minus one for the store's own thread, and at least one.
     pub fn worker_threads() -> usize {
         std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
     }
 
-    /// Answers on `listener` until `stop`, then lets answers under way come to their end. With a TLS configuration that
-    /// asks for client certificates, only their owners get in.
+    /// Serves on `listener` until `stop` is cancelled, then drains in-flight requests for up to 5
+    /// s.
+    ///
+    /// To authenticate clients, pass a TLS configuration that requires client certificates.
     pub async fn serve(
         &self,
         listener: TcpListener,
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        self.tcp(Offer::Everything, listener, tls, stop).await;
+        self.tcp(ListenerMode::All, listener, tls, stop).await;
     }
 
-    /// [`serve`](Self::serve) without gRPC, and so without access to any key: `/metrics`, `/health`, `/livez`, `/readyz` and `/version`.
+    /// Serves only `/metrics`, `/health`, `/livez`, `/readyz` and `/version`. Unlike
+    /// [`serve`](Self::serve), it offers no gRPC and so no access to keys.
     pub async fn serve_probes(
         &self,
         listener: TcpListener,
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) {
-        self.tcp(Offer::Probes, listener, tls, stop).await;
+        self.tcp(ListenerMode::Probes, listener, tls, stop).await;
     }
 
-    /// [`serve`](Self::serve) on a Unix socket: the permissions of its path decide who gets in.
+    /// Serves like [`serve`](Self::serve), on a Unix socket. File permissions control access.
     pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
         self.unix(listener, stop).await;
     }
@@ -235,13 +285,13 @@ impl EtcdServer {
     // Boxed, because an `async fn` is compiled again in each crate that awaits it.
     fn tcp(
         &self,
-        offer: Offer,
+        mode: ListenerMode,
         listener: TcpListener,
         tls: Option<Arc<rustls::ServerConfig>>,
         stop: Cancel,
     ) -> BoxFuture<'static, ()> {
         let accept = http::tcp(listener);
-        Box::pin(http::serve(self.core.clone(), offer, accept, tls, stop))
+        Box::pin(http::serve(self.core.clone(), mode, accept, tls, stop))
     }
 
     fn unix(&self, listener: UnixListener, stop: Cancel) -> BoxFuture<'static, ()> {
@@ -249,7 +299,7 @@ impl EtcdServer {
             move |cx: &mut Context<'_>| listener.poll_accept(cx).map_ok(|(stream, _)| stream);
         Box::pin(http::serve(
             self.core.clone(),
-            Offer::Everything,
+            ListenerMode::All,
             accept,
             None,
             stop,
@@ -257,7 +307,7 @@ impl EtcdServer {
     }
 }
 
-impl Core {
+impl ServerState {
     fn term(&self) -> u64 {
         self.store.membership().map_or(1, |m| m.term())
     }

@@ -1,7 +1,9 @@
-//! Backups as files: what `etcdctl snapshot save` writes of a server of this crate, and how it is read again.
+//! The snapshot file format, as written by `etcdctl snapshot save` from an
+//! [`EtcdServer`](crate::EtcdServer).
 //!
-//! The file has a magic number, then each piece of the store's [`Backup`](luthier_store::Backup) after its length, a length of
-//! zero, zeros up to a whole sector, and the SHA-256 of all that, which etcdctl looks for too.
+//! A file consists of a magic number, the length-prefixed chunks of the store's
+//! [`Backup`](luthier_store::Backup), a zero length, zero padding to a multiple of 512 bytes, and
+//! the SHA-256 of everything before it, which etcdctl expects.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{self, Stream, StreamExt};
@@ -11,37 +13,49 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::{self, Read};
 
 const MAGIC: &[u8; 8] = b"LUTHSNAP";
-/// etcdctl takes a file for one with a checksum if it is that much longer than a multiple of this.
-const SECTOR: usize = 512;
+/// etcdctl detects the checksum by the file being 32 bytes longer than a multiple of this.
+const SECTOR_BYTES: usize = 512;
 
-/// The file for the pieces of a backup, part by part. It ends with the first error among them.
+/// Encodes the chunks of a backup as a snapshot file. The stream ends at the first error.
 pub fn write<S: Stream<Item = Result<Bytes>> + Send + Unpin>(
     env: &Env,
-    pieces: S,
+    chunks: S,
 ) -> impl Stream<Item = Result<Bytes>> + Send + use<S> {
-    let begin = Some((env.clone(), pieces, Summed::new(())));
+    let begin = Some((env.clone(), chunks, Checksummed::new(())));
     stream::try_unfold(begin, |rest| async move {
-        let Some((env, mut pieces, mut written)) = rest else {
+        let Some((env, mut chunks, mut written)) = rest else {
             return Ok(None);
         };
-        let piece = pieces.next().await.transpose()?;
-        let more = piece.is_some();
+        let chunk = chunks.next().await.transpose()?;
+        let more = chunk.is_some();
         let framed = env
-            .background(move || (written.frame(piece), written))
+            .background(move || (written.frame(chunk), written))
             .await;
         let (part, written) =
             framed.map_err(|e| Error::new(ErrorKind::Unavailable, "save").with_source(e))?;
-        Ok(Some((part, more.then_some((env, pieces, written)))))
+        Ok(Some((part, more.then_some((env, chunks, written)))))
     })
 }
 
-/// The pieces of a backup in such a file. The last item is an error unless the file is whole and unchanged.
+/// Decodes a snapshot file into the chunks of a backup.
 ///
-/// With feature `journal` of `luthier-store`, `State::load` takes them.
+/// Pass them to `State::load`, which needs the `journal` feature of `luthier-store`.
+///
+/// # Errors
+/// The last item is a [`Corrupt`](ErrorKind::Corrupt) error if the file is truncated, modified or
+/// unreadable.
+///
+/// ```
+/// use luthier_store::ErrorKind;
+/// use luthier_store_etcd::snapshot;
+///
+/// let error = snapshot::read(&b"not a snapshot"[..]).next().unwrap().unwrap_err();
+/// assert_eq!(error.kind(), &ErrorKind::Corrupt);
+/// ```
 pub fn read(file: impl Read) -> impl Iterator<Item = Result<Bytes>> {
-    let mut file = Some(Summed::new(file));
+    let mut file = Some(Checksummed::new(file));
     std::iter::from_fn(move || {
-        let next = file.as_mut()?.piece().transpose();
+        let next = file.as_mut()?.chunk().transpose();
         if !matches!(next, Some(Ok(_))) {
             file = None;
         }
@@ -53,13 +67,14 @@ pub fn read(file: impl Read) -> impl Iterator<Item = Result<Bytes>> {
     })
 }
 
-struct Summed<R> {
+/// A file with the running SHA-256 and length of the bytes processed so far.
+struct Checksummed<R> {
     file: R,
     sum: Context,
     length: usize,
 }
 
-impl<R> Summed<R> {
+impl<R> Checksummed<R> {
     fn new(file: R) -> Self {
         Self {
             file,
@@ -68,28 +83,28 @@ impl<R> Summed<R> {
         }
     }
 
-    /// The part of the file for the next piece, or its end.
-    fn frame(&mut self, piece: Option<Bytes>) -> Bytes {
+    /// Encodes the next chunk, or the trailer if `chunk` is `None`.
+    fn frame(&mut self, chunk: Option<Bytes>) -> Bytes {
         let mut part = BytesMut::new();
         if self.length == 0 {
             part.put_slice(MAGIC);
         }
-        let data = piece.as_deref().unwrap_or_default();
+        let data = chunk.as_deref().unwrap_or_default();
         part.put_u32(data.len() as u32);
         part.put_slice(data);
         self.length += part.len();
-        if piece.is_none() {
-            part.put_bytes(0, self.length.next_multiple_of(SECTOR) - self.length);
+        if chunk.is_none() {
+            part.put_bytes(0, self.length.next_multiple_of(SECTOR_BYTES) - self.length);
         }
         self.sum.update(&part);
-        if piece.is_none() {
+        if chunk.is_none() {
             part.put_slice(self.sum.clone().finish().as_ref());
         }
         part.freeze()
     }
 }
 
-impl<R: Read> Summed<R> {
+impl<R: Read> Checksummed<R> {
     fn take(&mut self, length: usize) -> io::Result<Bytes> {
         let mut part = vec![];
         let read = (&mut self.file)
@@ -103,20 +118,20 @@ impl<R: Read> Summed<R> {
         Ok(part.into())
     }
 
-    fn piece(&mut self) -> io::Result<Option<Bytes>> {
-        let wrong = |what| io::Error::new(io::ErrorKind::InvalidData, what);
+    fn chunk(&mut self) -> io::Result<Option<Bytes>> {
+        let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if self.length == 0 && self.take(MAGIC.len())? != MAGIC[..] {
-            return Err(wrong("it was not made by this program"));
+            return Err(invalid("wrong magic number: not a Luthier snapshot"));
         }
         let length = self.take(4)?;
-        let length = u32::from_be_bytes(length[..].try_into().expect("there are four"));
+        let length = u32::from_be_bytes(length[..].try_into().expect("four bytes were read"));
         if length > 0 {
             return self.take(length as usize).map(Some);
         }
-        self.take(self.length.next_multiple_of(SECTOR) - self.length)?;
+        self.take(self.length.next_multiple_of(SECTOR_BYTES) - self.length)?;
         let sum = self.sum.clone().finish();
         if self.take(SHA256_OUTPUT_LEN)? != sum.as_ref() {
-            return Err(wrong("it has changed since it was made"));
+            return Err(invalid("checksum mismatch"));
         }
         Ok(None)
     }
@@ -126,28 +141,28 @@ impl<R: Read> Summed<R> {
 mod tests {
     use super::*;
 
-    async fn file(pieces: &[&'static [u8]]) -> Vec<u8> {
-        let pieces: Vec<_> = pieces.iter().map(|p| Ok(Bytes::from_static(p))).collect();
-        let parts: Vec<_> = write(&Env::simulated(1), Box::pin(stream::iter(pieces)))
+    async fn file(chunks: &[&'static [u8]]) -> Vec<u8> {
+        let chunks: Vec<_> = chunks.iter().map(|p| Ok(Bytes::from_static(p))).collect();
+        let parts: Vec<_> = write(&Env::simulated(1), Box::pin(stream::iter(chunks)))
             .collect()
             .await;
         let parts: Result<Vec<_>> = parts.into_iter().collect();
-        parts.expect("no piece failed").concat()
+        parts.expect("no chunk is an error").concat()
     }
 
     #[tokio::test]
-    async fn what_was_written_is_read_and_damage_is_seen() {
+    async fn snapshot_round_trips_and_corruption_is_detected() {
         let long: &[u8] = &[7; 2000];
         let cases: [&[&[u8]]; 3] = [&[], &[b"one"], &[b"one", long, b"two"]];
-        for pieces in cases {
-            let file = file(pieces).await;
+        for chunks in cases {
+            let file = file(chunks).await;
             assert_eq!(
-                file.len() % SECTOR,
+                file.len() % SECTOR_BYTES,
                 SHA256_OUTPUT_LEN,
-                "as etcdctl wants it"
+                "etcdctl detects the checksum by this length"
             );
             let again: Result<Vec<_>> = read(&file[..]).collect();
-            assert_eq!(again.expect("it is whole"), pieces);
+            assert_eq!(again.expect("the file is intact"), chunks);
             for at in (0..file.len()).step_by(41) {
                 let mut damaged = file.clone();
                 damaged[at] ^= 1;
@@ -159,11 +174,11 @@ mod tests {
 
     #[tokio::test]
     async fn fuzz_snapshots() {
-        let pieces: [&[u8]; 2] = [b"one", b"two"];
-        luthier_fuzz::fuzz("snapshot", vec![file(&pieces).await], |bytes| {
+        let chunks: [&[u8]; 2] = [b"one", b"two"];
+        luthier_fuzz::fuzz("snapshot", vec![file(&chunks).await], |bytes| {
             let found: Result<Vec<_>> = read(bytes).collect();
             let found = found.map_err(|e| format!("{e:?}"))?;
-            assert_eq!(found, pieces, "a change went unnoticed");
+            assert_eq!(found, chunks, "a change went unnoticed");
             Ok::<_, String>("read".to_owned())
         });
     }

@@ -1,35 +1,35 @@
-//! Errors in etcd's words: its clients tell them apart by code and text.
+//! Conversion between store errors and etcd's gRPC errors, which clients match by code and message.
 
 use luthier_store::{Error, ErrorKind, MemberRefusal, Revision};
 use tonic::{Code, Status};
 
-/// A refusal as etcd words it.
+/// The gRPC code and message of an etcd error.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal(Code, &'static str);
+pub(crate) struct EtcdError(Code, &'static str);
 
-impl Refusal {
+impl EtcdError {
     pub(crate) fn is(self, status: &Status) -> bool {
         (status.code(), status.message()) == (self.0, self.1)
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(Refusal(code, text): Refusal) -> Self {
+impl From<EtcdError> for Status {
+    fn from(EtcdError(code, text): EtcdError) -> Self {
         Self::new(code, text)
     }
 }
 
-macro_rules! refusals { ($($name:ident $code:ident $text:literal)*) => {
-    $(pub(crate) const $name: Refusal = Refusal(Code::$code, concat!("etcdserver: ", $text));)*
+macro_rules! etcd_errors { ($($name:ident $code:ident $text:literal)*) => {
+    $(pub(crate) const $name: EtcdError = EtcdError(Code::$code, concat!("etcdserver: ", $text));)*
 } }
 
-refusals! {
-    NO_KEY InvalidArgument "key is not provided"
+etcd_errors! {
+    EMPTY_KEY InvalidArgument "key is not provided"
     KEY_NOT_FOUND InvalidArgument "key not found"
-    VALUE_GIVEN InvalidArgument "value is provided"
-    LEASE_GIVEN InvalidArgument "lease is provided"
+    VALUE_PROVIDED InvalidArgument "value is provided"
+    LEASE_PROVIDED InvalidArgument "lease is provided"
     TOO_MANY_OPS InvalidArgument "too many operations in txn request"
-    KEY_TWICE InvalidArgument "duplicate key given in txn request"
+    DUPLICATE_KEY InvalidArgument "duplicate key given in txn request"
     BAD_SORT InvalidArgument "invalid sort option"
     COMPACTED OutOfRange "mvcc: required revision has been compacted"
     FUTURE OutOfRange "mvcc: required revision is a future revision"
@@ -42,16 +42,16 @@ refusals! {
     BAD_URLS InvalidArgument "given member URLs are invalid"
     LEARNER_BEHIND FailedPrecondition "can only promote a learner member which is in sync with leader"
     NOT_LEADER FailedPrecondition "not leader"
-    MEMBER_NO_LEARNER FailedPrecondition "can only promote a learner member"
+    MEMBER_NOT_LEARNER FailedPrecondition "can only promote a learner member"
     TOO_FEW_STARTED FailedPrecondition "re-configuration failed due to not enough started members"
     TOO_LARGE InvalidArgument "request is too large"
     TOO_MANY_REQUESTS ResourceExhausted "too many requests"
-    ANSWER_DROPPED ResourceExhausted "the write was applied, but there is no room for its response"
-    AUTH_OFF FailedPrecondition "authentication is not enabled"
+    RESPONSE_DROPPED ResourceExhausted "the write was applied, but there is no room for its response"
+    AUTH_NOT_ENABLED FailedPrecondition "authentication is not enabled"
     AUTH_FAILED InvalidArgument "authentication failed, invalid user ID or password"
-    AUTH_TOKEN Unauthenticated "invalid auth token"
+    INVALID_AUTH_TOKEN Unauthenticated "invalid auth token"
     AUTH_NO_USER InvalidArgument "user name is empty"
-    AUTH_OLD InvalidArgument "revision of auth store is old"
+    AUTH_OLD_REVISION InvalidArgument "revision of auth store is old"
     NO_LEADER Unavailable "no leader"
     TIMED_OUT Unavailable "request timed out"
     CORRUPT DataLoss "corrupt cluster"
@@ -59,9 +59,9 @@ refusals! {
     BAD_DOWNGRADE InvalidArgument "invalid downgrade target version"
 }
 
-/// What a client of etcd is told of a store's error.
-pub(crate) fn refuse(error: &Error) -> Status {
-    let refusal = match error.kind() {
+/// Converts a store error to the status that etcd would return.
+pub(crate) fn to_status(error: &Error) -> Status {
+    let etcd_error = match error.kind() {
         ErrorKind::Compacted { .. } => COMPACTED,
         ErrorKind::Future { .. } => FUTURE,
         ErrorKind::Unavailable => NO_LEADER,
@@ -72,13 +72,13 @@ pub(crate) fn refuse(error: &Error) -> Status {
         }
         ErrorKind::TooLarge => TOO_LARGE,
         ErrorKind::Invalid if error.op() == "grant" => LEASE_EXISTS,
-        ErrorKind::Invalid => KEY_TWICE,
+        ErrorKind::Invalid => DUPLICATE_KEY,
         ErrorKind::KeyNotFound => KEY_NOT_FOUND,
         ErrorKind::LeaseNotFound => LEASE_NOT_FOUND,
         ErrorKind::Corrupt => CORRUPT,
         ErrorKind::Member(MemberRefusal::NotFound) => MEMBER_NOT_FOUND,
         ErrorKind::Member(MemberRefusal::AddressTaken) => PEER_URL_EXISTS,
-        ErrorKind::Member(MemberRefusal::NotLearner) => MEMBER_NO_LEARNER,
+        ErrorKind::Member(MemberRefusal::NotLearner) => MEMBER_NOT_LEARNER,
         ErrorKind::Member(MemberRefusal::LearnerBehind) => LEARNER_BEHIND,
         ErrorKind::Member(MemberRefusal::QuorumAtRisk) => TOO_FEW_STARTED,
         ErrorKind::Member(MemberRefusal::NotLeader) => NOT_LEADER,
@@ -86,19 +86,21 @@ pub(crate) fn refuse(error: &Error) -> Status {
         ErrorKind::Unsupported => return Status::unimplemented(error.to_string()),
         _ => return Status::unknown(error.to_string()),
     };
-    refusal.into()
+    etcd_error.into()
 }
 
-/// What an answer of etcd means to the user of a store. `writes`: the request may have changed something, so that an outcome
-/// which is not known is told from one that never was.
-pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Error {
-    let oldest = Revision::default(); // whoever asked finds out which
+/// Converts a gRPC status from etcd to a store error.
+///
+/// If `writes` is set, the request may have been applied, so an unknown outcome becomes
+/// `Indeterminate` instead of `Unavailable`.
+pub(crate) fn from_status(status: Status, op: &'static str, writes: bool) -> Error {
+    let oldest = Revision::default(); // The caller fills in the revision.
     let kind = match status.code() {
         _ if COMPACTED.is(&status) => ErrorKind::Compacted { oldest },
         _ if FUTURE.is(&status) => ErrorKind::Future { current: oldest },
         _ if NO_SPACE.is(&status) => ErrorKind::NoSpace,
-        _ if ANSWER_DROPPED.is(&status) => ErrorKind::Indeterminate,
-        // refused before it was tried
+        _ if RESPONSE_DROPPED.is(&status) => ErrorKind::Indeterminate,
+        // Rejected before execution.
         _ if TOO_MANY_REQUESTS.is(&status) => ErrorKind::Unavailable,
         _ if NO_LEADER.is(&status) => ErrorKind::Unavailable,
         Code::ResourceExhausted => ErrorKind::TooLarge,
@@ -121,9 +123,9 @@ pub(crate) fn understand(status: Status, op: &'static str, writes: bool) -> Erro
         .with_source(status)
 }
 
-/// Whether the token that came with the request is not good any more, and a new one may help.
-pub(crate) fn wants_login(status: &Status) -> bool {
-    [AUTH_TOKEN, AUTH_OLD, AUTH_NO_USER]
+/// Returns whether the auth token is missing or stale, so that logging in again may help.
+pub(crate) fn needs_login(status: &Status) -> bool {
+    [INVALID_AUTH_TOKEN, AUTH_OLD_REVISION, AUTH_NO_USER]
         .iter()
         .any(|r| r.is(status))
 }

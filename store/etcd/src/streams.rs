@@ -1,7 +1,8 @@
-//! The streams of a connection, in the connection's own task.
+//! An executor that runs the HTTP/2 streams of a connection on the connection's own task.
 //!
-//! hyper wants a task for each request. A request here is a few microseconds of work between two waits, less than it takes to hand a
-//! task to another thread and its answer back. So they take turns with the connection, and what they have to say leaves in one piece.
+//! hyper normally spawns a task per request. A request here takes a few microseconds between two
+//! awaits, less than handing it to another thread and back. Polling the streams together with the
+//! connection also lets their output share one write.
 
 use crate::cork::Corked;
 use futures::{
@@ -18,14 +19,14 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-/// After so many rounds other tasks have their turn.
-const ROUNDS: usize = 6;
+/// Maximum polling rounds before yielding to other tasks.
+const MAX_POLL_ROUNDS: usize = 6;
 
-/// Takes what hyper wants to run.
+/// A hyper executor that queues futures for a [`ConnectionDriver`].
 #[derive(Clone, Default)]
-pub(crate) struct Streams(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub(crate) struct StreamExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F> hyper::rt::Executor<F> for Streams
+impl<F> hyper::rt::Executor<F> for StreamExecutor
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -34,14 +35,14 @@ where
     }
 }
 
-impl Streams {
+impl StreamExecutor {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<BoxFuture<'static, ()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection together with its streams.
-    pub(crate) fn of<C: Future>(self, connection: C, socket: Corked) -> Together<C> {
-        Together {
+    /// Returns a future that drives `connection` and the streams spawned on this executor.
+    pub(crate) fn drive<C: Future>(self, connection: C, socket: Corked) -> ConnectionDriver<C> {
+        ConnectionDriver {
             socket,
             relay: Arc::default(),
             connection: Box::pin(connection),
@@ -52,17 +53,17 @@ impl Streams {
     }
 }
 
-/// Ends when the connection and all of its streams have.
-pub(crate) struct Together<C: Future> {
+/// A future that completes when the connection and all its streams have completed.
+pub(crate) struct ConnectionDriver<C: Future> {
     connection: Pin<Box<C>>,
     socket: Corked,
-    relay: Arc<Relay>,
+    relay: Arc<DeferredWaker>,
     done: Option<C::Output>,
-    new: Streams,
+    new: StreamExecutor,
     streams: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
-impl<C: Future> Together<C> {
+impl<C: Future> ConnectionDriver<C> {
     pub(crate) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -70,7 +71,7 @@ impl<C: Future> Together<C> {
     fn round(&mut self, cx: &mut Context<'_>) {
         self.relay.woken.store(false, SeqCst);
         while let Poll::Ready(Some(())) = self.streams.poll_next_unpin(cx) {}
-        // after the streams, so that it sends what they have to say
+        // Poll the connection after the streams, so that it sends their output.
         if self.done.is_none()
             && let Poll::Ready(done) = self.connection.as_mut().poll(cx)
         {
@@ -83,9 +84,9 @@ impl<C: Future> Together<C> {
     }
 }
 
-impl<C: Future> Unpin for Together<C> {}
+impl<C: Future> Unpin for ConnectionDriver<C> {}
 
-impl<C: Future> Future for Together<C> {
+impl<C: Future> Future for ConnectionDriver<C> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
@@ -93,13 +94,13 @@ impl<C: Future> Future for Together<C> {
         relay.task.take();
         let waker = Waker::from(relay.clone());
         let inner = &mut Context::from_waker(&waker);
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_POLL_ROUNDS {
             self.round(inner);
             if !relay.woken.load(SeqCst) {
                 break;
             }
         }
-        // a socket that cannot be written ends the connection at its next read
+        // A write error ends the connection at its next read.
         let _ = self.socket.poll_uncork(inner);
         if self.streams.is_empty()
             && let Some(done) = self.done.take()
@@ -114,15 +115,17 @@ impl<C: Future> Future for Together<C> {
     }
 }
 
-/// Wakes the task only while it does not run. Streams and connection wake each other all the time, and for a task that wakes itself
-/// tokio rouses another thread.
+/// A waker that wakes the task only while it is not being polled.
+///
+/// The streams and the connection wake each other constantly, and tokio unparks another thread
+/// whenever a task wakes itself.
 #[derive(Default)]
-struct Relay {
+struct DeferredWaker {
     woken: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Wake for Relay {
+impl Wake for DeferredWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }

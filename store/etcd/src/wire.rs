@@ -1,10 +1,10 @@
-//! Keys, values and events, as the protocol has them and as a store has them.
+//! Conversion of keys, values and events between protobuf and store types.
 
 use crate::proto::{self, event::EventType};
 use bytes::Bytes;
-use luthier_store::{Event, EventKind, KeyValue, Keys, LeaseId, Revision};
+use luthier_store::{Event, EventKind, KeyRange, KeyValue, LeaseId, Revision};
 
-/// The protocol's numbers are signed, a store's are not; none of them comes near the difference.
+/// Converts a store's number to the protocol's signed type. Real values never saturate.
 pub(crate) fn signed(n: u64) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
@@ -13,36 +13,38 @@ pub(crate) fn unsigned(n: i64) -> u64 {
     u64::try_from(n).unwrap_or(0)
 }
 
-/// The end of all keys, where an end is given.
-const END: &[u8] = &[0];
-/// From here to here there is nothing.
-const NOWHERE: &[u8] = b"-";
+/// The `range_end` that selects all keys from `key` on.
+const OPEN_END: &[u8] = &[0];
+/// An arbitrary key, used as both start and end to encode an empty range.
+const EMPTY_RANGE_KEY: &[u8] = b"-";
 
-/// The keys from `key` to `end`.
-pub(crate) fn keys(key: Bytes, end: Bytes) -> Keys {
+/// Converts the protocol's `key` and `range_end` to a key range.
+pub(crate) fn keys(key: Bytes, end: Bytes) -> KeyRange {
     match &end[..] {
-        [] => Keys::One(key),
-        // the smallest key that the protocol can name begins them all
-        END if key == END => Keys::all(),
-        END => Keys::From(key),
-        _ => Keys::Between(key, end),
+        [] => KeyRange::One(key),
+        // The protocol has no empty key, so the zero byte starts the whole keyspace.
+        OPEN_END if key == OPEN_END => KeyRange::all(),
+        OPEN_END => KeyRange::From(key),
+        _ => KeyRange::Between(key, end),
     }
 }
 
-/// Whether no key can lie from `key` to `end`.
+/// Returns whether the range from `key` to `end` is empty.
 pub(crate) fn is_empty(key: &[u8], end: &[u8]) -> bool {
-    !matches!(end, [] | END) && end <= key
+    !matches!(end, [] | OPEN_END) && end <= key
 }
 
-/// `key` and `range_end`.
-pub(crate) fn range_of(keys: Keys) -> (Bytes, Bytes) {
-    let named = |key: Bytes| if key.is_empty() { END.into() } else { key };
+/// Converts a key range to the protocol's `key` and `range_end`.
+pub(crate) fn range_of(keys: KeyRange) -> (Bytes, Bytes) {
+    let named = |key: Bytes| if key.is_empty() { OPEN_END.into() } else { key };
     match keys {
-        Keys::One(key) => (key, Bytes::new()),
-        // no key at all: an empty end would mean one, and a zero byte all
-        Keys::Between(key, end) if end <= key => (NOWHERE.into(), NOWHERE.into()),
-        Keys::Between(key, end) => (named(key), end),
-        Keys::From(key) => (named(key), END.into()),
+        KeyRange::One(key) => (key, Bytes::new()),
+        // An empty `range_end` would select one key, and a zero byte all keys.
+        KeyRange::Between(key, end) if end <= key => {
+            (EMPTY_RANGE_KEY.into(), EMPTY_RANGE_KEY.into())
+        }
+        KeyRange::Between(key, end) => (named(key), end),
+        KeyRange::From(key) => (named(key), OPEN_END.into()),
     }
 }
 
@@ -99,18 +101,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_mean_the_same_at_both_ends() {
+    fn key_ranges_round_trip_through_the_protocol() {
         for k in [
-            Keys::one("a"),
-            Keys::prefix("a"),
-            Keys::From("a".into()),
-            Keys::all(),
+            KeyRange::one("a"),
+            KeyRange::prefix("a"),
+            KeyRange::From("a".into()),
+            KeyRange::all(),
         ] {
             let (key, end) = range_of(k.clone());
             assert_eq!(keys(key, end), k);
         }
         for (from, to) in [("a", ""), ("", ""), ("b", "a")] {
-            let (key, end) = range_of(Keys::Between(from.into(), to.into()));
+            let (key, end) = range_of(KeyRange::Between(from.into(), to.into()));
             let none = keys(key, end);
             assert!(
                 [&b"-"[..], b"a", b"b"].iter().all(|k| !none.contains(k)),

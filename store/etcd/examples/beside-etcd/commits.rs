@@ -1,10 +1,10 @@
-//! Commits beside what the disk can do.
+//! Commit throughput, compared with raw `fdatasync` calls.
 
 use crate::{
-    Outcome,
-    load::{self, KEYS, TIME, VALUE},
+    BenchResult,
+    load::{self, KEY_COUNT, MEASURE_TIME, VALUE},
     report::{Report, median},
-    servers::{Kind, Server, folder},
+    servers::{Kind, Server, temp_dir},
 };
 use luthier_env::{Env, Rng};
 use luthier_store::StoreExt;
@@ -12,31 +12,32 @@ use luthier_store_etcd::proto::{MemberListRequest, cluster_client::ClusterClient
 use luthier_store_raft::{Options, RaftStore};
 use std::{os::unix::fs::FileExt, time::Duration};
 
-/// The speed of a disk can change by half from one second to the next, so store and bare syncs take short turns.
+/// Disk speed can vary by half between seconds, so the store and raw syncs alternate in this many
+/// short turns.
 const TURNS: u32 = 20;
 
-/// One writer in the store's own process.
-pub(crate) async fn serial(env: &Env, report: &mut Report) -> Outcome {
+/// Measures a single in-process writer.
+pub(crate) async fn serial(env: &Env, report: &mut Report) -> BenchResult {
     const NAME: &str = "serial commits, in process";
     if !report.wants(NAME) {
         return Ok(());
     }
-    let (dir, mut rng) = (folder()?, Rng::new(1));
+    let (dir, mut rng) = (temp_dir()?, Rng::new(1));
     let store = RaftStore::open(env, dir.path(), Options::default()).await?;
     let (mut ours, mut bare) = (vec![], vec![]);
     let mut syncs = bare_syncs()?;
     for _ in 0..report.rounds * TURNS {
         let put = async || {
             Ok(store
-                .put(load::name(rng.below(KEYS)), VALUE)
+                .put(load::name(rng.below(KEY_COUNT)), VALUE)
                 .await
                 .map(drop)?)
         };
-        ours.push(rate(env, TIME / TURNS, put).await?);
-        bare.push(rate(env, TIME / TURNS, &mut syncs).await?);
+        ours.push(rate(env, MEASURE_TIME / TURNS, put).await?);
+        bare.push(rate(env, MEASURE_TIME / TURNS, &mut syncs).await?);
     }
     store.close().await;
-    // a median would leave out the turns in which a segment is made
+    // Use the mean: a median would drop the turns that create a WAL segment.
     let [ours, bare] = [ours, bare].map(|all| all.iter().sum::<f64>() / all.len() as f64);
     report.row(
         NAME,
@@ -50,14 +51,14 @@ pub(crate) async fn serial(env: &Env, report: &mut Report) -> Outcome {
     Ok(())
 }
 
-/// Puts over gRPC to the leader of three members, and to a member that is alone.
-pub(crate) async fn replicated(env: &Env, report: &mut Report) -> Outcome {
+/// Compares puts over gRPC to the leader of three members and to a single member.
+pub(crate) async fn replicated(env: &Env, report: &mut Report) -> BenchResult {
     const NAME: &str = "three members, 64 clients";
     if !report.wants(NAME) {
         return Ok(());
     }
-    let alone = Server::filled(env, Kind::Ours, KEYS).await?;
-    let leader = Server::filled(env, Kind::First, KEYS).await?;
+    let alone = Server::filled(env, Kind::Luthier, KEY_COUNT).await?;
+    let leader = Server::filled(env, Kind::First, KEY_COUNT).await?;
     let follower = Kind::Joins(leader.dir());
     let _followers = [
         Server::start(env, follower).await?,
@@ -78,23 +79,23 @@ pub(crate) async fn replicated(env: &Env, report: &mut Report) -> Outcome {
     for _ in 0..report.rounds {
         for (server, rates) in [&leader, &alone].into_iter().zip(&mut rates) {
             rates.push(load::load(env, server, 64, load::put).await?);
-            server.settled(env).await?;
+            server.wait_until_idle(env).await?;
         }
-        rates[2].push(rate(env, TIME, bare_syncs()?).await?);
+        rates[2].push(rate(env, MEASURE_TIME, bare_syncs()?).await?);
     }
     let [three, one, bare] = rates.map(median);
-    let figures = [
+    let values = [
         ("three /s", three),
         ("one /s", one),
         ("ratio", three / one),
         ("fdatasync /s", bare),
     ];
-    report.row(NAME, &figures, three >= 0.5 * one);
+    report.row(NAME, &values, three >= 0.5 * one);
     Ok(())
 }
 
-/// Appends of one sector to a file of zeros, each with an fdatasync.
-fn bare_syncs() -> Outcome<impl AsyncFnMut() -> Outcome> {
+/// Returns a closure that writes one sector to a preallocated file and calls `fdatasync`.
+fn bare_syncs() -> BenchResult<impl AsyncFnMut() -> BenchResult> {
     const SIZE: u64 = 16 << 20;
     let file = tempfile::tempfile_in(".")?;
     (0..SIZE)
@@ -109,11 +110,15 @@ fn bare_syncs() -> Outcome<impl AsyncFnMut() -> Outcome> {
     })
 }
 
-async fn rate(env: &Env, time: Duration, mut step: impl AsyncFnMut() -> Outcome) -> Outcome<f64> {
-    let (begun, mut done) = (env.now(), 0);
-    while env.now() < begun + time {
+async fn rate(
+    env: &Env,
+    time: Duration,
+    mut step: impl AsyncFnMut() -> BenchResult,
+) -> BenchResult<f64> {
+    let (start, mut done) = (env.now(), 0);
+    while env.now() < start + time {
         step().await?;
         done += 1;
     }
-    Ok(done as f64 / (env.now() - begun).as_secs_f64())
+    Ok(done as f64 / (env.now() - start).as_secs_f64())
 }

@@ -1,6 +1,6 @@
-//! A server that answers without looking: what the protocol and the client cost by themselves.
+//! A server that returns constant responses, to measure the cost of the protocol and the client.
 
-use crate::{Outcome, load::VALUE};
+use crate::{BenchResult, load::VALUE};
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 
-pub(crate) async fn serve(env: &Env, listener: TcpListener) -> Outcome {
+pub(crate) async fn serve(env: &Env, listener: TcpListener) -> BenchResult {
     let service = hyper::service::service_fn(|request: http::Request<_>| {
         match request.uri().path().ends_with("/Watch") {
             true => WatchServer::new(Constants).call(request),
@@ -113,7 +113,7 @@ impl Kv for Constants {
 impl Watch for Constants {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
-    /// An event for each of the writers, as often as the client reads.
+    /// Streams responses with one event per writer, as fast as the client reads.
     async fn watch(
         &self,
         _: Request<Streaming<WatchRequest>>,

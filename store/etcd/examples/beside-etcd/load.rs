@@ -1,6 +1,6 @@
-//! What the servers are asked.
+//! The workloads.
 
-use crate::{Outcome, servers::Server};
+use crate::{BenchResult, servers::Server};
 use futures::{StreamExt, future::BoxFuture, future::try_join_all};
 use luthier_env::{Env, Rng};
 use luthier_store_etcd::{
@@ -23,17 +23,17 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// A row of the table.
+/// A workload, reported as one row.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    /// So many times as good as etcd it has to be.
-    pub(crate) bar: f64,
-    pub(crate) run: for<'a> fn(&'a Env, &'a Server) -> BoxFuture<'a, Outcome<f64>>,
+    /// The target throughput, as a multiple of etcd's.
+    pub(crate) target: f64,
+    pub(crate) run: for<'a> fn(&'a Env, &'a Server) -> BoxFuture<'a, BenchResult<f64>>,
 }
 
-macro_rules! rows { ($($name:literal $bar:literal $run:expr;)*) => {
+macro_rules! rows { ($($name:literal $target:literal $run:expr;)*) => {
     pub(crate) const ROWS: &[Row] = &[$(Row {
-        name: $name, bar: $bar,
+        name: $name, target: $target,
         run: |env, server| Box::pin($run(env, server)),
     }),*];
 } }
@@ -51,11 +51,11 @@ rows! {
     "1000 watchers, 16 writers" 3.0 async |e, s| watch(e, s, 1000).await;
 }
 
-/// Keys that are there from the beginning.
-pub(crate) const KEYS: u64 = 100_000;
+/// Number of preloaded keys.
+pub(crate) const KEY_COUNT: u64 = 100_000;
 pub(crate) const VALUE: &[u8] = &[b'0'; 256];
-/// A figure takes so long.
-pub(crate) const TIME: Duration = Duration::from_secs(2);
+/// Duration of one measurement.
+pub(crate) const MEASURE_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) fn name(n: u64) -> bytes::Bytes {
     format!("bench/{n:08}").into()
@@ -75,7 +75,7 @@ fn put_of(key: bytes::Bytes) -> PutRequest {
     }
 }
 
-pub(crate) async fn fill(server: &Server, keys: u64) -> Outcome {
+pub(crate) async fn fill(server: &Server, keys: u64) -> BenchResult {
     let mut kv = KvClient::new(server.channels[0].clone());
     for from in (0..keys).step_by(100) {
         let txn = TxnRequest {
@@ -87,36 +87,36 @@ pub(crate) async fn fill(server: &Server, keys: u64) -> Outcome {
     Ok(())
 }
 
-/// One client with what it remembers.
+/// The state of one load generator.
 pub(crate) struct Client {
     kv: KvClient<Channel>,
     rng: Rng,
-    /// Its own number among so many.
-    own: u64,
-    /// What it wrote last.
+    /// A unique ID, used in the keys that this client creates.
+    id: u64,
+    /// The revision of its last write, or of the list in progress.
     seen: i64,
-    /// Where its list stands.
+    /// The last key of the previous page.
     last: bytes::Bytes,
     done: u64,
 }
 
-type Answered<'a> = BoxFuture<'a, Result<(), tonic::Status>>;
+type RpcFuture<'a> = BoxFuture<'a, Result<(), tonic::Status>>;
 
-/// Has `clients` ask the same again and again; how often a second they were answered.
+/// Runs `send` in a loop on `clients` concurrent clients, and returns the requests per second.
 pub(crate) async fn load(
     env: &Env,
     server: &Server,
     clients: u64,
-    ask: for<'a> fn(&'a mut Client) -> Answered<'a>,
-) -> Outcome<f64> {
+    send: for<'a> fn(&'a mut Client) -> RpcFuture<'a>,
+) -> BenchResult<f64> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
-    let end = env.now() + TIME;
-    let all = (0..clients).map(|own| {
-        let channel = &server.channels[own as usize % server.channels.len()];
+    let end = env.now() + MEASURE_TIME;
+    let all = (0..clients).map(|index| {
+        let channel = &server.channels[index as usize % server.channels.len()];
         let mut client = Client {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            rng: Rng::new(own),
-            own: NEXT.fetch_add(1, Ordering::Relaxed),
+            rng: Rng::new(index),
+            id: NEXT.fetch_add(1, Ordering::Relaxed),
             seen: 0,
             last: bytes::Bytes::new(),
             done: 0,
@@ -124,44 +124,44 @@ pub(crate) async fn load(
         let clock = env.clone();
         let work = async move {
             while clock.now() < end {
-                ask(&mut client).await?;
+                send(&mut client).await?;
                 client.done += 1;
             }
             Ok::<_, tonic::Status>(client.done)
         };
         env.spawn("client", work)
     });
-    let begun = env.now();
+    let start = env.now();
     let done = try_join_all(all).await?;
     let done = done.into_iter().sum::<Result<u64, _>>()?;
-    Ok(done as f64 / (env.now() - begun).as_secs_f64())
+    Ok(done as f64 / (env.now() - start).as_secs_f64())
 }
 
-pub(crate) fn put(c: &mut Client) -> Answered<'_> {
-    let put = put_of(name(c.rng.below(KEYS)));
+pub(crate) fn put(c: &mut Client) -> RpcFuture<'_> {
+    let put = put_of(name(c.rng.below(KEY_COUNT)));
     Box::pin(async { c.kv.put(put).await.map(drop) })
 }
 
-fn read(c: &mut Client, serializable: bool) -> Answered<'_> {
+fn read(c: &mut Client, serializable: bool) -> RpcFuture<'_> {
     let request = RangeRequest {
-        key: name(c.rng.below(KEYS)),
+        key: name(c.rng.below(KEY_COUNT)),
         serializable,
         ..RangeRequest::default()
     };
     Box::pin(async { c.kv.range(request).await.map(drop) })
 }
 
-fn get(c: &mut Client) -> Answered<'_> {
+fn get(c: &mut Client) -> RpcFuture<'_> {
     read(c, false)
 }
 
-fn get_stale(c: &mut Client) -> Answered<'_> {
+fn get_stale(c: &mut Client) -> RpcFuture<'_> {
     read(c, true)
 }
 
-/// What every write of a Kubernetes object is.
+/// Builds the compare-and-put transaction that Kubernetes uses for every write.
 fn guarded(key: bytes::Bytes, seen: i64) -> TxnRequest {
-    let look = RangeRequest {
+    let get_current = RangeRequest {
         key: key.clone(),
         ..RangeRequest::default()
     };
@@ -174,30 +174,31 @@ fn guarded(key: bytes::Bytes, seen: i64) -> TxnRequest {
         }],
         success: vec![op(key)],
         failure: vec![RequestOp {
-            request: Some(Request::RequestRange(look)),
+            request: Some(Request::RequestRange(get_current)),
         }],
     }
 }
 
-fn update(c: &mut Client) -> Answered<'_> {
-    let txn = guarded(format!("own/{}", c.own).into(), c.seen);
+fn update(c: &mut Client) -> RpcFuture<'_> {
+    let txn = guarded(format!("own/{}", c.id).into(), c.seen);
     Box::pin(async {
-        let answer = c.kv.txn(txn).await?.into_inner();
-        c.seen = answer.header.unwrap_or_default().revision;
-        if answer.succeeded {
+        let response = c.kv.txn(txn).await?.into_inner();
+        c.seen = response.header.unwrap_or_default().revision;
+        if response.succeeded {
             return Ok(());
         }
-        Err(tonic::Status::aborted("somebody else wrote"))
+        Err(tonic::Status::aborted("the key was modified concurrently"))
     })
 }
 
-fn create(c: &mut Client) -> Answered<'_> {
-    let txn = guarded(format!("new/{}/{}", c.own, c.done).into(), 0);
+fn create(c: &mut Client) -> RpcFuture<'_> {
+    let txn = guarded(format!("new/{}/{}", c.id, c.done).into(), 0);
     Box::pin(async { c.kv.txn(txn).await.map(drop) })
 }
 
-/// As a Kubernetes API server reads a long list: each page begins behind the one before, as of the revision of the first.
-fn page(c: &mut Client) -> Answered<'_> {
+/// Reads one page as a Kubernetes API server does: after the previous page, at the revision of the
+/// first.
+fn page(c: &mut Client) -> RpcFuture<'_> {
     let first = c.last.is_empty();
     let page = RangeRequest {
         key: if first {
@@ -221,14 +222,14 @@ fn page(c: &mut Client) -> Answered<'_> {
     })
 }
 
-/// Everybody watches everything while 16 write: events a second, of all watchers together.
-async fn watch(env: &Env, server: &Server, watchers: u64) -> Outcome<f64> {
+/// Runs 16 writers while all watchers watch every key, and returns the total events per second.
+async fn watch(env: &Env, server: &Server, watchers: u64) -> BenchResult<f64> {
     let seen = Arc::new(AtomicU64::new(0));
     let mut tasks = vec![];
     let mut streams = vec![];
     for (n, channel) in server.channels.iter().enumerate() {
-        let (asks, mut taken) = mpsc::channel(1000);
-        let taken = futures::stream::poll_fn(move |cx| taken.poll_recv(cx));
+        let (requests, mut receiver) = mpsc::channel(1000);
+        let receiver = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mine = (watchers + n as u64) / server.channels.len() as u64;
         for _ in 0..mine {
@@ -238,25 +239,25 @@ async fn watch(env: &Env, server: &Server, watchers: u64) -> Outcome<f64> {
                 ..WatchCreateRequest::default()
             };
             let request_union = Some(RequestUnion::CreateRequest(create));
-            asks.send(WatchRequest { request_union }).await?;
+            requests.send(WatchRequest { request_union }).await?;
         }
-        let mut answers = client.watch(taken).await?.into_inner();
+        let mut responses = client.watch(receiver).await?.into_inner();
         for _ in 0..mine {
-            answers.message().await?;
+            responses.message().await?;
         }
         let seen = seen.clone();
         let count = async move {
-            while let Some(Ok(answer)) = answers.next().await {
-                seen.fetch_add(answer.events.len() as u64, Ordering::Relaxed);
+            while let Some(Ok(response)) = responses.next().await {
+                seen.fetch_add(response.events.len() as u64, Ordering::Relaxed);
             }
         };
         tasks.push(env.spawn("watchers", count));
-        streams.push(asks);
+        streams.push(requests);
     }
     seen.store(0, Ordering::Relaxed);
-    let begun = env.now();
+    let start = env.now();
     load(env, server, 16, put).await?;
-    let rate = seen.load(Ordering::Relaxed) as f64 / (env.now() - begun).as_secs_f64();
+    let rate = seen.load(Ordering::Relaxed) as f64 / (env.now() - start).as_secs_f64();
     tasks.iter().for_each(luthier_env::Task::abort);
     Ok(rate)
 }

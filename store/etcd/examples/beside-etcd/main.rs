@@ -1,8 +1,11 @@
-//! How fast the store is, beside etcd and beside the disk: `cargo xtask bench store [ROW..] [--rounds N] [--json FILE]`.
+//! Benchmarks the store against etcd and the raw disk.
 //!
-//! Servers run as processes of their own on this machine's disk, with the same client, in turn; a figure is the median of its
-//! rounds. A third server, plain hyper and tonic, answers with constants and keeps nothing. etcd is what `ETCD` names, or `etcd-3.5`
-//! in `LUTHIER_TOOLS`, or `etcd` on the path. `ROW` is a part of a row's name.
+//! Usage: `cargo xtask bench store [ROW..] [--rounds N] [--json FILE]`, where `ROW` is a substring
+//! of a row's name.
+//!
+//! The servers run as separate processes on the local disk, and one client loads them in turn. Each
+//! result is the median of its rounds. A third server, plain hyper and tonic, returns constants.
+//! The etcd binary is `ETCD`, else `etcd-3.5` in `LUTHIER_TOOLS`, else `etcd` in `PATH`.
 
 mod commits;
 mod constants;
@@ -12,36 +15,36 @@ mod report;
 mod servers;
 mod tails;
 
-use load::{KEYS, ROWS};
+use load::{KEY_COUNT, ROWS};
 use luthier_env::Env;
 use luthier_store_etcd::EtcdServer;
 use report::{Report, median};
 use servers::{Kind, Server};
 use std::process::ExitCode;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type BenchResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Of the server that answers constants: where the client is the limit, that is enough.
-const SHARE: f64 = 0.8;
+/// The share of the constant server's throughput at which the client counts as the bottleneck.
+const CLIENT_BOUND_SHARE: f64 = 0.8;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    // as in any real program: without a subscriber, each span of h2 is offered to the `log` crate
+    // As in a real program. Without a subscriber, each h2 span is forwarded to the `log` crate.
     let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("{error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(args: &[&str]) -> Outcome {
+fn run(args: &[&str]) -> BenchResult {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if matches!(args, ["--serve", what, ..] if *what != "constants") {
-        runtime.worker_threads(EtcdServer::worker_threads()); // as `luthier etcd`
+        runtime.worker_threads(EtcdServer::worker_threads()); // As in `luthier etcd`.
     }
     runtime.enable_all().build()?.block_on(async {
         let env = Env::real();
@@ -53,7 +56,7 @@ fn run(args: &[&str]) -> Outcome {
     })
 }
 
-async fn measure(env: &Env, args: &[&str]) -> Outcome {
+async fn measure(env: &Env, args: &[&str]) -> BenchResult {
     let mut report = Report::new(args)?;
     rates(env, &mut report).await?;
     memory(env, &mut report).await?;
@@ -63,30 +66,30 @@ async fn measure(env: &Env, args: &[&str]) -> Outcome {
     report.finish()
 }
 
-async fn rates(env: &Env, report: &mut Report) -> Outcome {
+async fn rates(env: &Env, report: &mut Report) -> BenchResult {
     let rows: Vec<_> = ROWS.iter().filter(|row| report.wants(row.name)).collect();
     if rows.is_empty() {
         return Ok(());
     }
     let servers = [
-        Server::filled(env, Kind::Ours, KEYS).await?,
-        Server::filled(env, Kind::Etcd, KEYS).await?,
+        Server::filled(env, Kind::Luthier, KEY_COUNT).await?,
+        Server::filled(env, Kind::Etcd, KEY_COUNT).await?,
         Server::start(env, Kind::Constants).await?,
     ];
     for row in rows {
         let (mut rates, mut costs) = <([Vec<f64>; 3], [Vec<f64>; 3])>::default();
         for _ in 0..report.rounds {
             for (n, server) in servers.iter().enumerate() {
-                let (cpu, begun) = (server.cpu()?, env.now());
+                let (cpu, start) = (server.cpu()?, env.now());
                 let rate = (row.run)(env, server).await?;
                 costs[n]
-                    .push((server.cpu()? - cpu) / (rate * (env.now() - begun).as_secs_f64()) * 1e6);
+                    .push((server.cpu()? - cpu) / (rate * (env.now() - start).as_secs_f64()) * 1e6);
                 rates[n].push(rate);
-                server.settled(env).await?;
+                server.wait_until_idle(env).await?;
             }
         }
         let ([ours, etcd, constants], costs) = (rates.map(median), costs.map(median));
-        let figures = [
+        let values = [
             ("ours /s", ours),
             ("etcd /s", etcd),
             ("ratio", ours / etcd),
@@ -97,26 +100,29 @@ async fn rates(env: &Env, report: &mut Report) -> Outcome {
         ];
         report.row(
             row.name,
-            &figures,
-            ours >= (row.bar * etcd).min(SHARE * constants),
+            &values,
+            ours >= (row.target * etcd).min(CLIENT_BOUND_SHARE * constants),
         );
     }
     Ok(())
 }
 
-/// Of new servers, right after the keys were written.
-async fn memory(env: &Env, report: &mut Report) -> Outcome {
-    for (name, keys) in [("memory, 100k keys", KEYS), ("memory, 1M keys", 10 * KEYS)] {
+/// Measures the resident memory of fresh servers right after loading the keys.
+async fn memory(env: &Env, report: &mut Report) -> BenchResult {
+    for (name, keys) in [
+        ("memory, 100k keys", KEY_COUNT),
+        ("memory, 1M keys", 10 * KEY_COUNT),
+    ] {
         if report.wants(name) {
-            let ours = Server::filled(env, Kind::Ours, keys).await?.memory()?;
+            let ours = Server::filled(env, Kind::Luthier, keys).await?.memory()?;
             let etcd = Server::filled(env, Kind::Etcd, keys).await?.memory()?;
-            let figures = [
+            let values = [
                 ("ours MB", ours),
                 ("etcd MB", etcd),
                 ("ratio", ours / etcd),
                 ("bytes a key", ours * 1e6 / keys as f64),
             ];
-            report.row(name, &figures, 3.0 * ours <= etcd);
+            report.row(name, &values, 3.0 * ours <= etcd);
         }
     }
     Ok(())

@@ -1,26 +1,27 @@
-//! Members that talk over loopback, with mutual TLS.
+//! Raft members connected over loopback with mutual TLS.
 
-use crate::Outcome;
+use crate::BenchResult;
 use luthier_env::{Env, RealDisk};
 use luthier_pki::{Directory, ServerIdentity, Template};
 use luthier_store_raft::{Network, Options, RaftStore, TcpTransport, Tls};
 use std::{fs, path::Path, sync::Arc};
 
-/// Opens a member in `dir`. `first` is the directory of the first member, which leaves its authority and address there.
+/// Opens a member in `dir`. `first` is the first member's directory, which holds the CA and the
+/// address to join.
 pub(crate) async fn open(
     env: &Env,
     dir: &Path,
     first: &Path,
     learns: bool,
     options: Options,
-) -> Outcome<Arc<RaftStore>> {
+) -> BenchResult<Arc<RaftStore>> {
     let pki = Directory::open(env.clone(), first.join("pki"))?;
     let authority = pki.authority();
-    let serves = authority.issue(env, &Template::server("member", ["127.0.0.1"]))?;
-    let calls = authority.issue(env, &Template::client("member"))?;
+    let server_cert = authority.issue(env, &Template::server("member", ["127.0.0.1"]))?;
+    let client_cert = authority.issue(env, &Template::client("member"))?;
     let trusted = authority.certificate_pem();
-    let server = luthier_pki::server_config(env, &ServerIdentity::new(&serves)?, trusted)?;
-    let client = luthier_pki::client_config(env, trusted, Some(&calls))?;
+    let server = luthier_pki::server_config(env, &ServerIdentity::new(&server_cert)?, trusted)?;
+    let client = luthier_pki::client_config(env, trusted, Some(&client_cert))?;
     let tls = Tls::new(server, Arc::new(client), None, |_| true);
     let transport = TcpTransport::bind(env, "127.0.0.1:0".parse()?, tls).await?;
     let address = transport.address().to_string();

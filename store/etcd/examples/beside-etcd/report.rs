@@ -1,6 +1,6 @@
-//! Which rows are wanted, and their figures as tables.
+//! Row selection and result tables.
 
-use crate::Outcome;
+use crate::BenchResult;
 use serde_json::{Value, json};
 
 #[derive(Default)]
@@ -8,14 +8,14 @@ pub(crate) struct Report {
     pub(crate) rounds: u32,
     wanted: Vec<String>,
     file: Option<String>,
-    /// The names of all rows that were asked about.
+    /// The names of all rows, for the usage message.
     known: Vec<&'static str>,
     heading: String,
     rows: Vec<Value>,
 }
 
 impl Report {
-    pub(crate) fn new(args: &[&str]) -> Outcome<Self> {
+    pub(crate) fn new(args: &[&str]) -> BenchResult<Self> {
         let mut report = Self {
             rounds: 3,
             ..Self::default()
@@ -25,10 +25,10 @@ impl Report {
             match arg {
                 "--rounds" => {
                     let rounds = args.next().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
-                    report.rounds = rounds.ok_or("--rounds wants a number above 0")?;
+                    report.rounds = rounds.ok_or("--rounds needs a number above 0")?;
                 }
                 "--json" => {
-                    report.file = Some(args.next().ok_or("--json wants a file")?.to_owned());
+                    report.file = Some(args.next().ok_or("--json needs a file name")?.to_owned());
                 }
                 name => report.wanted.push(name.to_owned()),
             }
@@ -42,8 +42,8 @@ impl Report {
     }
 
     /// Prints a row, below a new heading if its columns differ from those before.
-    pub(crate) fn row(&mut self, name: &str, figures: &[(&str, f64)], meets_bar: bool) {
-        let heading: String = figures
+    pub(crate) fn row(&mut self, name: &str, values: &[(&str, f64)], meets_target: bool) {
+        let heading: String = values
             .iter()
             .map(|(column, _)| format!("{column:>13}"))
             .collect();
@@ -51,19 +51,19 @@ impl Report {
             println!("\n{:32}{heading}  bar", "");
             self.heading = heading;
         }
-        let mut row = json!({ "what": name, "meets bar": meets_bar });
+        let mut row = json!({ "what": name, "meets bar": meets_target });
         print!("{name:32}");
-        for &(column, figure) in figures {
-            print!("{figure:13.0$}", if figure < 100.0 { 2 } else { 0 });
-            row[column] = figure.into();
+        for &(column, value) in values {
+            print!("{value:13.0$}", if value < 100.0 { 2 } else { 0 });
+            row[column] = value.into();
         }
-        println!("  {}", if meets_bar { "met" } else { "MISSED" });
+        println!("  {}", if meets_target { "met" } else { "MISSED" });
         self.rows.push(row);
     }
 
-    pub(crate) fn finish(self) -> Outcome {
+    pub(crate) fn finish(self) -> BenchResult {
         if self.rows.is_empty() {
-            return Err(format!("the rows are: {}", self.known.join("; ")).into());
+            return Err(format!("no row matches; the rows are: {}", self.known.join("; ")).into());
         }
         if let Some(file) = self.file {
             std::fs::write(file, format!("{:#}\n", Value::from(self.rows)))?;
@@ -72,14 +72,14 @@ impl Report {
     }
 }
 
-pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
-    quantile(&mut figures, 0.5)
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+    quantile(&mut values, 0.5)
 }
 
-pub(crate) fn quantile(figures: &mut [f64], part: f64) -> f64 {
-    figures.sort_unstable_by(f64::total_cmp);
-    figures
-        .get((figures.len() as f64 * part) as usize)
+pub(crate) fn quantile(values: &mut [f64], part: f64) -> f64 {
+    values.sort_unstable_by(f64::total_cmp);
+    values
+        .get((values.len() as f64 * part) as usize)
         .copied()
         .unwrap_or(f64::NAN)
 }

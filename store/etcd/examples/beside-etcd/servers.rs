@@ -1,6 +1,6 @@
-//! The servers, each a process.
+//! The servers under test, each in its own process.
 
-use crate::{Outcome, constants, load, members};
+use crate::{BenchResult, constants, load, members};
 use luthier_env::{Cancel, Env};
 use luthier_store_etcd::{Channel, EtcdServer, ServerOptions};
 use luthier_store_raft::{Options, RaftStore};
@@ -15,17 +15,17 @@ use tokio::net::{TcpListener, TcpStream};
 
 #[derive(Copy, Clone)]
 pub(crate) enum Kind<'a> {
-    Ours,
-    /// Ours, which others can join.
+    Luthier,
+    /// A Luthier member that others can join.
     First,
-    /// Ours, with the first member in this folder.
+    /// A Luthier member that joins the one in this directory.
     Joins(&'a Path),
     Etcd,
     Constants,
 }
 
 pub(crate) struct Server {
-    /// Connections to it: one would be a bottleneck of the client.
+    /// Several connections, because a single one would limit the client.
     pub(crate) channels: Vec<Channel>,
     process: Process,
     dir: tempfile::TempDir,
@@ -35,17 +35,19 @@ pub(crate) struct Server {
 pub(crate) struct Process(Child);
 
 impl Process {
-    pub(crate) fn spawn(command: &mut Command) -> Outcome<Self> {
+    pub(crate) fn spawn(command: &mut Command) -> BenchResult<Self> {
         let child = command.stdout(Stdio::piped()).spawn();
         Ok(Self(child.map_err(|e| {
             format!("{}: {e}", command.get_program().display())
         })?))
     }
 
-    /// The first line that it prints.
-    pub(crate) async fn line(&mut self, env: &Env) -> Outcome<String> {
-        let said = self.0.stdout.take().ok_or("no output")?;
-        let line = env.blocking(|| BufReader::new(said).lines().next()).await?;
+    /// Returns the first line of the child's standard output.
+    pub(crate) async fn line(&mut self, env: &Env) -> BenchResult<String> {
+        let stdout = self.0.stdout.take().ok_or("no output")?;
+        let line = env
+            .blocking(|| BufReader::new(stdout).lines().next())
+            .await?;
         Ok(line.ok_or("a process of the benchmark failed")??)
     }
 }
@@ -57,22 +59,22 @@ impl Drop for Process {
     }
 }
 
-/// In the working directory: the system's folder for such may be no disk.
-pub(crate) fn folder() -> std::io::Result<tempfile::TempDir> {
+/// Creates a temporary directory in the working directory, since `/tmp` may be a tmpfs.
+pub(crate) fn temp_dir() -> std::io::Result<tempfile::TempDir> {
     tempfile::tempdir_in(".")
 }
 
 impl Server {
-    pub(crate) async fn start(env: &Env, kind: Kind<'_>) -> Outcome<Self> {
-        let dir = folder()?;
-        let own = async |what: &str, folders: &[&Path]| -> Outcome<_> {
+    pub(crate) async fn start(env: &Env, kind: Kind<'_>) -> BenchResult<Self> {
+        let dir = temp_dir()?;
+        let own = async |what: &str, dirs: &[&Path]| -> BenchResult<_> {
             let mut command = Command::new(std::env::current_exe()?);
-            let mut process = Process::spawn(command.args(["--serve", what]).args(folders))?;
+            let mut process = Process::spawn(command.args(["--serve", what]).args(dirs))?;
             let url = process.line(env).await?;
             Ok((process, url))
         };
         let (mut process, url) = match kind {
-            Kind::Ours => own("alone", &[dir.path()]).await?,
+            Kind::Luthier => own("alone", &[dir.path()]).await?,
             Kind::First => own("voter", &[dir.path(), dir.path()]).await?,
             Kind::Joins(first) => own("voter", &[dir.path(), first]).await?,
             Kind::Constants => own("constants", &[]).await?,
@@ -95,10 +97,10 @@ impl Server {
         })
     }
 
-    pub(crate) async fn filled(env: &Env, kind: Kind<'_>, keys: u64) -> Outcome<Self> {
+    pub(crate) async fn filled(env: &Env, kind: Kind<'_>, keys: u64) -> BenchResult<Self> {
         let server = Self::start(env, kind).await?;
         load::fill(&server, keys).await?;
-        server.settled(env).await?;
+        server.wait_until_idle(env).await?;
         Ok(server)
     }
 
@@ -106,8 +108,8 @@ impl Server {
         self.dir.path()
     }
 
-    /// Waits until it has done what a load left it to do, which the next server should not pay for.
-    pub(crate) async fn settled(&self, env: &Env) -> Outcome {
+    /// Waits until the server is idle, so that its background work does not slow the next one.
+    pub(crate) async fn wait_until_idle(&self, env: &Env) -> BenchResult {
         loop {
             let before = self.cpu()?;
             env.sleep(Duration::from_millis(100)).await;
@@ -117,16 +119,19 @@ impl Server {
         }
     }
 
-    /// Processor time so far, in seconds: what a figure costs, however busy the machine is.
-    pub(crate) fn cpu(&self) -> Outcome<f64> {
+    /// Returns the CPU time used so far, in seconds.
+    pub(crate) fn cpu(&self) -> BenchResult<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.0.id()))?;
-        let rest = stat.rsplit_once(") ").ok_or("no stat")?.1;
+        let rest = stat
+            .rsplit_once(") ")
+            .ok_or("cannot parse /proc/PID/stat")?
+            .1;
         let ticks = rest.split(' ').skip(11).take(2).map(str::parse::<f64>);
         Ok(ticks.sum::<Result<f64, _>>()? / 100.0)
     }
 
-    /// Resident memory in megabytes of 10^6 bytes.
-    pub(crate) fn memory(&self) -> Outcome<f64> {
+    /// Returns the resident memory in MB (10^6 bytes).
+    pub(crate) fn memory(&self) -> BenchResult<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.0.id()))?;
         let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));
         let kib = line.and_then(|l| l.trim().trim_end_matches(" kB").parse::<f64>().ok());
@@ -134,12 +139,12 @@ impl Server {
     }
 }
 
-fn etcd(dir: &Path) -> Outcome<(Process, String)> {
+fn etcd(dir: &Path) -> BenchResult<(Process, String)> {
     let tools = std::env::var_os("LUTHIER_TOOLS").map(|t| PathBuf::from(t).join("etcd-3.5"));
     let program = std::env::var_os("ETCD").map(PathBuf::from);
     let program = program.or(tools.filter(|t| t.exists()));
     let program = program.unwrap_or_else(|| "etcd".into());
-    let free = || -> Outcome<String> {
+    let free = || -> BenchResult<String> {
         let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         Ok(format!("http://{address}"))
     };
@@ -159,8 +164,8 @@ fn etcd(dir: &Path) -> Outcome<(Process, String)> {
     Ok((Process::spawn(command.stderr(Stdio::null()))?, url))
 }
 
-/// What the processes of ours run. They print their URL when they are ready.
-pub(crate) async fn serve(env: &Env, what: &[&str]) -> Outcome {
+/// Runs a server child process, which prints its URL when it is ready.
+pub(crate) async fn serve(env: &Env, what: &[&str]) -> BenchResult {
     let store = match what {
         ["constants"] => None,
         ["alone", dir] => Some(Arc::new(
@@ -176,7 +181,7 @@ pub(crate) async fn serve(env: &Env, what: &[&str]) -> Outcome {
             )
             .await?,
         ),
-        _ => return Err("--serve wants a kind and its folders".into()),
+        _ => return Err("--serve needs a server kind and its directories".into()),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}", listener.local_addr()?);

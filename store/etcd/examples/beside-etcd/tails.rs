@@ -1,14 +1,15 @@
-//! How long the slowest writes take while the store does something large.
+//! Tail latency of writes during heavy background work.
 //!
-//! Four writers in the store's own process each put one key after the other. The control is the same with a spinner of the idle class
-//! in place of the large work, before and after it. Whoever receives a snapshot stands for another machine, and is of that class too.
+//! Four in-process writers each put keys sequentially. The control runs the same writers next to a
+//! `SCHED_IDLE` busy loop, before and after the work. Snapshot receivers stand in for another
+//! machine, so they run as `SCHED_IDLE` too.
 
 use crate::{
-    Outcome,
-    load::{self, TIME, VALUE},
+    BenchResult,
+    load::{self, MEASURE_TIME, VALUE},
     members,
     report::{Report, quantile},
-    servers::{Process, folder},
+    servers::{Process, temp_dir},
 };
 use futures::{TryStreamExt, future::try_join_all};
 use luthier_env::{Cancel, Env};
@@ -21,7 +22,7 @@ use tokio::net::TcpListener;
 const WRITERS: u64 = 4;
 const MILLION: u64 = 1_000_000;
 
-/// What goes on beside the writes.
+/// The background work that runs during the writes.
 #[derive(Copy, Clone, PartialEq)]
 enum Work {
     Compaction,
@@ -44,7 +45,7 @@ struct Bench {
     dir: tempfile::TempDir,
 }
 
-pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
+pub(crate) async fn measure(env: &Env, report: &mut Report) -> BenchResult {
     let rows: Vec<_> = ROWS
         .into_iter()
         .filter(|(name, _)| report.wants(name))
@@ -55,7 +56,7 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
     let bench = Bench::start(env).await?;
     for (name, work) in rows {
         let (mut during, mut control, mut took) = (vec![], vec![], Duration::ZERO);
-        // the others last long enough for a p99.9
+        // One round of the other rows is long enough for a p99.9.
         let rounds = if work == Work::Compaction {
             report.rounds
         } else {
@@ -64,15 +65,15 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
         for _ in 0..rounds {
             bench.prepare(work).await?;
             control.extend(bench.write_during(bench.spin()).await?);
-            let (begun, other) = (env.now(), folder()?);
+            let (start, other) = (env.now(), temp_dir()?);
             during.extend(bench.write_during(bench.run(work, &other)).await?);
-            took += (env.now() - begun) / rounds;
+            took += (env.now() - start) / rounds;
             bench.remove_others().await?;
             control.extend(bench.write_during(bench.spin()).await?);
         }
         let tail = |all: &mut [f64]| [0.99, 0.999].map(|part| quantile(all, part));
         let (ours, control) = (tail(&mut during), tail(&mut control));
-        let figures = [
+        let values = [
             ("p99 µs", ours[0]),
             ("p99 ratio", ours[0] / control[0]),
             ("p99.9 µs", ours[1]),
@@ -82,7 +83,7 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
         ];
         report.row(
             name,
-            &figures,
+            &values,
             ours[0] < 2.0 * control[0] && ours[1] < 2.0 * control[1],
         );
     }
@@ -90,8 +91,8 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> Outcome {
     Ok(())
 }
 
-/// Reads a snapshot to its end, and says so.
-pub(crate) async fn download(env: &Env, url: &str) -> Outcome {
+/// Downloads a snapshot and prints its size.
+pub(crate) async fn download(env: &Env, url: &str) -> BenchResult {
     let store = EtcdStore::connect(env, ClientOptions::new([url])).await?;
     let bytes = store
         .save()
@@ -102,10 +103,10 @@ pub(crate) async fn download(env: &Env, url: &str) -> Outcome {
 }
 
 impl Bench {
-    async fn start(env: &Env) -> Outcome<Self> {
-        // nothing large happens unless it is asked for
+    async fn start(env: &Env) -> BenchResult<Self> {
+        // Disable automatic compaction and checkpoints.
         let options = Options::default().with_limits(Limits::default().with_history(u64::MAX));
-        let dir = folder()?;
+        let dir = temp_dir()?;
         let store = members::open(
             env,
             dir.path(),
@@ -129,14 +130,14 @@ impl Bench {
         })
     }
 
-    async fn prepare(&self, work: Work) -> Outcome {
+    async fn prepare(&self, work: Work) -> BenchResult {
         let store = &self.store;
         let status = store.status().await?;
         store.compact(status.revision).await?;
         if work == Work::Compaction {
             for from in (0..MILLION).step_by(500) {
                 try_join_all(
-                    (from..from + 500).map(|n| store.put(load::name(n % load::KEYS), VALUE)),
+                    (from..from + 500).map(|n| store.put(load::name(n % load::KEY_COUNT), VALUE)),
                 )
                 .await?;
             }
@@ -149,7 +150,7 @@ impl Bench {
         Ok(())
     }
 
-    async fn run(&self, work: Work, other: &tempfile::TempDir) -> Outcome {
+    async fn run(&self, work: Work, other: &tempfile::TempDir) -> BenchResult {
         let mut receiver = idle(std::env::current_exe()?);
         match work {
             Work::Compaction => {
@@ -170,32 +171,32 @@ impl Bench {
             .map(drop)
     }
 
-    async fn remove_others(&self) -> Outcome {
+    async fn remove_others(&self) -> BenchResult {
         for learner in self.store.members().await?.iter().filter(|m| !m.votes) {
             self.store.remove_member(learner.id).await?;
         }
         Ok(())
     }
 
-    async fn spin(&self) -> Outcome {
+    async fn spin(&self) -> BenchResult {
         let _spinner = Process::spawn(idle("sh").args(["-c", "while :; do :; done"]))?;
-        self.env.sleep(TIME).await;
+        self.env.sleep(MEASURE_TIME).await;
         Ok(())
     }
 
-    /// How long each write took, in microseconds.
-    async fn write_during(&self, work: impl Future<Output = Outcome>) -> Outcome<Vec<f64>> {
+    /// Runs the writers during `work`, and returns each write's latency in microseconds.
+    async fn write_during(&self, work: impl Future<Output = BenchResult>) -> BenchResult<Vec<f64>> {
         let stop = Cancel::new();
         let writer = |n| {
             let (env, store, stop) = (self.env.clone(), self.store.clone(), stop.clone());
             self.env.spawn("writer", async move {
                 let (mut took, mut rng) = (vec![], luthier_env::Rng::new(n));
                 while !stop.is_cancelled() {
-                    let begun = env.now();
+                    let start = env.now();
                     store
-                        .put(format!("tail/{}", rng.below(load::KEYS)), VALUE)
+                        .put(format!("tail/{}", rng.below(load::KEY_COUNT)), VALUE)
                         .await?;
-                    took.push((env.now() - begun).as_secs_f64() * 1e6);
+                    took.push((env.now() - start).as_secs_f64() * 1e6);
                 }
                 Ok(took)
             })
@@ -203,7 +204,7 @@ impl Bench {
         let writers: Vec<_> = (0..WRITERS).map(writer).collect();
         let done = work.await;
         stop.cancel();
-        let took: Outcome<Vec<_>> = try_join_all(writers).await?.into_iter().collect();
+        let took: BenchResult<Vec<_>> = try_join_all(writers).await?.into_iter().collect();
         Ok(done.and(took)?.concat())
     }
 }

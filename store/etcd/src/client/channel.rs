@@ -1,8 +1,10 @@
+//! The HTTP/2 connection to etcd, with failover between endpoints.
+
 use crate::{
     cork::{Corked, Socket},
     proto::AuthenticateRequest,
-    status::AUTH_OFF,
-    streams::Streams,
+    status::AUTH_NOT_ENABLED,
+    streams::StreamExecutor,
 };
 use futures::{FutureExt, future::BoxFuture, future::Shared};
 use http::{HeaderValue, Uri, uri::Authority};
@@ -21,18 +23,34 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tonic::{Status, body::Body};
 
-/// How long a connection may take to be there.
-const CONNECT: Duration = Duration::from_secs(5);
-/// A server that says nothing during a call for so long is pinged, and has half as long to answer. etcd hangs up on clients that ping
-/// within 5 s, or without a call.
-const ALIVE: Duration = Duration::from_secs(6);
-/// What a server may send before it is read: on one stream, on the connection. Watches that nobody reads must not use up the second.
-const WINDOWS: (u32, u32) = (2 << 20, i32::MAX as u32);
-const ALL_BROKE: &str = "every connection broke at once";
+/// Timeout for connecting to one endpoint.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle time during a call after which the server is pinged. It has half this time to respond. etcd
+/// disconnects clients that ping within 5 s, or without an active call.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6);
+/// HTTP/2 receive window per stream.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// HTTP/2 receive window per connection, large enough that unread watches cannot exhaust it.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+const ALL_CLOSED: &str = "every connection was closed before the request could be sent";
 
-/// A connection to one of several endpoints, for the clients in [`proto`](crate::proto). Clones share it.
+/// A gRPC channel to one of several endpoints, for the clients in [`proto`](crate::proto).
 ///
-/// It is made when it is first needed, and when it breaks the next endpoint takes over.
+/// It connects on first use, and fails over to the next endpoint when the connection breaks. Clones
+/// share the connection.
+///
+/// ```
+/// use luthier_env::Env;
+/// use luthier_store_etcd::{Channel, proto::kv_client::KvClient};
+///
+/// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+/// let env = Env::real();
+/// let kv = KvClient::new(Channel::new(&env, ["http://10.0.0.1:2379"], None).unwrap());
+///
+/// // An `https` endpoint needs a TLS configuration.
+/// assert!(Channel::new(&env, ["https://10.0.0.1:2379"], None).is_err());
+/// # });
+/// ```
 #[derive(Clone)]
 pub struct Channel(Arc<Inner>);
 
@@ -46,17 +64,17 @@ struct Inner {
 #[derive(Default)]
 struct State {
     connection: Option<Connection>,
-    /// How many there have been: tells one from the next.
-    count: u64,
-    /// Where to begin the next time.
+    /// The ID of the latest connection, incremented for each new one.
+    connection_id: u64,
+    /// The index of the endpoint to try first when reconnecting.
     endpoint: usize,
-    /// Shows who we are, where users are asked for.
+    /// The auth token, if etcd has authentication enabled.
     token: Option<HeaderValue>,
 }
 
 impl State {
-    fn is_current(&self, number: u64) -> bool {
-        self.count == number && self.connection.is_some()
+    fn is_current(&self, id: u64) -> bool {
+        self.connection_id == id && self.connection.is_some()
     }
 }
 
@@ -68,17 +86,17 @@ struct Connected {
     endpoint: usize,
 }
 
-/// Where a member answers.
+/// A parsed client URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
     tls: bool,
-    /// Without a port, the path of a Unix socket.
+    /// The host, or the path of a Unix socket if `port` is `None`.
     host: String,
     port: Option<u16>,
     authority: Authority,
 }
 
-/// Nothing reached any server.
+/// The error for a request that reached no server, and so is safe to retry.
 #[derive(Clone, Debug)]
 pub(crate) struct NotSent(String);
 
@@ -91,9 +109,9 @@ impl fmt::Display for NotSent {
 impl StdError for NotSent {}
 
 impl From<NotSent> for Status {
-    fn from(why: NotSent) -> Self {
-        let mut status = Self::unavailable(why.0.clone());
-        status.set_source(Arc::new(why));
+    fn from(reason: NotSent) -> Self {
+        let mut status = Self::unavailable(reason.0.clone());
+        status.set_source(Arc::new(reason));
         status
     }
 }
@@ -107,7 +125,7 @@ impl fmt::Debug for Channel {
 
 impl Endpoint {
     fn parse(url: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("the endpoint `{url}` {why}");
+        let invalid = |reason: &str| format!("invalid etcd endpoint `{url}`: {reason}");
         if let Some(path) = url.strip_prefix("unix://") {
             return Ok(Self {
                 tls: false,
@@ -116,15 +134,17 @@ impl Endpoint {
                 authority: Authority::from_static("localhost"),
             });
         }
-        let uri: Uri = url.parse().map_err(|e| wrong(&format!("is no URL: {e}")))?;
+        let uri: Uri = url
+            .parse()
+            .map_err(|e| invalid(&format!("not a URL: {e}")))?;
         let tls = match uri.scheme_str() {
             Some("https") => true,
             Some("http") => false,
-            _ => return Err(wrong("begins neither with http:// nor with https://")),
+            _ => return Err(invalid("expected the scheme http://, https:// or unix://")),
         };
-        let authority = uri.authority().ok_or_else(|| wrong("names no host"))?;
+        let authority = uri.authority().ok_or_else(|| invalid("missing host"))?;
         if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
-            return Err(wrong("has a path"));
+            return Err(invalid("must not have a path or query"));
         }
         let host = authority.host().trim_matches(['[', ']']);
         Ok(Self {
@@ -137,10 +157,12 @@ impl Endpoint {
 }
 
 impl Channel {
-    /// A channel to the members that answer at `endpoints`, as `https://host:port` or `unix://path`. TLS needs a configuration.
+    /// Creates a channel to `endpoints`, given as `https://host:port`, `http://host:port` or
+    /// `unix://path`. It does not connect yet.
     ///
     /// # Errors
-    /// Words about what is wrong with an endpoint.
+    /// A message if `endpoints` is empty, an endpoint is malformed, or an `https` endpoint is given
+    /// without `tls`.
     pub fn new(
         env: &Env,
         endpoints: impl IntoIterator<Item = impl AsRef<str>>,
@@ -151,7 +173,7 @@ impl Channel {
             .map(|url| Endpoint::parse(url.as_ref()))
             .collect::<Result<_, _>>()?;
         if endpoints.is_empty() {
-            return Err("no endpoint is given".to_owned());
+            return Err("at least one etcd endpoint is required".to_owned());
         }
         if tls.is_none()
             && let Some(e) = endpoints.iter().find(|e| e.tls)
@@ -174,26 +196,27 @@ impl Channel {
         })))
     }
 
-    /// Waits for the connection that the next request takes, up to `timeout` at each endpoint, and returns its number.
+    /// Waits up to `timeout` per endpoint for a usable connection, and returns its ID.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<u64, NotSent> {
-        // also puts aside one that broke, so that the number below is of the one that is waited for
+        // This also discards a closed connection, so that the ID below belongs to the one awaited.
         if let Some(live) = self.0.live().now_or_never() {
-            return live.map(|(number, _)| number);
+            return live.map(|(id, _)| id);
         }
         for _ in &self.0.endpoints {
-            let (number, _) = self.0.connection();
+            let (id, _) = self.0.connection();
             match self.0.env.timeout(timeout, self.0.live()).await {
-                Ok(live) => return live.map(|(number, _)| number),
-                Err(_) => self.leave(number),
+                Ok(live) => return live.map(|(id, _)| id),
+                Err(_) => self.abandon(id),
             }
         }
-        Err(NotSent("no endpoint answers in time".to_owned()))
+        Err(NotSent("timed out connecting to every endpoint".to_owned()))
     }
 
-    /// Goes on with the endpoint after that of connection `number`, however many requests have failed there.
-    pub(crate) fn leave(&self, number: u64) {
+    /// Abandons connection `id` for the next endpoint. Repeated calls with one ID advance only
+    /// once.
+    pub(crate) fn abandon(&self, id: u64) {
         let mut state = self.0.state();
-        if state.count == number
+        if state.connection_id == id
             && let Some(connection) = state.connection.take()
         {
             let connected = connection.peek().and_then(|c| c.as_ref().ok());
@@ -201,7 +224,7 @@ impl Channel {
         }
     }
 
-    /// Shows who we are from now on, unless the server does not care.
+    /// Authenticates and stores the token for later requests. Succeeds if auth is disabled.
     pub(crate) async fn login(&self, user: &str, password: &str) -> Result<(), Status> {
         let request = AuthenticateRequest {
             name: user.to_owned(),
@@ -209,8 +232,8 @@ impl Channel {
         };
         let mut auth = crate::proto::auth_client::AuthClient::new(self.clone());
         let token = match auth.authenticate(request).await {
-            Err(status) if AUTH_OFF.is(&status) => None,
-            answer => Some(HeaderValue::try_from(answer?.into_inner().token)),
+            Err(status) if AUTH_NOT_ENABLED.is(&status) => None,
+            response => Some(HeaderValue::try_from(response?.into_inner().token)),
         };
         self.0.state().token = token
             .transpose()
@@ -224,50 +247,50 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection there is, or the one that is being made, with its number.
+    /// Returns the current connection and its ID, and starts connecting if there is none.
     fn connection(self: &Arc<Self>) -> (u64, Connection) {
         let mut state = self.state();
         if let Some(connection) = &state.connection {
-            return (state.count, connection.clone());
+            return (state.connection_id, connection.clone());
         }
         let (inner, first) = (self.clone(), state.endpoint);
         let connection = async move { inner.connect(first).await }.boxed().shared();
-        state.count += 1;
+        state.connection_id += 1;
         state.connection = Some(connection.clone());
-        (state.count, connection)
+        (state.connection_id, connection)
     }
 
-    /// A connection with its number. One that broke while nobody used it is noticed now, and the next one is made.
+    /// Returns an open connection and its ID, replacing one that was closed while idle.
     async fn live(self: &Arc<Self>) -> Result<(u64, Connected), NotSent> {
         for _ in 0..=self.endpoints.len() {
-            let (number, connection) = self.connection();
-            let connected = connection.await.inspect_err(|_| self.broken(number, 0))?;
-            if !self.state().is_current(number) {
-                continue; // another request has left it meanwhile
+            let (id, connection) = self.connection();
+            let connected = connection.await.inspect_err(|_| self.mark_broken(id, 0))?;
+            if !self.state().is_current(id) {
+                continue; // Another request has abandoned it.
             }
             if !connected.requests.is_closed() {
-                return Ok((number, connected));
+                return Ok((id, connected));
             }
-            self.broken(number, connected.endpoint + 1);
+            self.mark_broken(id, connected.endpoint + 1);
         }
-        Err(NotSent(ALL_BROKE.to_owned()))
+        Err(NotSent(ALL_CLOSED.to_owned()))
     }
 
-    /// Connection `number` is of no use any more.
-    fn broken(&self, number: u64, next: usize) {
+    /// Discards connection `id`, and makes `next` the endpoint to try first.
+    fn mark_broken(&self, id: u64, next: usize) {
         let mut state = self.state();
-        if state.count == number {
+        if state.connection_id == id {
             state.connection = None;
             state.endpoint = next;
         }
     }
 
-    /// Tries every endpoint, from the `first` on.
+    /// Tries every endpoint, starting at index `first`.
     async fn connect(&self, first: usize) -> Result<Connected, NotSent> {
-        let mut why = vec![];
+        let mut errors = vec![];
         for n in first..first + self.endpoints.len() {
             let endpoint = &self.endpoints[n % self.endpoints.len()];
-            let tried = self.env.timeout(CONNECT, self.dial(endpoint)).await;
+            let tried = self.env.timeout(CONNECT_TIMEOUT, self.dial(endpoint)).await;
             let timeout = || io::Error::from(io::ErrorKind::TimedOut);
             match tried.unwrap_or_else(|_| Err(timeout().into())) {
                 Ok(requests) => {
@@ -276,10 +299,13 @@ impl Inner {
                         endpoint: n,
                     });
                 }
-                Err(e) => why.push(format!("{}: {e}", endpoint.authority)),
+                Err(e) => errors.push(format!("{}: {e}", endpoint.authority)),
             }
         }
-        Err(NotSent(format!("no endpoint answers ({})", why.join("; "))))
+        Err(NotSent(format!(
+            "cannot connect to any endpoint ({})",
+            errors.join("; ")
+        )))
     }
 
     async fn dial(
@@ -287,35 +313,37 @@ impl Inner {
         endpoint: &Endpoint,
     ) -> Result<http2::SendRequest<Body>, Box<dyn StdError + Send + Sync>> {
         let Some(port) = endpoint.port else {
-            return self.begin(UnixStream::connect(&endpoint.host).await?).await;
+            return self
+                .handshake(UnixStream::connect(&endpoint.host).await?)
+                .await;
         };
         let stream = TcpStream::connect((&endpoint.host[..], port)).await?;
         stream.set_nodelay(true)?;
         match &self.tls {
             Some(tls) if endpoint.tls => {
                 let name = ServerName::try_from(endpoint.host.clone())?;
-                self.begin(tls.connect(name, stream).await?).await
+                self.handshake(tls.connect(name, stream).await?).await
             }
-            _ => self.begin(stream).await,
+            _ => self.handshake(stream).await,
         }
     }
 
-    async fn begin(
+    async fn handshake(
         &self,
         stream: impl Socket,
     ) -> Result<http2::SendRequest<Body>, Box<dyn StdError + Send + Sync>> {
-        let (streams, socket) = (Streams::default(), Corked::new(stream));
+        let (streams, socket) = (StreamExecutor::default(), Corked::new(stream));
         let (requests, connection) = http2::Builder::new(streams.clone())
             .timer(TokioTimer::new())
-            .initial_stream_window_size(WINDOWS.0)
-            .initial_connection_window_size(WINDOWS.1)
-            .keep_alive_interval(ALIVE)
-            .keep_alive_timeout(ALIVE / 2)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_INTERVAL / 2)
             .handshake(TokioIo::new(socket.clone()))
             .await?;
         let work = async move {
-            if let Err(error) = streams.of(connection, socket).await {
-                tracing::debug!(%error, "a connection to etcd ended");
+            if let Err(error) = streams.drive(connection, socket).await {
+                tracing::debug!(%error, "connection to etcd failed");
             }
         };
         self.env.spawn("etcd/client", work).detach();
@@ -333,7 +361,7 @@ impl Inner {
         }
         let path = request.uri().path_and_query().cloned();
         for _ in 0..=self.endpoints.len() {
-            let (number, mut connected) = self.live().await?;
+            let (id, mut connected) = self.live().await?;
             let endpoint = &self.endpoints[connected.endpoint % self.endpoints.len()];
             let mut uri = Uri::builder()
                 .scheme(if endpoint.tls { "https" } else { "http" })
@@ -343,11 +371,11 @@ impl Inner {
             }
             *request.uri_mut() = uri
                 .build()
-                .map_err(|e| Status::internal(format!("a request without a path: {e}")))?;
+                .map_err(|e| Status::internal(format!("invalid request URI: {e}")))?;
             match connected.requests.try_send_request(request).await {
                 Ok(response) => return Ok(response),
                 Err(mut e) => {
-                    self.broken(number, connected.endpoint + 1);
+                    self.mark_broken(id, connected.endpoint + 1);
                     match e.take_message() {
                         Some(unsent) => request = unsent,
                         None => return Err(Status::unavailable(e.into_error().to_string())),
@@ -355,7 +383,7 @@ impl Inner {
                 }
             }
         }
-        Err(NotSent(ALL_BROKE.to_owned()).into())
+        Err(NotSent(ALL_CLOSED.to_owned()).into())
     }
 }
 
@@ -378,18 +406,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_urls_of_hosts() {
-        let e = Endpoint::parse("https://[::1]:2390/").expect("good");
+    fn endpoint_parser_accepts_only_host_urls() {
+        let e = Endpoint::parse("https://[::1]:2390/").expect("a valid URL");
         assert_eq!((e.tls, &e.host[..], e.port), (true, "::1", Some(2390)));
-        assert_eq!(Endpoint::parse("http://a").expect("good").port, Some(2379));
-        for (bad, why) in [
-            ("a:2379", "neither"),
-            ("ftp://x", "neither"),
+        assert_eq!(
+            Endpoint::parse("http://a").expect("a valid URL").port,
+            Some(2379)
+        );
+        for (bad, reason) in [
+            ("a:2379", "scheme"),
+            ("ftp://x", "scheme"),
             ("http://a/b", "path"),
             ("http://", "URL"),
         ] {
-            let said = Endpoint::parse(bad).expect_err("bad");
-            assert!(said.contains(bad) && said.contains(why), "{said}");
+            let message = Endpoint::parse(bad).expect_err("an invalid URL");
+            assert!(
+                message.contains(bad) && message.contains(reason),
+                "{message}"
+            );
         }
     }
 }

@@ -1,3 +1,5 @@
+//! [`Leases`] on top of etcd's Lease service.
+
 use super::{Channel, EtcdStore};
 use crate::{
     proto::{
@@ -20,18 +22,18 @@ fn seconds(n: i64) -> Duration {
     Duration::from_secs(wire::unsigned(n))
 }
 
-fn none(id: LeaseId, op: &'static str) -> Error {
+fn not_found(id: LeaseId, op: &'static str) -> Error {
     Error::new(ErrorKind::LeaseNotFound, op).with_subject(format!("lease {id}"))
 }
 
 #[async_trait]
 impl Leases for EtcdStore {
     async fn grant(&self, ttl: Duration, id: Option<LeaseId>) -> Result<Lease> {
-        let whole = ttl
+        let ttl_secs = ttl
             .as_secs()
             .saturating_add((ttl.subsec_nanos() > 0).into());
         let request = LeaseGrantRequest {
-            ttl: wire::signed(whole.max(1)),
+            ttl: wire::signed(ttl_secs.max(1)),
             id: id.unwrap_or_default().0,
         };
         let send = |c, r| async move { leases(c).lease_grant(r).await };
@@ -43,19 +45,20 @@ impl Leases for EtcdStore {
 
     async fn keep_alive(&self, id: LeaseId) -> Result<Lease> {
         let send = |c, r| async move {
-            // Open until the answer is there, since a server may take its end for ours. No longer: dropping the answers does not close it.
+            // Keep the request stream open until the response arrives, since a server may treat its
+            // end as a cancellation. Then close it: dropping the response stream does not.
             let (_open, closed) = oneshot::channel::<()>();
             let one = stream::iter([r]).chain(stream::pending().take_until(closed));
-            let mut answers = leases(c).lease_keep_alive(one).await?.into_inner();
-            let answer = answers.message().await?;
-            answer.ok_or_else(|| tonic::Status::unavailable("the server closed the stream"))
+            let mut responses = leases(c).lease_keep_alive(one).await?.into_inner();
+            let response = responses.message().await?;
+            response.ok_or_else(|| tonic::Status::unavailable("the server closed the stream"))
         };
         let request = LeaseKeepAliveRequest { id: id.0 };
-        let kept = self.0.ask("keep_alive", request, send).await?;
-        if kept.ttl <= 0 {
-            return Err(none(id, "keep_alive"));
+        let renewed = self.0.send_idempotent("keep_alive", request, send).await?;
+        if renewed.ttl <= 0 {
+            return Err(not_found(id, "keep_alive"));
         }
-        let ttl = seconds(kept.ttl);
+        let ttl = seconds(renewed.ttl);
         Ok(Lease::new(id, ttl, ttl, vec![]))
     }
 
@@ -71,9 +74,13 @@ impl Leases for EtcdStore {
             keys: true,
         };
         let send = |c, r| async move { leases(c).lease_time_to_live(r).await };
-        let found = self.0.ask("lease", request, send).await?.into_inner();
+        let found = self
+            .0
+            .send_idempotent("lease", request, send)
+            .await?
+            .into_inner();
         if found.ttl < 0 {
-            return Err(none(id, "lease"));
+            return Err(not_found(id, "lease"));
         }
         let (ttl, remaining) = (seconds(found.granted_ttl), seconds(found.ttl));
         Ok(Lease::new(id, ttl, remaining, found.keys))
@@ -81,7 +88,10 @@ impl Leases for EtcdStore {
 
     async fn list(&self) -> Result<Vec<LeaseId>> {
         let send = |c, r| async move { leases(c).lease_leases(r).await };
-        let all = self.0.ask("list", LeaseLeasesRequest {}, send).await?;
+        let all = self
+            .0
+            .send_idempotent("list", LeaseLeasesRequest {}, send)
+            .await?;
         let all = all.into_inner();
         Ok(all.leases.into_iter().map(|l| LeaseId(l.id)).collect())
     }

@@ -1,4 +1,4 @@
-//! A store's requests as etcd's, and its answers back.
+//! Conversion of store requests to protobuf, and of protobuf responses back.
 
 use crate::{
     proto::{
@@ -10,8 +10,8 @@ use crate::{
     wire,
 };
 use luthier_store::{
-    Compare, Delete, Error, ErrorKind, Figure, Is, KeyValue, Op, OpResponse, Put, RangeRequest,
-    RangeResponse, Result, Revision, Txn, TxnResponse,
+    self as store, Compare, CompareOp, Delete, Error, ErrorKind, KeyValue, Op, OpResponse, Put,
+    RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse,
 };
 
 pub(super) fn range(r: RangeRequest) -> proto::RangeRequest {
@@ -37,8 +37,9 @@ pub(crate) fn txn(t: Txn) -> Result<proto::TxnRequest> {
     })
 }
 
-fn newer() -> Error {
-    Error::new(ErrorKind::Unsupported, "txn").with_subject("an operation that etcd does not have")
+fn unsupported() -> Error {
+    Error::new(ErrorKind::Unsupported, "txn")
+        .with_subject("an operation that etcd does not support")
 }
 
 fn op(op: Op) -> Result<proto::RequestOp> {
@@ -47,7 +48,7 @@ fn op(op: Op) -> Result<proto::RequestOp> {
         Op::Put(p) => Request::RequestPut(put(p)),
         Op::Delete(d) => Request::RequestDeleteRange(delete(d)),
         Op::Txn(t) => Request::RequestTxn(txn(t)?),
-        _ => return Err(newer()),
+        _ => return Err(unsupported()),
     };
     Ok(proto::RequestOp {
         request: Some(request),
@@ -57,7 +58,7 @@ fn op(op: Op) -> Result<proto::RequestOp> {
 fn put(p: Put) -> proto::PutRequest {
     proto::PutRequest {
         key: p.key,
-        // what is kept must not be sent
+        // etcd rejects a value together with `ignore_value`.
         value: if p.ignore_value {
             bytes::Bytes::new()
         } else {
@@ -81,25 +82,27 @@ fn delete(d: Delete) -> proto::DeleteRangeRequest {
 
 fn compare(c: Compare) -> Result<proto::Compare> {
     let result = match c.is {
-        Is::Equal => CompareResult::Equal,
-        Is::NotEqual => CompareResult::NotEqual,
-        Is::Less => CompareResult::Less,
-        Is::Greater => CompareResult::Greater,
+        CompareOp::Equal => CompareResult::Equal,
+        CompareOp::NotEqual => CompareResult::NotEqual,
+        CompareOp::Less => CompareResult::Less,
+        CompareOp::Greater => CompareResult::Greater,
     };
     let number = |r: Revision| wire::signed(r.0);
     let (target, with) = match c.with {
-        Figure::Created(r) => (
+        store::CompareTarget::Created(r) => (
             CompareTarget::Create,
             TargetUnion::CreateRevision(number(r)),
         ),
-        Figure::Modified(r) => (CompareTarget::Mod, TargetUnion::ModRevision(number(r))),
-        Figure::Version(n) => (
+        store::CompareTarget::Modified(r) => {
+            (CompareTarget::Mod, TargetUnion::ModRevision(number(r)))
+        }
+        store::CompareTarget::Version(n) => (
             CompareTarget::Version,
             TargetUnion::Version(wire::signed(n)),
         ),
-        Figure::Value(v) => (CompareTarget::Value, TargetUnion::Value(v)),
-        Figure::Lease(id) => (CompareTarget::Lease, TargetUnion::Lease(id.0)),
-        _ => return Err(newer()),
+        store::CompareTarget::Value(v) => (CompareTarget::Value, TargetUnion::Value(v)),
+        store::CompareTarget::Lease(id) => (CompareTarget::Lease, TargetUnion::Lease(id.0)),
+        _ => return Err(unsupported()),
     };
     let (key, range_end) = wire::range_of(c.keys);
     Ok(proto::Compare {
@@ -119,20 +122,20 @@ fn kvs(kvs: Vec<proto::KeyValue>) -> Vec<KeyValue> {
     kvs.into_iter().map(Into::into).collect()
 }
 
-pub(super) fn range_answer(r: proto::RangeResponse, at: Revision) -> RangeResponse {
+pub(super) fn range_response(r: proto::RangeResponse, at: Revision) -> RangeResponse {
     RangeResponse::new(at, kvs(r.kvs)).with_count(wire::unsigned(r.count), r.more)
 }
 
-/// Every part of an answer names the revision at which the whole stands.
-pub(crate) fn txn_answer(t: proto::TxnResponse, at: Revision) -> TxnResponse {
+/// Converts a transaction response. All nested responses get the revision `at`.
+pub(crate) fn txn_response(t: proto::TxnResponse, at: Revision) -> TxnResponse {
     let one = |r: proto::ResponseOp| match r.response? {
-        Response::ResponseRange(r) => Some(OpResponse::Range(range_answer(r, at))),
+        Response::ResponseRange(r) => Some(OpResponse::Range(range_response(r, at))),
         Response::ResponsePut(p) => Some(OpResponse::Put(p.prev_kv.map(Into::into))),
         Response::ResponseDeleteRange(d) => {
             let deleted = wire::unsigned(d.deleted);
             Some(OpResponse::Delete(deleted, kvs(d.prev_kvs)))
         }
-        Response::ResponseTxn(t) => Some(OpResponse::Txn(txn_answer(t, at))),
+        Response::ResponseTxn(t) => Some(OpResponse::Txn(txn_response(t, at))),
     };
     let responses = t.responses.into_iter().filter_map(one).collect();
     TxnResponse::new(t.succeeded, at, responses)

@@ -1,16 +1,18 @@
+//! Watches that resume after a connection loss.
+
 use super::{Channel, Shared};
 use crate::{
     proto::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest as Ask, WatchResponse,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest as StreamRequest, WatchResponse,
         watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
     },
-    status::{TOO_MANY_REQUESTS, understand},
+    status::{TOO_MANY_REQUESTS, from_status},
     wire,
 };
 use futures::{future::BoxFuture, stream};
 use luthier_store::{
-    Changes, Error, ErrorKind, Event, EventKind, KeyValue, Keys, RangeRequest, Result, Revision,
-    WatchRequest, WatchStream,
+    Changes, Error, ErrorKind, Event, EventKind, KeyRange, KeyValue, RangeRequest, Result,
+    Revision, WatchRequest, WatchStream,
 };
 use std::{
     collections::VecDeque,
@@ -23,49 +25,52 @@ use std::{
 use tokio::sync::{Notify, mpsc};
 use tonic::{Request, Status, Streaming, metadata::MetadataValue};
 
-/// After a lost connection the next attempt waits so long, and twice as long each time, up to the second.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// etcd does not answer a question for progress while it is catching up: so it is asked again.
-const ASK: Duration = Duration::from_millis(50);
+/// The first reconnect delay. It doubles after each attempt.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// The longest reconnect delay.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Interval for repeating a progress request, which etcd ignores while the watch catches up.
+const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The progress that somebody wants to hear of.
+/// The highest revision for which a progress notification has been requested.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct ProgressTarget {
     revision: AtomicU64,
     changed: Notify,
 }
 
-impl Wanted {
-    pub(super) fn want(&self, revision: Revision) {
+impl ProgressTarget {
+    pub(super) fn raise_to(&self, revision: Revision) {
         self.revision.fetch_max(revision.0, Ordering::AcqRel);
         self.changed.notify_one();
     }
 }
 
-/// A watch that outlives its connections.
+/// A watch that survives reconnects.
 struct Watch {
     shared: Arc<Shared>,
     request: WatchRequest,
-    /// Everything up to here has been taken from a server.
+    /// The revision up to which all events have been received.
     seen: Revision,
-    stream: Option<Open>,
+    stream: Option<OpenStream>,
     ready: VecDeque<Changes>,
-    wanted: Arc<Wanted>,
-    /// Up to where progress was reported.
+    progress_target: Arc<ProgressTarget>,
+    /// The revision of the last progress notification.
     reported: Revision,
-    /// Whether etcd has had the revision `seen`. A watch may begin after one that is still to come.
-    has_begun: bool,
+    /// Whether etcd has reached the revision `seen`. A watch may start at a future revision.
+    has_started: bool,
     /// The last put that was seen, unless its key was deleted since.
     last_put: Option<KeyValue>,
 }
 
-struct Open {
-    asks: mpsc::Sender<Ask>,
+struct OpenStream {
+    requests: mpsc::Sender<StreamRequest>,
     responses: Streaming<WatchResponse>,
 }
 
 pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<WatchStream> {
-    // The revision is ours from the beginning, so that a connection lost before the first change loses none.
+    // Fix the start revision now, so that losing the connection before the first event misses
+    // nothing.
     let after = match request.after {
         Some(after) => after,
         None => shared.range(probe(&request)).await?.revision,
@@ -77,35 +82,35 @@ pub(super) async fn watch(shared: Arc<Shared>, request: WatchRequest) -> Result<
         if all.len() == all.capacity() {
             all.retain(|other| other.strong_count() > 0);
         }
-        all.push(Arc::downgrade(&watch.wanted));
+        all.push(Arc::downgrade(&watch.progress_target));
     }
     let items = stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
         match watch.next().await {
             Ok(changes) => Some((Ok(changes), Some(watch))),
-            Err(e) => Some((Err(watch.shared.complete(e).await), None)),
+            Err(e) => Some((Err(watch.shared.add_revision(e).await), None)),
         }
     });
     Ok(Box::pin(items))
 }
 
-/// A read that costs nothing, and that whoever may watch is allowed.
+/// Returns a cheap read that needs no permission beyond that for the watch.
 fn probe(watch: &WatchRequest) -> RangeRequest {
     let (first, _) = wire::range_of(watch.keys.clone());
     let key = if first.is_empty() { "\0".into() } else { first };
-    RangeRequest::new(Keys::One(key)).with_count_only()
+    RangeRequest::new(KeyRange::One(key)).with_count_only()
 }
 
-/// Opens a watch at a server. It is registered when this returns.
-async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Status> {
-    let (asks, mut taken) = mpsc::channel(4);
-    let create = Ask {
+/// Creates a watch on a server, and waits for the `created` response.
+async fn open(channel: Channel, create: WatchCreateRequest) -> Result<OpenStream, Status> {
+    let (requests, mut receiver) = mpsc::channel(4);
+    let create = StreamRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    let sent = asks.send(create).await;
-    sent.map_err(|_| Status::internal("nobody takes requests"))?;
-    let mut request = Request::new(stream::poll_fn(move |cx| taken.poll_recv(cx)));
-    // a member that has lost the others ends the watch, and another one takes it over
+    let sent = requests.send(create).await;
+    sent.map_err(|_| Status::internal("the watch request stream is closed"))?;
+    let mut request = Request::new(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+    // Make a member without a leader end the watch, so that it moves to another member.
     let leader = MetadataValue::from_static("true");
     request.metadata_mut().insert("hasleader", leader);
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -119,7 +124,10 @@ async fn open(channel: Channel, create: WatchCreateRequest) -> Result<Open, Stat
     if created.canceled || !created.created {
         return Err(Status::invalid_argument(created.cancel_reason));
     }
-    Ok(Open { asks, responses })
+    Ok(OpenStream {
+        requests,
+        responses,
+    })
 }
 
 impl Watch {
@@ -130,25 +138,26 @@ impl Watch {
             seen: after,
             stream: None,
             ready: VecDeque::new(),
-            wanted: Arc::default(),
+            progress_target: Arc::default(),
             reported: Revision(0),
-            has_begun: false,
+            has_started: false,
             last_put: None,
         }
     }
 
-    /// Opens it at any server, after what was seen.
+    /// Opens the watch on any endpoint, starting after `seen`.
     async fn connect(&mut self) -> Result<()> {
-        // etcd lets a watch begin at the compacted revision, without its deletions (etcd#18089) or previous values. This read also
-        // renews a token that has expired, which a watch is not told in a way to rely on.
+        // etcd lets a watch start at the compacted revision, without its deletions (etcd#18089) or
+        // previous values. This read detects that. It also renews an expired token, which a watch
+        // does not report reliably.
         let probe = probe(&self.request).with_revision(self.seen).with_stale();
         match self.shared.range(probe).await {
             Ok(_) => {
-                self.has_begun = true;
+                self.has_started = true;
                 self.verify_history().await?;
             }
             Err(e) if !matches!(e.kind(), ErrorKind::Future { .. }) => return Err(e),
-            Err(_) if self.has_begun => {
+            Err(_) if self.has_started => {
                 // One member may be behind; a linearizable read shows whether the cluster is.
                 let current = self
                     .shared
@@ -168,25 +177,25 @@ impl Watch {
             range_end,
             start_revision: wire::signed(self.seen.next().0),
             prev_kv: self.request.prev,
-            // so that a quiet one can go on after a compaction
-            progress_notify: self.shared.progress,
+            // Keeps `seen` current, so that an idle watch can resume after a compaction.
+            progress_notify: self.shared.supports_progress,
             ..WatchCreateRequest::default()
         };
         if wire::is_empty(&create.key, &create.range_end) {
-            // etcd refuses that: one key, of which nothing is wanted
+            // etcd rejects an empty range, so watch one key and filter out all events.
             create.range_end.clear();
             create.filters = vec![FilterType::Noput.into(), FilterType::Nodelete.into()];
         }
-        self.stream = Some(self.shared.ask("watch", create, open).await?);
+        self.stream = Some(self.shared.send_idempotent("watch", create, open).await?);
         Ok(())
     }
 
-    /// Fails if etcd went back and has since passed `seen` again, with other writes.
+    /// Fails if etcd was rolled back and has since reached `seen` again with other writes.
     async fn verify_history(&self) -> Result<()> {
         let Some(put) = &self.last_put else {
             return Ok(());
         };
-        let request = RangeRequest::new(Keys::One(put.key.clone())).with_revision(self.seen);
+        let request = RangeRequest::new(KeyRange::One(put.key.clone())).with_revision(self.seen);
         let found = self.shared.range(request).await?;
         let is_same = |kv: &KeyValue| kv.modified == put.modified && kv.value == put.value;
         if found.kvs.first().is_some_and(is_same) {
@@ -205,49 +214,54 @@ impl Watch {
     }
 
     async fn next(&mut self) -> Result<Changes> {
-        // only an answer ends the waiting: a server may take a watch and end it at once, again and again
-        let mut wait: Option<Duration> = None;
+        // The backoff is reset only by returning, since a server may repeatedly accept the watch
+        // and end it at once.
+        let mut backoff: Option<Duration> = None;
         loop {
             if let Some(changes) = self.ready.pop_front() {
                 return Ok(changes);
             }
-            let wanted = Revision(self.wanted.revision.load(Ordering::Acquire));
-            // etcd says nothing to a watch that begins after its last write
-            if self.reported < wanted && wanted <= self.seen && self.request.after <= Some(wanted) {
+            let progress_target = Revision(self.progress_target.revision.load(Ordering::Acquire));
+            // etcd sends no progress to a watch that starts after its last write.
+            if self.reported < progress_target
+                && progress_target <= self.seen
+                && self.request.after <= Some(progress_target)
+            {
                 self.reported = self.seen;
                 return Ok(Changes::new(self.seen, vec![]));
             }
             let Some(open) = &mut self.stream else {
-                if let Some(wait) = wait {
-                    self.shared.env.sleep(wait).await;
+                if let Some(backoff) = backoff {
+                    self.shared.env.sleep(backoff).await;
                 }
-                wait = Some(wait.map_or(AGAIN.0, |wait| AGAIN.1.min(wait * 2)));
+                backoff = Some(backoff.map_or(MIN_BACKOFF, |backoff| MAX_BACKOFF.min(backoff * 2)));
                 match self.connect().await {
                     Err(e) if *e.kind() == ErrorKind::Unavailable => {
-                        tracing::debug!(error = %e, "the watch waits for a server");
+                        tracing::debug!(error = %e, "cannot reopen the watch; retrying");
                     }
                     connected => connected?,
                 }
                 continue;
             };
-            let late: BoxFuture<'_, ()> = if wanted > self.reported {
-                let ask = Ask {
+            let wakeup: BoxFuture<'_, ()> = if progress_target > self.reported {
+                let request = StreamRequest {
                     request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
                 };
-                let _ = open.asks.try_send(ask); // when full, the questions there are will do
-                self.shared.env.sleep(ASK)
+                // If the queue is full, the queued requests suffice.
+                let _ = open.requests.try_send(request);
+                self.shared.env.sleep(PROGRESS_RETRY_INTERVAL)
             } else {
-                Box::pin(self.wanted.changed.notified())
+                Box::pin(self.progress_target.changed.notified())
             };
             let response = luthier_env::select! {
                 response = open.responses.message() => response,
-                () = late => continue,
+                () = wakeup => continue,
             };
             match response {
-                Ok(Some(response)) => self.take(response, wanted)?,
+                Ok(Some(response)) => self.handle_response(response, progress_target)?,
                 Ok(None) => self.stream = None,
                 Err(status) => {
-                    let e = understand(status, "watch", false);
+                    let e = from_status(status, "watch", false);
                     if *e.kind() != ErrorKind::Unavailable {
                         return Err(e);
                     }
@@ -257,7 +271,11 @@ impl Watch {
         }
     }
 
-    fn take(&mut self, response: WatchResponse, wanted: Revision) -> Result<()> {
+    fn handle_response(
+        &mut self,
+        response: WatchResponse,
+        progress_target: Revision,
+    ) -> Result<()> {
         let lacks_prev = |e: &crate::proto::Event| {
             e.prev_kv.is_none()
                 && e.kv
@@ -272,16 +290,19 @@ impl Watch {
                 .with_key(self.request.keys.start()));
         }
         if response.canceled {
-            // the member is shutting down, or wants us elsewhere
-            tracing::debug!(reason = response.cancel_reason, "the watch was ended");
+            // The member is shutting down or shedding the watch, so reconnect.
+            tracing::debug!(
+                reason = response.cancel_reason,
+                "etcd canceled the watch; reconnecting"
+            );
             self.stream = None;
             return Ok(());
         }
         if response.events.is_empty() {
             let at = super::requests::revision(response.header);
-            self.has_begun |= at >= self.seen;
+            self.has_started |= at >= self.seen;
             self.seen = self.seen.max(at);
-            if wanted > self.reported && at >= wanted {
+            if progress_target > self.reported && at >= progress_target {
                 self.reported = at;
                 self.ready.push_back(Changes::new(self.seen, vec![]));
             }
@@ -291,9 +312,9 @@ impl Watch {
             let event: Event = event.into();
             let at = event.kv.modified;
             if at <= self.seen && self.ready.back().is_none_or(|c| c.revision != at) {
-                continue; // a server repeats itself
+                continue; // Duplicate event.
             }
-            self.has_begun = true;
+            self.has_started = true;
             if event.kind == EventKind::Put {
                 self.last_put = Some(event.kv.clone());
             } else {
@@ -317,7 +338,7 @@ mod tests {
     use luthier_store::KeyValue;
     use prost::Message;
 
-    /// Whatever a server sends, changes come out in the order of their revisions.
+    /// Changes are ordered by revision for any server response.
     #[test]
     fn fuzz_events() {
         let (env, options) = (
@@ -330,7 +351,7 @@ mod tests {
             env,
             options,
             compacted: AtomicU64::new(0),
-            progress: true,
+            supports_progress: true,
             watches: Default::default(),
         });
         let kv = KeyValue::new("k", "v", Revision(2));
@@ -355,7 +376,9 @@ mod tests {
             let mut watch = Watch::new(shared.clone(), WatchRequest::new("k"), Revision(1));
             for message in split(bytes) {
                 let response = Message::decode(message).map_err(|_| "no message")?;
-                watch.take(response, Revision(3)).map_err(|_| "compacted")?;
+                watch
+                    .handle_response(response, Revision(3))
+                    .map_err(|_| "compacted")?;
             }
             assert!(watch.ready.iter().is_sorted_by_key(|c| c.revision));
             Ok::<_, &str>(".".repeat(watch.ready.len()))

@@ -1,26 +1,35 @@
-use super::Core;
+//! The Cluster service.
+
+use super::ServerState;
 use crate::{
     proto::{
         Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
         MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
         MemberUpdateRequest, MemberUpdateResponse, ResponseHeader, cluster_server::Cluster,
     },
-    status::{BAD_URLS, refuse},
+    status::{BAD_URLS, to_status},
 };
 use luthier_store::{ClusterStatus, MemberStatus, Membership, Store};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Who belongs to the cluster.
+/// The service for listing and changing members.
 #[derive(Clone, Debug)]
-pub(super) struct ClusterService(pub(super) Arc<Core>);
+pub(super) struct ClusterService(pub(super) Arc<ServerState>);
 
-/// The address of a member, `host:port`, from its peer URL, `https://host:port`. `None`: the URL has another form.
+/// Returns the `host:port` of a peer URL, or `None` if it is not of the form `https://host:port`.
+///
+/// ```
+/// use luthier_store_etcd::peer_address;
+///
+/// assert_eq!(peer_address("https://10.0.0.1:2380"), Some("10.0.0.1:2380"));
+/// assert_eq!(peer_address("http://10.0.0.1:2380"), None);
+/// ```
 pub fn peer_address(url: &str) -> Option<&str> {
     let address = url.strip_prefix("https://")?.trim_end_matches('/');
     let parsed: http::uri::Authority = address.parse().ok()?;
-    let whole = parsed.port_u16().is_some() && !parsed.host().is_empty();
-    (whole && !address.contains('@')).then_some(address)
+    let has_host_and_port = parsed.port_u16().is_some() && !parsed.host().is_empty();
+    (has_host_and_port && !address.contains('@')).then_some(address)
 }
 
 fn only_address(urls: &[String]) -> Result<&str, Status> {
@@ -31,23 +40,24 @@ fn only_address(urls: &[String]) -> Result<&str, Status> {
     Ok(address.ok_or(BAD_URLS)?)
 }
 
-impl Core {
+impl ServerState {
     fn membership(&self) -> Result<&dyn Membership, Status> {
-        let none = || Status::unimplemented("this store has no members to change");
+        let none = || Status::unimplemented("this store does not support membership changes");
         self.store.membership().ok_or_else(none)
     }
 
-    /// What this member knows, with or without a majority. A store that is not replicated is a cluster of one.
+    /// Returns the local view of the cluster, which needs no quorum. An unreplicated store appears
+    /// as a cluster of one.
     pub(super) async fn cluster(&self) -> Result<ClusterStatus, Status> {
         if let Some(members) = self.store.membership() {
-            return members.cluster_status().await.map_err(|e| refuse(&e));
+            return members.cluster_status().await.map_err(|e| to_status(&e));
         }
         let (mut cluster, mut only) = (ClusterStatus::default(), MemberStatus::default());
         (only.id, only.votes, only.leads) = (self.options.member.id, true, true);
         cluster.member = only.id;
         cluster.members.push(only);
         cluster.store = self.status().await?;
-        // what a client can compare between two answers: such a store shows no other index
+        // An unreplicated store has no Raft index, so report the revision.
         cluster.committed = cluster.store.revision.0;
         cluster.applied = cluster.committed;
         Ok(cluster)
@@ -55,8 +65,8 @@ impl Core {
 
     async fn members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let (cluster, own) = (self.cluster().await?, &self.options.member);
-        let shown = |m: MemberStatus| match m.address.is_empty() {
-            // it has never had peers, so only this server knows what it is called
+        let to_proto = |m: MemberStatus| match m.address.is_empty() {
+            // A member that never had peers has no stored name or URLs.
             true => Member {
                 id: m.id,
                 name: own.name.clone(),
@@ -72,7 +82,7 @@ impl Core {
                 is_learner: !m.votes,
             },
         };
-        let members = cluster.members.into_iter().map(shown).collect();
+        let members = cluster.members.into_iter().map(to_proto).collect();
         Ok((self.header(cluster.store.revision), members))
     }
 }
@@ -97,7 +107,7 @@ impl Cluster for ClusterService {
         let r = r.into_inner();
         let address = only_address(&r.peer_ur_ls)?;
         let added = self.0.membership()?.add_member(address, r.is_learner).await;
-        let id = added.map_err(|e| refuse(&e))?;
+        let id = added.map_err(|e| to_status(&e))?;
         let (header, members) = self.0.members().await?;
         let member = members.iter().find(|m| m.id == id).cloned();
         Ok(Response::new(MemberAddResponse {
@@ -112,10 +122,10 @@ impl Cluster for ClusterService {
         r: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let id = r.into_inner().id;
-        // before: a member that removes itself cannot be asked afterwards
+        // List first: a member that removes itself cannot be queried afterwards.
         let (header, mut members) = self.0.members().await?;
         let removed = self.0.membership()?.remove_member(id).await;
-        removed.map_err(|e| refuse(&e))?;
+        removed.map_err(|e| to_status(&e))?;
         members.retain(|m| m.id != id);
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
@@ -127,7 +137,7 @@ impl Cluster for ClusterService {
         let r = r.into_inner();
         let address = only_address(&r.peer_ur_ls)?;
         let updated = self.0.membership()?.update_member(r.id, address).await;
-        updated.map_err(|e| refuse(&e))?;
+        updated.map_err(|e| to_status(&e))?;
         let (header, members) = self.0.members().await?;
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
@@ -137,7 +147,7 @@ impl Cluster for ClusterService {
         r: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let promoted = self.0.membership()?.promote_member(r.into_inner().id).await;
-        promoted.map_err(|e| refuse(&e))?;
+        promoted.map_err(|e| to_status(&e))?;
         let (header, members) = self.0.members().await?;
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }
@@ -148,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_url_is_https_with_host_and_port() {
+    fn peer_url_requires_https_host_and_port() {
         assert_eq!(peer_address("https://[::1]:2380/"), Some("[::1]:2380"));
         for bad in [
             "http://a:1",

@@ -1,12 +1,14 @@
-//! Watches that want the same share one watch of the store, whose events are encoded once.
+//! Event fan-out: identical watches share one store watch, whose events are encoded once.
 //!
-//! A feed keeps what its first reader has taken until the last one has it. A reader that falls too far behind is dropped from the
-//! feed and told where it stands; it goes on from the store's history, and holds up nobody.
+//! A feed buffers each entry until all its readers have consumed it. A reader that lags too far is
+//! dropped from the feed with its last revision, and resumes from the store's history without
+//! blocking the others.
 //!
-//! A response costs both ends as much as many events do. So a feed with many readers pauses after it has caught up with the store, and
-//! what happens meanwhile goes out together. The first change after a quiet time waits for nothing.
+//! A response costs both sides as much as many events. So a feed with many readers pauses after
+//! catching up with the store, and batches the events that arrive meanwhile. The first event after
+//! an idle period is not delayed.
 
-use super::flight::{Flight, SMALL};
+use super::inflight::{InflightBudget, SMALL_MESSAGE_BYTES};
 use crate::proto::Event;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
@@ -25,18 +27,24 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The field of `WatchResponse.events`.
-const EVENTS: u32 = 11;
-/// Revisions are taken from the store until they have so many bytes, or so many were looked at.
-const GATHER: (usize, usize) = (128 << 10, 1000);
-/// Bytes that wait for slow readers: in one feed, in all.
-const KEPT: (usize, usize) = (4 << 20, 64 << 20);
-/// The pause for each reader of a feed,
-const PAUSE: Duration = Duration::from_micros(100);
-/// and the least and the most readers that count: 2 to 20 ms.
-const CROWD: (usize, usize) = (20, 200);
+/// The protobuf field number of `WatchResponse.events`.
+const EVENTS_FIELD: u32 = 11;
+/// Maximum bytes pulled from the store at a time.
+const MAX_PULL_BYTES: usize = 128 << 10;
+/// Maximum revisions pulled from the store at a time.
+const MAX_PULL_REVISIONS: usize = 1000;
+/// Maximum bytes buffered for slow readers in one feed.
+const MAX_FEED_BYTES: usize = 4 << 20;
+/// Maximum bytes buffered for slow readers in all feeds.
+const MAX_TOTAL_BYTES: usize = 64 << 20;
+/// The batching pause per reader of a feed, for 2 to 20 ms in total.
+const PAUSE_PER_READER: Duration = Duration::from_micros(100);
+/// A feed with fewer readers does not pause.
+const MIN_PAUSE_READERS: usize = 20;
+/// Readers beyond this number do not lengthen the pause.
+const MAX_PAUSE_READERS: usize = 200;
 
-/// All in which two watches can differ but where they begin.
+/// The parameters of a watch except its start revision. Watches with equal topics can share a feed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Topic {
     pub(super) key: Bytes,
@@ -50,30 +58,31 @@ pub(super) struct Topic {
 #[derive(Debug)]
 pub(super) struct Feeds {
     env: Env,
-    /// Has large revisions on its account until the last reader has sent them. Others are put together only while they stay small.
-    replies: Flight,
-    /// The one of each topic that began last.
+    /// The budget that large revisions count against until the last reader has sent them. Small
+    /// revisions are concatenated only while the result stays small.
+    replies: InflightBudget,
+    /// The newest feed of each topic.
     open: Mutex<BTreeMap<Topic, Weak<Mutex<Feed>>>>,
     bytes: AtomicUsize,
-    hurry: Arc<Notify>,
+    flush: Arc<Notify>,
 }
 
-/// One watch's place in a feed.
+/// A watch's subscription to a feed.
 pub(super) struct Reader {
     feed: Arc<Mutex<Feed>>,
     id: u64,
 }
 
-/// What a [`Reader`] gets.
+/// An item yielded by a [`Reader`].
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     /// Whole revisions up to this one, encoded as fields of a `WatchResponse`.
     Events(Revision, Bytes),
-    /// Nothing up to here is still to come.
+    /// A progress notification: all events up to this revision have been yielded.
     Progress(Revision),
-    /// The last item: the reader has all up to here, and has to ask the store for the rest.
+    /// The reader lagged and must resume from the store after this revision. Ends the stream.
     Dropped(Revision),
-    /// The last item.
+    /// The store's watch failed. Ends the stream.
     Failed(Error),
 }
 
@@ -84,36 +93,36 @@ struct Feed {
     /// Everything after this revision is in `entries`, or still in `changes`.
     floor: Revision,
     entries: VecDeque<Entry>,
-    /// The number of the first entry.
+    /// The sequence number of the first entry.
     first: usize,
     bytes: usize,
-    places: BTreeMap<u64, Place>,
-    /// Those that were too slow, until they have been told.
+    cursors: BTreeMap<u64, Cursor>,
+    /// The resume revision of each dropped reader that has not been polled since.
     dropped: BTreeMap<u64, Revision>,
     next_reader: u64,
     waiting: Arc<Waiting>,
     pause: Option<BoxFuture<'static, ()>>,
-    /// The entries that were put together last, by their numbers: the next reader mostly wants the same.
+    /// The last concatenation of entries, cached by sequence numbers for the next reader.
     joined: (Range<usize>, Bytes),
 }
 
 struct Entry {
     revision: Revision,
-    /// Empty: a report of progress.
+    /// The encoded events, or empty for a progress notification.
     events: Bytes,
-    /// So many readers have yet to pass it.
+    /// The number of readers that have not consumed this entry.
     unread: usize,
 }
 
 #[derive(Copy, Clone)]
-struct Place {
-    /// The number of the next entry.
+struct Cursor {
+    /// The sequence number of the next entry to read.
     entry: usize,
-    /// The revision after which it began.
+    /// The revision after which the reader started.
     after: Revision,
 }
 
-/// The readers that have seen all entries.
+/// The wakers of the readers that have consumed all entries.
 #[derive(Default)]
 struct Waiting(Mutex<BTreeMap<u64, Waker>>);
 
@@ -129,30 +138,33 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Feeds {
-    pub(super) fn new(env: &Env, replies: Flight) -> Arc<Self> {
+    pub(super) fn new(env: &Env, replies: InflightBudget) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
             replies,
             open: Mutex::default(),
             bytes: AtomicUsize::new(0),
-            hurry: Arc::default(),
+            flush: Arc::default(),
         })
     }
 
-    /// Ends all pauses: a report of progress that comes late is of no use.
-    pub(super) fn hurry(&self) {
-        self.hurry.notify_waiters();
+    /// Ends all batching pauses, so that progress notifications are not delayed.
+    pub(super) fn flush(&self) {
+        self.flush.notify_waiters();
     }
 
     fn pause(&self, readers: usize) -> Option<BoxFuture<'static, ()>> {
-        (readers >= CROWD.0).then(|| {
-            let over = self.env.sleep(PAUSE * readers.min(CROWD.1) as u32);
-            let hurry = Box::pin(self.hurry.clone().notified_owned());
-            futures::future::select(over, hurry).map(drop).boxed()
+        (readers >= MIN_PAUSE_READERS).then(|| {
+            let over = self
+                .env
+                .sleep(PAUSE_PER_READER * readers.min(MAX_PAUSE_READERS) as u32);
+            let flush = Box::pin(self.flush.clone().notified_owned());
+            futures::future::select(over, flush).map(drop).boxed()
         })
     }
 
-    /// Reads the changes after a revision: from a feed that still has them, or else from `own`, a watch that begins there.
+    /// Subscribes to the changes after `after`. Joins an existing feed that still has them, or else
+    /// starts one from `own`, a store watch at that revision.
     pub(super) fn read(
         self: &Arc<Self>,
         topic: &Topic,
@@ -171,14 +183,15 @@ impl Feeds {
                     entries: VecDeque::new(),
                     first: 0,
                     bytes: 0,
-                    places: BTreeMap::new(),
+                    cursors: BTreeMap::new(),
                     dropped: BTreeMap::new(),
                     next_reader: 0,
                     waiting: Arc::default(),
                     pause: None,
                     joined: Default::default(),
                 }));
-                let reader = Reader::join(feed, after).expect("it begins there");
+                let reader =
+                    Reader::join(feed, after).expect("a new feed starts at the reader's revision");
                 lock(&self.open).insert(topic.clone(), Arc::downgrade(&reader.feed));
                 reader
             })
@@ -195,7 +208,7 @@ impl Reader {
         feed.entries.range_mut(seen..).for_each(|e| e.unread += 1);
         let (id, entry) = (feed.next_reader, feed.first + seen);
         feed.next_reader += 1;
-        feed.places.insert(id, Place { entry, after });
+        feed.cursors.insert(id, Cursor { entry, after });
         drop(feed);
         Some(Self { feed: shared, id })
     }
@@ -206,22 +219,22 @@ impl Stream for Reader {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let mut feed = lock(&self.feed);
-        let Some(mut place) = feed.places.get(&self.id).copied() else {
+        let Some(mut cursor) = feed.cursors.get(&self.id).copied() else {
             return Poll::Ready(feed.dropped.remove(&self.id).map(Item::Dropped));
         };
-        if place.entry == feed.first + feed.entries.len() {
+        if cursor.entry == feed.first + feed.entries.len() {
             lock(&feed.waiting.0).insert(self.id, cx.waker().clone());
             feed.pull();
         }
-        let item = feed.take(&mut place);
-        feed.places.insert(self.id, place);
+        let item = feed.take(&mut cursor);
+        feed.cursors.insert(self.id, cursor);
         let item = item.or_else(|| feed.end_for(self.id));
         feed.trim();
         match item {
             Some(item) => Poll::Ready(Some(item)),
             None if lock(&feed.waiting.0).contains_key(&self.id) => Poll::Pending,
             None => {
-                cx.waker().wake_by_ref(); // it has passed what it did not want, and there may be more
+                cx.waker().wake_by_ref(); // The reader skipped entries, and more may be ready.
                 Poll::Pending
             }
         }
@@ -238,7 +251,7 @@ impl Drop for Reader {
 }
 
 impl Feed {
-    /// Takes what the store has ready, up to a limit.
+    /// Pulls the changes that the store has ready, up to the pull limits.
     fn pull(&mut self) {
         let all = Waker::from(self.waiting.clone());
         if let Some(pause) = &mut self.pause
@@ -249,8 +262,8 @@ impl Feed {
             return;
         }
         self.pause = None;
-        let (full, entries) = (self.bytes + GATHER.0, self.entries.len());
-        for _ in 0..GATHER.1 {
+        let (full, entries) = (self.bytes + MAX_PULL_BYTES, self.entries.len());
+        for _ in 0..MAX_PULL_REVISIONS {
             let Ok(changes) = &mut self.changes else {
                 break;
             };
@@ -266,7 +279,7 @@ impl Feed {
                 }
                 Poll::Pending if entries == self.entries.len() => return,
                 Poll::Pending => {
-                    self.pause = self.feeds.pause(self.places.len());
+                    self.pause = self.feeds.pause(self.cursors.len());
                     break;
                 }
             }
@@ -284,19 +297,19 @@ impl Feed {
             EventKind::Delete => !self.topic.no_deletes,
         });
         let wanted: Vec<_> = wanted.map(Event::from).collect();
-        let length = prost::encoding::message::encoded_len_repeated(EVENTS, &wanted);
-        // clients resume after `Unavailable`
-        let held = self.feeds.replies.hold_up_to_all(length).map_err(|_| {
+        let length = prost::encoding::message::encoded_len_repeated(EVENTS_FIELD, &wanted);
+        // Clients resume after `Unavailable`.
+        let reservation = self.feeds.replies.reserve_capped(length).map_err(|_| {
             Error::new(ErrorKind::Unavailable, "watch")
-                .with_subject("while too many replies wait to be read")
+                .with_subject("while the budget for unread responses is exhausted")
         })?;
         let mut events = Vec::with_capacity(length);
-        prost::encoding::message::encode_repeated(EVENTS, &wanted, &mut events);
+        prost::encoding::message::encode_repeated(EVENTS_FIELD, &wanted, &mut events);
         if progress || !events.is_empty() {
             let entry = Entry {
                 revision: changes.revision,
-                events: held.until_sent(events),
-                unread: self.places.len(),
+                events: reservation.until_sent(events),
+                unread: self.cursors.len(),
             };
             self.bytes += entry.size();
             self.feeds.bytes.fetch_add(entry.size(), Ordering::Relaxed);
@@ -305,20 +318,20 @@ impl Feed {
         Ok(())
     }
 
-    /// What comes next for a reader; `None`: it has passed all entries.
-    fn take(&mut self, place: &mut Place) -> Option<Item> {
+    /// Returns the reader's next item, or `None` if it has consumed all entries.
+    fn take(&mut self, cursor: &mut Cursor) -> Option<Item> {
         let (mut count, mut bytes, mut last) = (0, 0, None);
-        for entry in self.entries.range_mut(place.entry - self.first..) {
+        for entry in self.entries.range_mut(cursor.entry - self.first..) {
             let progress = entry.events.is_empty();
-            if last.is_some() && (progress || bytes + entry.events.len() >= SMALL) {
+            if last.is_some() && (progress || bytes + entry.events.len() >= SMALL_MESSAGE_BYTES) {
                 break;
             }
-            place.entry += 1;
+            cursor.entry += 1;
             entry.unread -= 1;
-            if progress && entry.revision >= place.after {
+            if progress && entry.revision >= cursor.after {
                 return Some(Item::Progress(entry.revision));
             }
-            if entry.revision > place.after {
+            if entry.revision > cursor.after {
                 bytes += entry.events.len();
                 last = Some(entry.revision);
                 count += 1;
@@ -326,7 +339,7 @@ impl Feed {
         }
         Some(Item::Events(
             last?,
-            self.join(place.entry - count..place.entry),
+            self.join(cursor.entry - count..cursor.entry),
         ))
     }
 
@@ -344,44 +357,46 @@ impl Feed {
         self.joined.1.clone()
     }
 
-    /// The last item of a reader that has passed all entries, if the feed has ended.
+    /// Returns the final item for a caught-up reader, if the feed has failed.
     fn end_for(&mut self, id: u64) -> Option<Item> {
-        let why = self.changes.as_ref().err()?.clone();
+        let error = self.changes.as_ref().err()?.clone();
         let after = self.leave(id)?.after;
-        Some(match why.kind() {
-            // it joined a feed that others had left unread
+        Some(match error.kind() {
+            // The feed lagged behind the compaction, but this reader joined later and did not.
             ErrorKind::Compacted { oldest } if after >= *oldest && id > 0 => Item::Dropped(after),
-            _ => Item::Failed(why),
+            _ => Item::Failed(error),
         })
     }
 
-    fn leave(&mut self, id: u64) -> Option<Place> {
-        let place = self.places.remove(&id)?;
+    fn leave(&mut self, id: u64) -> Option<Cursor> {
+        let cursor = self.cursors.remove(&id)?;
         self.entries
-            .range_mut(place.entry - self.first..)
+            .range_mut(cursor.entry - self.first..)
             .for_each(|e| e.unread -= 1);
         lock(&self.waiting.0).remove(&id);
-        Some(place)
+        Some(cursor)
     }
 
-    /// Forgets what all have read, and the slowest readers while too much is kept for them. The foremost one stays.
+    /// Discards consumed entries, and drops the slowest readers while the buffer is over its limit.
+    /// The most advanced reader is never dropped.
     fn trim(&mut self) {
         while let Some(oldest) = self.entries.front() {
             let (revision, size) = (oldest.revision, oldest.size());
             if oldest.unread > 0 {
-                // without the oldest: one large revision makes nobody slow
-                let of_all = self.feeds.bytes.load(Ordering::Relaxed);
-                let full = self.bytes - size > KEPT.0 || of_all - size > KEPT.1;
-                if !full || oldest.unread == self.places.len() {
+                // Exclude the oldest entry, so that one large revision does not drop a reader.
+                let total_bytes = self.feeds.bytes.load(Ordering::Relaxed);
+                let full =
+                    self.bytes - size > MAX_FEED_BYTES || total_bytes - size > MAX_TOTAL_BYTES;
+                if !full || oldest.unread == self.cursors.len() {
                     return;
                 }
                 let seen = Revision(revision.0 - u64::from(!oldest.events.is_empty()));
                 let slowest = self
-                    .places
+                    .cursors
                     .iter()
-                    .filter(|(_, place)| place.entry == self.first);
+                    .filter(|(_, cursor)| cursor.entry == self.first);
                 for (id, after) in slowest
-                    .map(|(id, place)| (*id, place.after))
+                    .map(|(id, cursor)| (*id, cursor.after))
                     .collect::<Vec<_>>()
                 {
                     self.leave(id);

@@ -1,5 +1,7 @@
-//! Replies as gRPC has them on HTTP/2, where tonic's own encoding would cost too much: it copies each message into a buffer that keeps
-//! the size of the largest one for as long as the stream lasts.
+//! gRPC response framing.
+//!
+//! This replaces tonic's encoder, which copies each message into a buffer that stays as large as
+//! the largest message for the life of the stream.
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
@@ -10,12 +12,12 @@ use prost::Message;
 use std::{collections::VecDeque, task::Poll};
 use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
-/// Before each message: whether it is compressed, and its length.
-pub(super) const PREFIX: usize = 5;
-/// Messages that are ready are sent together up to so many bytes, a frame of HTTP/2. What is larger is not copied.
-const TOGETHER: usize = 16 << 10;
+/// Size of the gRPC message prefix: a compression flag and the length.
+pub(super) const PREFIX_BYTES: usize = 5;
+/// Ready messages are batched up to this size, one HTTP/2 frame. Larger payloads are not copied.
+const MAX_BATCH_BYTES: usize = 16 << 10;
 
-/// Appends a message, of which `more` bytes are to follow.
+/// Appends a length-prefixed message. The length includes `more` bytes that the caller appends.
 pub(super) fn encode(
     message: &impl Message,
     more: usize,
@@ -24,21 +26,22 @@ pub(super) fn encode(
     let length = message.encoded_len();
     let announced = u32::try_from(length + more);
     let announced = announced.map_err(|_| Status::resource_exhausted("grpc: message too large"))?;
-    into.reserve(PREFIX + length);
+    into.reserve(PREFIX_BYTES + length);
     into.push(0);
     into.extend(announced.to_be_bytes());
     message.encode_raw(into);
     Ok(())
 }
 
-/// One encoded message. `headers` are those of the request: their memory serves again.
+/// Builds a unary response. `headers` is the request's header map, reused for its allocation.
 pub(super) fn one(mut headers: HeaderMap, message: Bytes) -> Response<Body> {
     headers.clear();
     let frames = [Ok(Frame::data(message)), end(Ok(()))];
     respond(headers, stream::iter(frames))
 }
 
-/// Messages up to the first error, each with further fields of it that are encoded already.
+/// Builds a streaming response that ends at the first error. Each message comes with further fields
+/// that are already encoded.
 pub(super) fn many<T: Message>(
     messages: impl Stream<Item = Result<(T, Bytes), Status>> + Send + 'static,
 ) -> Response<Body> {
@@ -46,7 +49,7 @@ pub(super) fn many<T: Message>(
     let frames = stream::poll_fn(move |cx| {
         let mut data = vec![];
         while ready.is_empty()
-            && data.len() < TOGETHER
+            && data.len() < MAX_BATCH_BYTES
             && let Some(open) = &mut messages
             && let Poll::Ready(next) = open.poll_next_unpin(cx)
         {
@@ -55,7 +58,7 @@ pub(super) fn many<T: Message>(
                 encode(&message, rest.len(), &mut data).map(|()| rest)
             });
             match encoded.transpose() {
-                Ok(Some(rest)) if rest.len() < TOGETHER => data.extend_from_slice(&rest),
+                Ok(Some(rest)) if rest.len() < MAX_BATCH_BYTES => data.extend_from_slice(&rest),
                 Ok(Some(rest)) => ready.push_back(Ok(Frame::data(rest))),
                 ended => {
                     ready.push_back(end(ended.map(drop)));
@@ -74,12 +77,12 @@ pub(super) fn many<T: Message>(
     respond(HeaderMap::new(), frames)
 }
 
-/// The last frame of a reply.
+/// Builds the trailers frame with the gRPC status.
 pub(super) fn end(outcome: Result<(), Status>) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::with_capacity(1);
     match outcome {
         Ok(()) => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
-        Err(why) => why.add_header(&mut trailers)?,
+        Err(status) => status.add_header(&mut trailers)?,
     }
     Ok(Frame::trailers(trailers))
 }

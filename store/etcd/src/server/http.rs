@@ -1,13 +1,14 @@
-//! The server on a socket: TLS, HTTP/2 for gRPC, and the few HTTP/1.1 paths by which etcd is probed.
+//! The transport: TLS, HTTP/2 for gRPC, and HTTP/1.1 for probes and metrics.
 
 use super::{
-    Core, auth::AuthService, cluster::ClusterService, flight::SMALL, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, preface::Begun, unary::unary, watch,
+    ServerState, auth::AuthService, cluster::ClusterService, inflight::SMALL_MESSAGE_BYTES,
+    kv::KvService, lease::LeaseService, maintenance::MaintenanceService, preface::PrefaceReader,
+    unary::unary, watch,
 };
 use crate::{
     cork::{Corked, Socket},
     proto::{self, DESCRIPTORS, kv_server::Kv},
-    streams::Streams,
+    streams::StreamExecutor,
 };
 use futures::future::BoxFuture;
 use http::{HeaderValue, header::CONTENT_TYPE};
@@ -33,27 +34,30 @@ use tokio_rustls::TlsAcceptor;
 use tonic::{Status, body::Body, server::NamedService};
 use tower::{Service, ServiceExt};
 
-/// How long a client may take for the handshake, and for its first bytes.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After a handshake that failed, so long no other is logged.
-const QUIET: Duration = Duration::from_secs(1);
-/// At the end, answers under way have so long.
-const DRAIN: Duration = Duration::from_secs(5);
-/// Streams of one connection at a time.
-const STREAMS: u32 = 10_000;
-/// What a client may send before it is read: of one stream, of a connection.
-const WINDOWS: (u32, u32) = (1 << 20, 4 << 20);
-/// Beyond a request's own limit, so that it is refused in the right words and not by the transport.
-pub(super) const SLACK: usize = 512 << 10;
+/// Timeout for the TLS handshake, and again for the client's first bytes.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about failed handshakes.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that in-flight requests get to finish on shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum concurrent streams per connection.
+const MAX_CONCURRENT_STREAMS: u32 = 10_000;
+/// HTTP/2 receive window per stream.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// HTTP/2 receive window per connection.
+const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// Bytes accepted beyond the request limit, so that a slightly larger request gets etcd's error
+/// instead of the transport's.
+pub(super) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// What a listener answers.
+/// The set of endpoints that a listener serves.
 #[derive(Copy, Clone, PartialEq, Eq)]
-pub(super) enum Offer {
-    Everything,
+pub(super) enum ListenerMode {
+    All,
     Probes,
 }
 
-/// Accepts connections that send without delay.
+/// Returns an accept function that sets `TCP_NODELAY`.
 pub(super) fn tcp(
     listener: TcpListener,
 ) -> impl Fn(&mut Context<'_>) -> Poll<io::Result<TcpStream>> {
@@ -66,15 +70,15 @@ pub(super) fn tcp(
 }
 
 pub(super) async fn serve<S: Socket>(
-    core: Arc<Core>,
-    offer: Offer,
+    core: Arc<ServerState>,
+    mode: ListenerMode,
     accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<S>>,
     tls: Option<Arc<rustls::ServerConfig>>,
     stop: Cancel,
 ) {
     let env = core.env.clone();
     let acceptor = tls.map(TlsAcceptor::from);
-    let services = Arc::new(Services::new(core, offer));
+    let services = Arc::new(Services::new(core, mode));
     let (closing, warnings) = (Cancel::new(), Arc::new(Semaphore::new(1)));
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     loop {
@@ -85,91 +89,103 @@ pub(super) async fn serve<S: Socket>(
         let stream = match accepted {
             Ok(stream) => stream,
             Err(error) => {
-                // out of file descriptors, mostly: others close in time
+                // Usually out of file descriptors, so wait for other connections to close.
                 tracing::warn!(%error, "cannot accept a connection");
                 env.sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
         let (services, closing, alive) = (services.clone(), closing.clone(), alive.clone());
-        let (acceptor, own, warnings) = (acceptor.clone(), env.clone(), warnings.clone());
+        let (acceptor, task_env, warnings) = (acceptor.clone(), env.clone(), warnings.clone());
         let work = async move {
             let _alive = alive;
             let Some(acceptor) = acceptor else {
-                return converse(&own, services, stream, closing).await;
+                return serve_connection(&task_env, services, stream, closing).await;
             };
-            match own.timeout(HANDSHAKE, acceptor.accept(stream)).await {
-                Ok(Ok(stream)) => converse(&own, services, stream, closing).await,
+            match task_env
+                .timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
+                .await
+            {
+                Ok(Ok(stream)) => serve_connection(&task_env, services, stream, closing).await,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                    if let Ok(_turn) = warnings.try_acquire() {
+                    if let Ok(_permit) = warnings.try_acquire() {
                         tracing::warn!(%error, "a client's TLS handshake failed");
-                        own.timeout(QUIET, closing.cancelled()).await.ok();
+                        task_env
+                            .timeout(WARNING_INTERVAL, closing.cancelled())
+                            .await
+                            .ok();
                     }
                 }
-                _ => {} // a probe of the port, mostly
+                _ => {} // Usually a TCP health check.
             }
         };
         env.spawn("etcd/connection", work).detach();
     }
     drop((accept, alive));
     closing.cancel();
-    let _ = env.timeout(DRAIN, ended.recv()).await;
+    let _ = env.timeout(DRAIN_TIMEOUT, ended.recv()).await;
 }
 
-async fn converse(env: &Env, services: Arc<Services>, stream: impl Socket, closing: Cancel) {
-    let mut stream = Begun::new(stream);
-    let begun = luthier_env::select! {
-        begun = env.timeout(HANDSHAKE, stream.begin()) => begun.unwrap_or(false),
+async fn serve_connection(
+    env: &Env,
+    services: Arc<Services>,
+    stream: impl Socket,
+    closing: Cancel,
+) {
+    let mut stream = PrefaceReader::new(stream);
+    let has_data = luthier_env::select! {
+        has_data = env.timeout(HANDSHAKE_TIMEOUT, stream.read_preface()) => has_data.unwrap_or(false),
         () = closing.cancelled() => false,
     };
-    if !begun {
+    if !has_data {
         return;
     }
-    let (streams, socket) = (Streams::default(), Corked::new(stream));
+    let (streams, socket) = (StreamExecutor::default(), Corked::new(stream));
     let mut builder = auto::Builder::new(streams.clone());
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HANDSHAKE);
+        .header_read_timeout(HANDSHAKE_TIMEOUT);
     builder
         .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(STREAMS)
-        .initial_stream_window_size(WINDOWS.0)
-        .initial_connection_window_size(WINDOWS.1)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
     let connection = builder.serve_connection(TokioIo::new(socket.clone()), Router(services));
-    let mut together = streams.of(connection, socket);
+    let mut driver = streams.drive(connection, socket);
     let done = luthier_env::select! {
-        done = &mut together => done,
+        done = &mut driver => done,
         () = closing.cancelled() => {
-            together.connection().graceful_shutdown();
-            env.timeout(DRAIN, together).await.unwrap_or(Ok(()))
+            driver.connection().graceful_shutdown();
+            env.timeout(DRAIN_TIMEOUT, driver).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = done {
-        tracing::debug!(%error, "a connection ended early");
+        tracing::debug!(%error, "client connection failed");
     }
 }
 
-type Answer = http::Response<Body>;
-pub(super) type Answering = BoxFuture<'static, Result<Answer, Infallible>>;
+type HttpResponse = http::Response<Body>;
+pub(super) type ResponseFuture = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
-/// Finds what answers a request.
+/// The hyper service that routes each request to its handler.
 struct Router(Arc<Services>);
 
 impl hyper::service::Service<http::Request<Incoming>> for Router {
-    type Response = Answer;
+    type Response = HttpResponse;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
-    /// Each kind of call has a future of its own size: one for all would be kilobytes to allocate and copy.
-    fn call(&self, request: http::Request<Incoming>) -> Answering {
+    /// Boxes each kind of call separately. One future for all would be kilobytes to allocate and
+    /// copy.
+    fn call(&self, request: http::Request<Incoming>) -> ResponseFuture {
         let core = self.0.core.clone();
         let grpc = request.headers().get(CONTENT_TYPE);
-        if self.0.offer == Offer::Probes
+        if self.0.mode == ListenerMode::Probes
             || !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"))
         {
             return Box::pin(async move { Ok(core.probe(request.uri()).await) });
@@ -189,10 +205,10 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
     }
 }
 
-/// Everything that can be called, by the name of its service.
+/// The gRPC services of a listener.
 struct Services {
-    core: Arc<Core>,
-    offer: Offer,
+    core: Arc<ServerState>,
+    mode: ListenerMode,
     kv: proto::kv_server::KvServer<KvService>,
     lease: proto::lease_server::LeaseServer<LeaseService>,
     maintenance: proto::maintenance_server::MaintenanceServer<MaintenanceService>,
@@ -204,45 +220,45 @@ struct Services {
 /// Calls one of several services by its name.
 macro_rules! dispatch { ($name:expr, $request:expr, $($service:expr),*) => {
     match $name {
-        $(name if name == named(&$service) => $service.clone().call($request).await,)*
+        $(name if name == service_name(&$service) => $service.clone().call($request).await,)*
         _ => Ok(Status::unimplemented(format!("unknown service {}", $name)).into_http()),
     }
 } }
 
-fn named<S: NamedService>(_: &S) -> &'static str {
+fn service_name<S: NamedService>(_: &S) -> &'static str {
     S::NAME
 }
 
 impl Services {
-    fn new(core: Arc<Core>, offer: Offer) -> Self {
+    fn new(core: Arc<ServerState>, mode: ListenerMode) -> Self {
         Self {
             kv: proto::kv_server::KvServer::new(KvService(core.clone()))
-                .max_decoding_message_size(SMALL)
+                .max_decoding_message_size(SMALL_MESSAGE_BYTES)
                 .max_encoding_message_size(usize::MAX),
             lease: proto::lease_server::LeaseServer::new(LeaseService(core.clone()))
-                .max_decoding_message_size(SMALL),
+                .max_decoding_message_size(SMALL_MESSAGE_BYTES),
             maintenance: proto::maintenance_server::MaintenanceServer::new(MaintenanceService(
                 core.clone(),
             ))
-            .max_decoding_message_size(SMALL),
+            .max_decoding_message_size(SMALL_MESSAGE_BYTES),
             cluster: proto::cluster_server::ClusterServer::new(ClusterService(core.clone()))
-                .max_decoding_message_size(SMALL),
+                .max_decoding_message_size(SMALL_MESSAGE_BYTES),
             auth: proto::auth_server::AuthServer::new(AuthService(core.clone()))
-                .max_decoding_message_size(SMALL),
+                .max_decoding_message_size(SMALL_MESSAGE_BYTES),
             health: tonic_health::pb::health_server::HealthServer::new(
                 tonic_health::server::HealthService::from_health_reporter(
                     tonic_health::server::HealthReporter::new(),
                 ),
             )
-            .max_decoding_message_size(SMALL),
+            .max_decoding_message_size(SMALL_MESSAGE_BYTES),
             core,
-            offer,
+            mode,
         }
     }
 
-    async fn dispatch(&self, request: http::Request<Incoming>) -> Answer {
-        const WHOLE: &str = "the build has written it";
-        // made when it is asked for, which is seldom: it takes memory
+    async fn dispatch(&self, request: http::Request<Incoming>) -> HttpResponse {
+        const VALID_DESCRIPTORS: &str = "the build script generates valid descriptors";
+        // Built on demand, because it is rarely used and takes memory.
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -250,18 +266,18 @@ impl Services {
         };
         let uri = request.uri().clone();
         let name = uri.path().split('/').nth(1).unwrap_or_default();
-        let answered: Result<Answer, Infallible> = match name {
+        let result: Result<HttpResponse, Infallible> = match name {
             "grpc.reflection.v1.ServerReflection" => {
-                let service = reflection().build_v1().expect(WHOLE);
+                let service = reflection().build_v1().expect(VALID_DESCRIPTORS);
                 service
-                    .max_decoding_message_size(SMALL)
+                    .max_decoding_message_size(SMALL_MESSAGE_BYTES)
                     .oneshot(request)
                     .await
             }
             "grpc.reflection.v1alpha.ServerReflection" => {
-                let service = reflection().build_v1alpha().expect(WHOLE);
+                let service = reflection().build_v1alpha().expect(VALID_DESCRIPTORS);
                 service
-                    .max_decoding_message_size(SMALL)
+                    .max_decoding_message_size(SMALL_MESSAGE_BYTES)
                     .oneshot(request)
                     .await
             }
@@ -280,22 +296,22 @@ impl Services {
                 self.health
             ),
         };
-        let mut answer = answered.unwrap_or_else(|never| match never {});
-        in_their_words(&mut answer);
-        answer
+        let mut response = result.unwrap_or_else(|never| match never {});
+        map_oversize_status(&mut response);
+        response
     }
 }
 
-/// A message beyond the transport's limit is refused with another code here than clients in Go expect.
-fn in_their_words(answer: &mut Answer) {
+/// Changes tonic's status for an oversized message to `ResourceExhausted`, which Go clients expect.
+fn map_oversize_status(response: &mut HttpResponse) {
     const CODE: &str = "grpc-status";
-    let text = answer
+    let text = response
         .headers()
         .get("grpc-message")
         .map(HeaderValue::as_bytes);
     let large = text.is_some_and(|t| t.starts_with(b"Error,%20decoded%20message%20length"));
     if large {
         let exhausted = HeaderValue::from(tonic::Code::ResourceExhausted as i32);
-        answer.headers_mut().insert(CODE, exhausted);
+        response.headers_mut().insert(CODE, exhausted);
     }
 }

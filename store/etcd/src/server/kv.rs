@@ -1,7 +1,9 @@
+//! The KV service.
+
 use super::{
-    Core,
-    flight::Held,
-    range::{self, Shape},
+    ServerState,
+    inflight::Reservation,
+    range::{self, RangeOptions},
     txn,
 };
 use crate::{
@@ -10,33 +12,33 @@ use crate::{
         PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
         kv_server::Kv,
     },
-    status::{ANSWER_DROPPED, COMPACTED, TOO_LARGE, TOO_MANY_REQUESTS, refuse},
+    status::{COMPACTED, RESPONSE_DROPPED, TOO_LARGE, TOO_MANY_REQUESTS, to_status},
     wire,
 };
 use futures::stream::{self, BoxStream, StreamExt};
 use luthier_store::{
-    self as store, ErrorKind, Op, OpResponse, Revision, Store, Txn, TxnResponse as Done,
+    self as store, ErrorKind, Op, OpResponse, Revision, Store, Txn, TxnResponse as StoreResponse,
 };
 use prost::Message;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// So many keys are read at a time.
-const PAGE: usize = 10_000;
-/// So many bytes of a streamed answer are sent at a time, about.
-const PART: usize = 256 << 10;
-/// A long read whose revision was compacted meanwhile begins anew so often.
-const ANEW: usize = 3;
+/// Maximum number of keys read from the store at a time.
+const PAGE_KEYS: usize = 10_000;
+/// Approximate size of one chunk of a `RangeStream` response.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum attempts at a paginated read whose revision is compacted between pages.
+const MAX_READ_ATTEMPTS: usize = 3;
 
-/// Reads and writes.
+/// The service for ranges, puts, deletes, transactions and compaction.
 #[derive(Clone, Debug)]
-pub(super) struct KvService(pub(super) Arc<Core>);
+pub(super) struct KvService(pub(super) Arc<ServerState>);
 
-/// An answer, with its part of what may be on the way.
-fn reply<T>(answer: T, held: Held) -> Response<T> {
-    let mut response = Response::new(answer);
-    if held.counts() {
-        response.extensions_mut().insert(held);
+/// Wraps a message in a response that carries its reservation.
+fn reply<T>(message: T, reservation: Reservation) -> Response<T> {
+    let mut response = Response::new(message);
+    if reservation.is_counted() {
+        response.extensions_mut().insert(reservation);
     }
     response
 }
@@ -44,16 +46,19 @@ fn reply<T>(answer: T, held: Held) -> Response<T> {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, r: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let (request, shape) = range::read(r.into_inner())?;
-        let (mut found, held) = self.0.read(request, shape.as_ref()).await?;
+        let (request, options) = range::read(r.into_inner())?;
+        let (mut found, reservation) = self.0.read(request, options.as_ref()).await?;
         let header = self.0.header(found.revision);
         let finish = move || {
-            if let Some(shape) = shape {
-                shape.apply(&mut found);
+            if let Some(options) = options {
+                options.apply(&mut found);
             }
-            txn::range_answer(header, found)
+            txn::range_response(header, found)
         };
-        Ok(reply(held.work(&self.0.env, finish).await?, held))
+        Ok(reply(
+            reservation.work(&self.0.env, finish).await?,
+            reservation,
+        ))
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -62,31 +67,31 @@ impl Kv for KvService {
         &self,
         r: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let (request, shape) = range::read(r.into_inner())?;
-        if shape.is_some() {
-            let what = "RangeStream has neither sort orders nor revision filters";
-            return Err(Status::unimplemented(what));
+        let (request, options) = range::read(r.into_inner())?;
+        if options.is_some() {
+            let message = "RangeStream does not support sorting or revision filters";
+            return Err(Status::unimplemented(message));
         }
-        let parts = Parts {
+        let chunks = RangeChunks {
             core: self.0.clone(),
             next: Some(request),
-            _held: self.0.replies.hold(PART)?,
-            whole: None,
+            _reservation: self.0.replies.reserve(CHUNK_BYTES)?,
+            summary: None,
         };
-        let parts = stream::try_unfold(parts, Parts::next);
-        Ok(Response::new(parts.boxed()))
+        let chunks = stream::try_unfold(chunks, RangeChunks::next);
+        Ok(Response::new(chunks.boxed()))
     }
 
     async fn put(&self, r: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let r = r.into_inner();
-        self.0.fits(&r)?;
-        let (done, held) = self.0.transact(Txn::new().then(txn::put(r)?)).await?;
+        self.0.check_size(&r)?;
+        let (done, reservation) = self.0.transact(Txn::new().then(txn::put(r)?)).await?;
         let prev = match done.responses.into_iter().next() {
             Some(OpResponse::Put(prev)) => prev,
             _ => None,
         };
         let header = self.0.header(done.revision);
-        Ok(reply(txn::put_answer(header, prev), held))
+        Ok(reply(txn::put_response(header, prev), reservation))
     }
 
     async fn delete_range(
@@ -94,24 +99,30 @@ impl Kv for KvService {
         r: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let r = r.into_inner();
-        self.0.fits(&r)?;
-        let (done, held) = self.0.transact(Txn::new().then(txn::delete(r)?)).await?;
+        self.0.check_size(&r)?;
+        let (done, reservation) = self.0.transact(Txn::new().then(txn::delete(r)?)).await?;
         let (deleted, prev) = match done.responses.into_iter().next() {
             Some(OpResponse::Delete(deleted, prev)) => (deleted, prev),
             _ => (0, vec![]),
         };
         let header = self.0.header(done.revision);
-        Ok(reply(txn::delete_answer(header, deleted, prev), held))
+        Ok(reply(
+            txn::delete_response(header, deleted, prev),
+            reservation,
+        ))
     }
 
     async fn txn(&self, r: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let r = r.into_inner();
-        self.0.fits(&r)?;
-        let (txn, shapes) = txn::read(r, self.0.options.txn_ops)?;
-        let (done, held) = self.0.transact(txn).await?;
+        self.0.check_size(&r)?;
+        let (txn, post_processing) = txn::read(r, self.0.options.txn_ops)?;
+        let (done, reservation) = self.0.transact(txn).await?;
         let header = self.0.header(done.revision);
-        let finish = move || txn::txn_answer(header, done, &shapes);
-        Ok(reply(held.work(&self.0.env, finish).await?, held))
+        let finish = move || txn::txn_response(header, done, &post_processing);
+        Ok(reply(
+            reservation.work(&self.0.env, finish).await?,
+            reservation,
+        ))
     }
 
     async fn compact(
@@ -119,71 +130,71 @@ impl Kv for KvService {
         r: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
         let to = Revision(r.into_inner().revision.try_into().map_err(|_| COMPACTED)?);
-        let status = self.0.store.status().await.map_err(|e| refuse(&e))?;
+        let status = self.0.store.status().await.map_err(|e| to_status(&e))?;
         if to <= status.compacted && status.compacted != Revision(0) {
             return Err(COMPACTED.into());
         }
-        self.0.store.compact(to).await.map_err(|e| refuse(&e))?;
+        self.0.store.compact(to).await.map_err(|e| to_status(&e))?;
         let header = self.0.header(status.revision);
         Ok(Response::new(CompactionResponse { header }))
     }
 }
 
-fn size(done: &Done) -> usize {
-    let of = |r: &OpResponse| match r {
+fn size(done: &StoreResponse) -> usize {
+    let op_size = |r: &OpResponse| match r {
         OpResponse::Range(r) => range::size(&r.kvs),
         OpResponse::Txn(t) => size(t),
         OpResponse::Delete(_, prev) => range::size(prev),
         OpResponse::Put(prev) => range::size(prev.as_slice()),
         _ => 0,
     };
-    done.responses.iter().map(of).sum()
+    done.responses.iter().map(op_size).sum()
 }
 
-impl Core {
-    fn fits(&self, request: &impl Message) -> Result<(), Status> {
+impl ServerState {
+    fn check_size(&self, request: &impl Message) -> Result<(), Status> {
         if request.encoded_len() > self.options.request {
             return Err(TOO_LARGE.into());
         }
         Ok(())
     }
 
-    async fn transact(&self, txn: Txn) -> Result<(Done, Held), Status> {
-        let sides = [&txn.otherwise, &txn.then];
-        let only_reads = sides.map(|ops| ops.iter().all(|op| matches!(op, Op::Range(_))));
+    async fn transact(&self, txn: Txn) -> Result<(StoreResponse, Reservation), Status> {
+        let branches = [&txn.otherwise, &txn.then];
+        let only_reads = branches.map(|ops| ops.iter().all(|op| matches!(op, Op::Range(_))));
         let writes = txn.writes();
-        let _turn = self.scans.of_txn(&txn, writes).await;
-        let done = self.store.txn(txn).await.map_err(|e| refuse(&e))?;
-        match self.replies.hold(size(&done)) {
+        let _permit = self.scans.acquire_for_txn(&txn, writes).await;
+        let done = self.store.txn(txn).await.map_err(|e| to_status(&e))?;
+        match self.replies.reserve(size(&done)) {
             Err(_) if writes && !only_reads[usize::from(done.succeeded)] => {
-                Err(ANSWER_DROPPED.into())
+                Err(RESPONSE_DROPPED.into())
             }
-            held => Ok((done, held?)),
+            reservation => Ok((done, reservation?)),
         }
     }
 
-    /// Reads one page in its turn. Others wait until the future is polled to its end, or dropped.
+    /// Reads one page under a scan permit, which is held until the future completes or is dropped.
     pub(super) async fn page(
         &self,
         page: store::RangeRequest,
     ) -> Result<store::RangeResponse, Status> {
-        let _turn = self.scans.of_range(&page).await;
-        self.store.range(page).await.map_err(|e| refuse(&e))
+        let _permit = self.scans.acquire_for_range(&page).await;
+        self.store.range(page).await.map_err(|e| to_status(&e))
     }
 
-    /// Reads in pages, so that an answer too large to be on the way is noticed before it is made, and others have their turn.
+    /// Reads a range in pages, to detect an oversized response early and to let other requests run.
     async fn read(
         &self,
         request: store::RangeRequest,
-        shape: Option<&Shape>,
-    ) -> Result<(store::RangeResponse, Held), Status> {
-        let _turn = self.scans.of_range(&request).await;
-        for _ in 0..ANEW {
-            match self.read_once(request.clone(), shape).await {
+        options: Option<&RangeOptions>,
+    ) -> Result<(store::RangeResponse, Reservation), Status> {
+        let _permit = self.scans.acquire_for_range(&request).await;
+        for _ in 0..MAX_READ_ATTEMPTS {
+            match self.read_once(request.clone(), options).await {
                 Ok(read) => return read,
-                Err(e) if request.at.is_some() => return Err(refuse(&e)),
+                Err(e) if request.at.is_some() => return Err(to_status(&e)),
                 Err(e) if matches!(e.kind(), ErrorKind::Compacted { .. }) => {}
-                Err(e) => return Err(refuse(&e)),
+                Err(e) => return Err(to_status(&e)),
             }
         }
         Err(TOO_MANY_REQUESTS.into())
@@ -192,31 +203,31 @@ impl Core {
     async fn read_once(
         &self,
         request: store::RangeRequest,
-        shape: Option<&Shape>,
-    ) -> store::Result<Result<(store::RangeResponse, Held), Status>> {
+        options: Option<&RangeOptions>,
+    ) -> store::Result<Result<(store::RangeResponse, Reservation), Status>> {
         let mut page = request.clone();
         let wanted = if request.limit == 0 {
             usize::MAX
         } else {
             request.limit
         };
-        let known = self.totals.of(&request);
+        let known = self.counts.get(&request);
         if !request.count_only {
-            page.limit = wanted.min(PAGE);
+            page.limit = wanted.min(PAGE_KEYS);
             page.total = known.is_none();
         }
         let mut found = self.store.range(page.clone()).await?;
         found.count = known.unwrap_or(found.count);
         let mut bytes = range::size(&found.kvs);
         while found.more && found.kvs.len() < wanted {
-            let _held = match self.replies.hold(bytes) {
-                Ok(held) => held,
+            let _reservation = match self.replies.reserve(bytes) {
+                Ok(reservation) => reservation,
                 Err(full) => return Ok(Err(full)),
             };
             tokio::task::yield_now().await;
-            page = rest(&page, &found).with_limit((wanted - found.kvs.len()).min(PAGE));
-            if let Some(shape) = shape.filter(|shape| shape.can_thin(&found.kvs)) {
-                shape.thin(&mut found.kvs);
+            page = next_page(&page, &found).with_limit((wanted - found.kvs.len()).min(PAGE_KEYS));
+            if let Some(options) = options.filter(|options| options.should_prune(&found.kvs)) {
+                options.prune(&mut found.kvs);
                 bytes = range::size(&found.kvs);
             }
             let next = self.store.range(page.clone()).await?;
@@ -224,37 +235,40 @@ impl Core {
             found.kvs.extend(next.kvs);
             found.more = next.more;
         }
-        self.totals.note(&request, &found);
-        if let Some(shape) = shape.filter(|shape| shape.can_thin(&found.kvs)) {
-            shape.thin(&mut found.kvs);
+        self.counts.record(&request, &found);
+        if let Some(options) = options.filter(|options| options.should_prune(&found.kvs)) {
+            options.prune(&mut found.kvs);
             bytes = range::size(&found.kvs);
         }
-        Ok(self.replies.hold(bytes).map(|held| (found, held)))
+        Ok(self
+            .replies
+            .reserve(bytes)
+            .map(|reservation| (found, reservation)))
     }
 }
 
-/// What follows the page that was found, as of the same revision. The total is known already.
-fn rest(page: &store::RangeRequest, found: &store::RangeResponse) -> store::RangeRequest {
-    let mut rest = page.clone();
-    rest.total = false;
-    rest.at.get_or_insert(found.revision);
+/// Returns the request for the page after `found`, at the same revision and without a total.
+fn next_page(page: &store::RangeRequest, found: &store::RangeResponse) -> store::RangeRequest {
+    let mut next = page.clone();
+    next.total = false;
+    next.at.get_or_insert(found.revision);
     if let Some(last) = found.kvs.last() {
-        rest.keys = page.keys.after(&last.key);
+        next.keys = page.keys.after(&last.key);
     }
-    rest
+    next
 }
 
-/// An answer that is sent while it is read.
-struct Parts {
-    core: Arc<Core>,
+/// The state of a `RangeStream` response, which is read from the store chunk by chunk.
+struct RangeChunks {
+    core: Arc<ServerState>,
     next: Option<store::RangeRequest>,
-    /// For the part that waits to be read.
-    _held: Held,
-    /// Revision and count, known from the first page.
-    whole: Option<(Revision, u64)>,
+    /// The reservation for the one chunk in flight.
+    _reservation: Reservation,
+    /// The revision and total count, taken from the first page.
+    summary: Option<(Revision, u64)>,
 }
 
-impl Parts {
+impl RangeChunks {
     async fn next(mut self) -> Result<Option<(RangeStreamResponse, Self)>, Status> {
         let Some(mut request) = self.next.take() else {
             return Ok(None);
@@ -269,7 +283,7 @@ impl Parts {
         } else {
             wanted.min(256)
         };
-        // a task, so that a stream which nobody reads keeps no turn
+        // Spawned, so that an unread stream does not hold a scan permit.
         let (core, page) = (self.core.clone(), request.clone());
         let read = async move { core.page(page).await };
         let found = self.core.env.spawn("etcd/range", read).await;
@@ -277,28 +291,28 @@ impl Parts {
         let mut bytes = 0;
         let fit = found.kvs.iter().take_while(|kv| {
             bytes += kv.key.len() + kv.value.len();
-            bytes <= PART
+            bytes <= CHUNK_BYTES
         });
         let fit = fit.count().max(1);
         if fit < found.kvs.len() {
             found.kvs.truncate(fit);
             found.more = true;
         }
-        let (revision, count) = *self.whole.get_or_insert((found.revision, found.count));
+        let (revision, count) = *self.summary.get_or_insert((found.revision, found.count));
         let left = wanted - found.kvs.len();
         let last = !found.more || left == 0;
         if !last {
             let limit = if wanted == usize::MAX { 0 } else { left };
-            self.next = Some(rest(&request, &found).with_limit(limit));
+            self.next = Some(next_page(&request, &found).with_limit(limit));
         }
-        let mut part = txn::range_answer(None, found);
+        let mut chunk = txn::range_response(None, found);
         if last {
-            part.header = self.core.header(revision);
-            part.count = wire::signed(count);
+            chunk.header = self.core.header(revision);
+            chunk.count = wire::signed(count);
         } else {
-            (part.more, part.count) = (false, 0);
+            (chunk.more, chunk.count) = (false, 0);
         }
-        let range_response = Some(part);
+        let range_response = Some(chunk);
         Ok(Some((RangeStreamResponse { range_response }, self)))
     }
 }
@@ -308,26 +322,26 @@ mod tests {
     use super::*;
     use crate::{EtcdServer, ServerOptions};
     use futures::FutureExt;
-    use luthier_store::{Keys, MemoryStore, StoreExt};
+    use luthier_store::{KeyRange, MemoryStore, StoreExt};
 
     #[tokio::test]
-    async fn a_long_read_lets_a_write_in_between_and_does_not_see_it() {
+    async fn paginated_read_yields_to_a_write_and_does_not_see_it() {
         let env = luthier_env::Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
-        for n in 0..=PAGE {
+        for n in 0..=PAGE_KEYS {
             store.put(n.to_string(), "").await.unwrap();
         }
         let core = EtcdServer::new(&env, store.clone(), ServerOptions::default()).core;
-        let mut read = Box::pin(core.read(store::RangeRequest::new(Keys::all()), None));
-        for _ in ["its turn", "its first page"] {
+        let mut read = Box::pin(core.read(store::RangeRequest::new(KeyRange::all()), None));
+        for _ in ["the scan permit", "the first page"] {
             assert!(read.as_mut().now_or_never().is_none());
         }
         store.put("later", "").await.unwrap();
-        assert_eq!(read.await.unwrap().0.kvs.len(), PAGE + 1);
+        assert_eq!(read.await.unwrap().0.kvs.len(), PAGE_KEYS + 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_that_are_left_lying_keep_no_turn() {
+    async fn idle_range_streams_do_not_block_other_ranges() {
         let env = luthier_env::Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
         let kv = KvService(EtcdServer::new(&env, store, ServerOptions::default()).core);
@@ -338,22 +352,22 @@ mod tests {
                 ..RangeRequest::default()
             })
         };
-        let mut lying = vec![];
+        let mut unread = vec![];
         for _ in 0..100 {
-            let mut parts = kv.range_stream(all()).await.unwrap().into_inner();
-            assert!(parts.next().now_or_never().is_none());
-            lying.push(parts);
+            let mut chunks = kv.range_stream(all()).await.unwrap().into_inner();
+            assert!(chunks.next().now_or_never().is_none());
+            unread.push(chunks);
         }
         let second = std::time::Duration::from_secs(1);
         env.timeout(second, kv.range(all())).await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_flood_of_scans_in_one_task_lets_other_tasks_run() {
+    async fn many_scans_in_one_task_do_not_starve_other_tasks() {
         let env = luthier_env::Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
         let core = EtcdServer::new(&env, store.clone(), ServerOptions::default()).core;
-        let count = store::RangeRequest::new(Keys::all()).with_count_only();
+        let count = store::RangeRequest::new(KeyRange::all()).with_count_only();
         let flood =
             futures::future::try_join_all((0..1000).map(|_| core.read(count.clone(), None)));
         env.spawn("writer", async move { store.put("k", "").await })

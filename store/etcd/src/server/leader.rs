@@ -1,6 +1,7 @@
-//! Calls that require a leader. Without this, a watch at a member that is cut off would stay open and silent for ever.
+//! Handling of the `hasleader` metadata. Without it, a watch on a partitioned member would stay
+//! open and silent forever.
 
-use super::{Core, frames};
+use super::{ServerState, frames};
 use crate::status::NO_LEADER;
 use futures::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, Request, Response};
@@ -9,22 +10,24 @@ use hyper::body::Body as _;
 use std::{sync::Arc, time::Duration};
 use tonic::{Status, body::Body};
 
-/// A stream ends when no leader was known at so many checks in a row, as with etcd: a usual election does not end it.
-const CHECKS: u32 = 3;
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive checks without a leader after which a stream ends, as in etcd. A normal election is
+/// shorter.
+const MAX_MISSED_CHECKS: u32 = 3;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Core {
-    /// Has `answer` answer a call. One with the metadata `hasleader: true` is refused, or ended, while this member knows no leader.
+impl ServerState {
+    /// Runs `handle`. A call with `hasleader: true` is rejected, or its stream ended, while this
+    /// member has no leader.
     pub(super) async fn require_leader<B, F: Future<Output = Response<Body>>>(
         self: &Arc<Self>,
         request: Request<B>,
-        answer: impl FnOnce(Request<B>) -> F,
+        handle: impl FnOnce(Request<B>) -> F,
     ) -> Response<Body> {
         let required = self.needs_leader(request.headers());
         if required && !self.has_leader().await {
             return Status::from(NO_LEADER).into_http();
         }
-        answer(request)
+        handle(request)
             .await
             .map(|body| match required && !body.is_end_stream() {
                 true => self.clone().until_leader_is_lost(body),
@@ -46,8 +49,8 @@ impl Core {
 
     async fn leader_lost(self: Arc<Self>) {
         let mut missed = 0;
-        while missed < CHECKS {
-            self.env.sleep(INTERVAL).await;
+        while missed < MAX_MISSED_CHECKS {
+            self.env.sleep(CHECK_INTERVAL).await;
             missed = if self.has_leader().await {
                 0
             } else {

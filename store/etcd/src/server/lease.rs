@@ -1,11 +1,13 @@
-use super::Core;
+//! The Lease service.
+
+use super::ServerState;
 use crate::{
     proto::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
         LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server::Lease,
     },
-    status::{LEASE_TOO_LONG, TIMED_OUT, refuse},
+    status::{LEASE_TOO_LONG, TIMED_OUT, to_status},
     wire,
 };
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -13,41 +15,42 @@ use luthier_store::{self as store, ErrorKind, LeaseId, Leases, Revision, Store};
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status, Streaming};
 
-/// The longest lease in seconds, as with etcd.
-const LONGEST: i64 = 9_000_000_000;
-/// A shorter lease would not outlast an election. It is granted so many seconds, as by etcd.
-const SHORTEST: i64 = 2;
-/// Renewals of one stream that are under way together: each waits for a commit.
-const RENEWALS: usize = 64;
+/// The longest lease TTL, as in etcd.
+const MAX_TTL_SECONDS: i64 = 9_000_000_000;
+/// The shortest lease TTL, as in etcd. A shorter lease would not outlast an election.
+const MIN_TTL_SECONDS: i64 = 2;
+/// Maximum concurrent renewals per stream. Each waits for a commit.
+const MAX_CONCURRENT_RENEWALS: usize = 64;
 
-/// Keys that end by themselves.
+/// The service for granting, renewing and revoking leases.
 #[derive(Clone, Debug)]
-pub(super) struct LeaseService(pub(super) Arc<Core>);
+pub(super) struct LeaseService(pub(super) Arc<ServerState>);
 
-impl Core {
+impl ServerState {
     fn leases(&self) -> Result<&dyn Leases, Status> {
-        let none = || Status::unimplemented("this store has no leases");
+        let none = || Status::unimplemented("this store does not support leases");
         self.store.leases().ok_or_else(none)
     }
 
-    async fn now(&self) -> Result<Revision, Status> {
+    async fn current_revision(&self) -> Result<Revision, Status> {
         Ok(self.status().await?.revision)
     }
 
-    /// The revision, without asking other members. A failure must not make the client take the write for refused.
-    async fn after_write(&self) -> Result<Revision, Status> {
-        let here = self.cluster().await.map_err(|_| TIMED_OUT)?;
-        Ok(here.store.revision)
+    /// Returns the local revision after a write. Fails as a timeout, so that the client does not
+    /// assume that the write was rejected.
+    async fn revision_after_write(&self) -> Result<Revision, Status> {
+        let local = self.cluster().await.map_err(|_| TIMED_OUT)?;
+        Ok(local.store.revision)
     }
 
-    /// Begins a lease's time anew; 0 seconds if there is none.
+    /// Renews a lease. The returned TTL is 0 if the lease does not exist.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        // before, so that what ends with the lease is not thought to have happened earlier
-        let header = self.header(self.now().await?);
+        // Read the revision first, so that it precedes the deletion of the lease's keys.
+        let header = self.header(self.current_revision().await?);
         let ttl = match self.leases()?.keep_alive(LeaseId(id)).await {
             Ok(lease) => seconds(lease.ttl),
             Err(e) if *e.kind() == ErrorKind::LeaseNotFound => 0,
-            Err(e) => return Err(refuse(&e)),
+            Err(e) => return Err(to_status(&e)),
         };
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
@@ -64,15 +67,15 @@ impl Lease for LeaseService {
         r: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let r = r.into_inner();
-        if r.ttl > LONGEST {
+        if r.ttl > MAX_TTL_SECONDS {
             return Err(LEASE_TOO_LONG.into());
         }
-        let ttl = Duration::from_secs(wire::unsigned(r.ttl.max(SHORTEST)));
+        let ttl = Duration::from_secs(wire::unsigned(r.ttl.max(MIN_TTL_SECONDS)));
         let id = (r.id != 0).then_some(LeaseId(r.id));
         let lease = self.0.leases()?.grant(ttl, id).await;
-        let lease = lease.map_err(|e| refuse(&e))?;
+        let lease = lease.map_err(|e| to_status(&e))?;
         Ok(Response::new(LeaseGrantResponse {
-            header: self.0.header(self.0.after_write().await?),
+            header: self.0.header(self.0.revision_after_write().await?),
             id: lease.id.0,
             ttl: seconds(lease.ttl),
             error: String::new(),
@@ -87,7 +90,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let core = self.0.clone();
         let renew = move |r: LeaseKeepAliveRequest| {
-            // a task, so that a stream which nobody reads keeps no place in the store's queue
+            // Spawned, so that an unread stream does not hold a slot in the store's queue.
             let own = core.clone();
             let renewed = core
                 .env
@@ -98,12 +101,12 @@ impl Lease for LeaseService {
                     .map_err(|e| Status::unavailable(e.to_string()))?
             }
         };
-        // ends at the first error, which tonic's own stream repeats for ever
+        // Ends at the first error, which tonic's own stream would repeat forever.
         let requests = stream::try_unfold(r.into_inner(), async |mut requests| {
             Ok(requests.message().await?.map(|r| (r, requests)))
         });
-        let answers = requests.map_ok(renew).try_buffered(RENEWALS);
-        Ok(Response::new(answers.boxed()))
+        let responses = requests.map_ok(renew).try_buffered(MAX_CONCURRENT_RENEWALS);
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn lease_revoke(
@@ -111,8 +114,8 @@ impl Lease for LeaseService {
         r: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let revoked = self.0.leases()?.revoke(LeaseId(r.into_inner().id)).await;
-        revoked.map_err(|e| refuse(&e))?;
-        let header = self.0.header(self.0.after_write().await?);
+        revoked.map_err(|e| to_status(&e))?;
+        let header = self.0.header(self.0.revision_after_write().await?);
         Ok(Response::new(LeaseRevokeResponse { header }))
     }
 
@@ -121,8 +124,8 @@ impl Lease for LeaseService {
         r: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let r = r.into_inner();
-        let mut answer = LeaseTimeToLiveResponse {
-            header: self.0.header(self.0.now().await?),
+        let mut response = LeaseTimeToLiveResponse {
+            header: self.0.header(self.0.current_revision().await?),
             id: r.id,
             ttl: -1,
             ..LeaseTimeToLiveResponse::default()
@@ -134,22 +137,22 @@ impl Lease for LeaseService {
                 keys,
                 ..
             }) => {
-                (answer.ttl, answer.granted_ttl) = (seconds(remaining), seconds(ttl));
-                answer.keys = if r.keys { keys } else { vec![] };
+                (response.ttl, response.granted_ttl) = (seconds(remaining), seconds(ttl));
+                response.keys = if r.keys { keys } else { vec![] };
             }
             Err(e) if *e.kind() == ErrorKind::LeaseNotFound => {}
-            Err(e) => return Err(refuse(&e)),
+            Err(e) => return Err(to_status(&e)),
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn lease_leases(
         &self,
         _: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let all = self.0.leases()?.list().await.map_err(|e| refuse(&e))?;
+        let all = self.0.leases()?.list().await.map_err(|e| to_status(&e))?;
         Ok(Response::new(LeaseLeasesResponse {
-            header: self.0.header(self.0.now().await?),
+            header: self.0.header(self.0.current_revision().await?),
             leases: all.into_iter().map(|id| LeaseStatus { id: id.0 }).collect(),
         }))
     }

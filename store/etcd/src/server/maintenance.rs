@@ -1,4 +1,6 @@
-use super::{Core, VERSION};
+//! The Maintenance service.
+
+use super::{ServerState, VERSION};
 use crate::{
     proto::{
         AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -7,43 +9,43 @@ use crate::{
         StatusRequest, StatusResponse, alarm_request::AlarmAction, maintenance_server::Maintenance,
     },
     snapshot,
-    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, NO_LEADER, TOO_MANY_REQUESTS, refuse},
+    status::{BAD_DOWNGRADE, BAD_TRANSFEREE, NO_LEADER, TOO_MANY_REQUESTS, to_status},
     wire,
 };
 use futures::stream::{BoxStream, StreamExt};
-use luthier_store::{Keys, RangeRequest, Revision, Store, StoreStatus};
+use luthier_store::{KeyRange, RangeRequest, Revision, Store, StoreStatus};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// So many are sent at a time: each keeps a state as it was, outside the quota.
-pub(super) const SNAPSHOTS: usize = 4;
+/// Maximum concurrent snapshots. Each pins a copy of the state that the quota does not count.
+pub(super) const MAX_SNAPSHOTS: usize = 4;
 
-/// How the member stands, and what operators do.
+/// The service for status, alarms, snapshots, hashes and leadership transfer.
 #[derive(Clone, Debug)]
-pub(super) struct MaintenanceService(pub(super) Arc<Core>);
+pub(super) struct MaintenanceService(pub(super) Arc<ServerState>);
 
-impl Core {
+impl ServerState {
     pub(super) async fn status(&self) -> Result<StoreStatus, Status> {
-        self.store.status().await.map_err(|e| refuse(&e))
+        self.store.status().await.map_err(|e| to_status(&e))
     }
 
-    /// A checksum of all keys and values as of a revision, by which members and copies can be compared.
+    /// Returns a CRC-32 of all keys and values at a revision, for comparing members and backups.
     async fn hash(&self, at: Revision) -> Result<u32, Status> {
         let mut hasher = crc32fast::Hasher::new();
-        let mut keys = Keys::all();
+        let mut keys = KeyRange::all();
         loop {
             let page = RangeRequest::new(keys).with_revision(at).with_limit(1000);
             let page = self.page(page).await?;
             for kv in &page.kvs {
-                let figures = [kv.created.0, kv.modified.0, kv.version, kv.lease.0 as u64];
+                let numbers = [kv.created.0, kv.modified.0, kv.version, kv.lease.0 as u64];
                 for part in [&kv.key[..], &kv.value[..]] {
                     hasher.update(&(part.len() as u64).to_le_bytes());
                     hasher.update(part);
                 }
-                figures.iter().for_each(|f| hasher.update(&f.to_le_bytes()));
+                numbers.iter().for_each(|f| hasher.update(&f.to_le_bytes()));
             }
             match page.kvs.last() {
-                Some(last) if page.more => keys = Keys::all().after(&last.key),
+                Some(last) if page.more => keys = KeyRange::all().after(&last.key),
                 _ => return Ok(hasher.finalize()),
             }
         }
@@ -54,7 +56,7 @@ impl Core {
 impl Maintenance for MaintenanceService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let cluster = self.0.cluster().await?;
-        let size = wire::signed(cluster.store.bytes.max(1)); // clients divide by it
+        let size = wire::signed(cluster.store.bytes.max(1)); // Clients divide by it.
         let mut errors = vec![];
         if cluster.leader().is_none() {
             errors.push(Status::from(NO_LEADER).message().to_owned());
@@ -79,20 +81,24 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    /// All members have the same state, so there is one alarm for the cluster. Each member reports it as its own.
+    /// Gets, raises or clears the NOSPACE alarm. There is one for the whole cluster, which each
+    /// member reports as its own.
     async fn alarm(&self, r: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let (r, before) = (r.into_inner(), self.0.status().await?);
         let raise = r.action() == AlarmAction::Activate;
         let listed = match (r.action(), r.alarm(), self.0.store.quota()) {
             (AlarmAction::Get, kind, _) => before.no_space && kind != AlarmType::Corrupt,
             (_, AlarmType::Nospace, Some(quota)) => {
-                quota.set_alarm(raise).await.map_err(|e| refuse(&e))?;
+                quota.set_alarm(raise).await.map_err(|e| to_status(&e))?;
                 raise || before.no_space
             }
             (AlarmAction::Deactivate, ..) => false,
             (AlarmAction::Activate, kind, _) => {
-                let why = format!("this store has no alarm {}", kind.as_str_name());
-                return Err(Status::unimplemented(why));
+                let message = format!(
+                    "this store does not support the alarm {}",
+                    kind.as_str_name()
+                );
+                return Err(Status::unimplemented(message));
             }
         };
         let alarm = AlarmMember {
@@ -111,18 +117,18 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let none = || Status::unimplemented("this store makes no backups");
+        let none = || Status::unimplemented("this store does not support snapshots");
         let backup = self.0.store.backup().ok_or_else(none)?;
-        let turn = self.0.snapshots.clone().try_acquire_owned();
-        let turn = turn.map_err(|_| TOO_MANY_REQUESTS)?;
-        let pieces = backup.save().await.map_err(|e| refuse(&e))?;
+        let permit = self.0.snapshots.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| TOO_MANY_REQUESTS)?;
+        let chunks = backup.save().await.map_err(|e| to_status(&e))?;
         let header = self.0.header(self.0.status().await?.revision);
-        let parts = snapshot::write(&self.0.env, pieces).map(move |blob| {
-            let _until_the_end = &turn;
+        let parts = snapshot::write(&self.0.env, chunks).map(move |blob| {
+            let _held_by_stream = &permit;
             Ok(SnapshotResponse {
                 header,
-                remaining_bytes: 0, // nobody knows before the end
-                blob: blob.map_err(|e| refuse(&e))?,
+                remaining_bytes: 0, // Unknown until the end.
+                blob: blob.map_err(|e| to_status(&e))?,
                 version: VERSION.to_owned(),
             })
         });
@@ -168,7 +174,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         let members = self.0.store.membership().ok_or(BAD_TRANSFEREE)?;
         let moved = members.move_leader(r.into_inner().target_id).await;
-        moved.map_err(|e| refuse(&e))?;
+        moved.map_err(|e| to_status(&e))?;
         let header = self.0.header(self.0.cluster().await?.store.revision);
         Ok(Response::new(MoveLeaderResponse { header }))
     }

@@ -1,6 +1,6 @@
-//! Figures for monitoring, under etcd's names: its dashboards and alerts read them.
+//! Prometheus metrics, under etcd's names so that its dashboards and alerts work.
 
-use super::Core;
+use super::ServerState;
 use crate::wire::signed;
 use luthier_store::{ClusterStatus, Latencies, Store};
 use prometheus_client::{
@@ -11,43 +11,43 @@ use prometheus_client::{
 use std::fmt;
 use tonic::Status;
 
-/// Name, help, and where the figure is found.
-type Row = (&'static str, &'static str, fn(&ClusterStatus) -> u64);
+/// A metric's name, help text and getter.
+type MetricSpec = (&'static str, &'static str, fn(&ClusterStatus) -> u64);
 
 #[rustfmt::skip]
-const GAUGES: &[Row] = &[
-    ("server_has_leader", "1 if this member knows a leader", |c| c.leader().is_some().into()),
-    ("server_is_leader", "1 if this member leads", |c| (c.leader() == Some(c.member)).into()),
-    ("server_is_learner", "1 if this member has no vote", |c| c.get(c.member).is_some_and(|m| !m.votes).into()),
-    ("mvcc_db_total_size_in_bytes", "Size of the state with its history", |c| c.store.bytes),
-    ("mvcc_db_total_size_in_use_in_bytes", "The same, as nothing is fragmented", |c| c.store.bytes),
-    ("debugging_mvcc_keys_total", "Keys there are", |c| c.store.keys),
-    ("debugging_mvcc_current_revision", "The newest revision", |c| c.store.revision.0),
-    ("debugging_mvcc_compact_revision", "The oldest revision that can be read", |c| c.store.compacted.0),
+const GAUGES: &[MetricSpec] = &[
+    ("server_has_leader", "1 if this member has a leader", |c| c.leader().is_some().into()),
+    ("server_is_leader", "1 if this member is the leader", |c| (c.leader() == Some(c.member)).into()),
+    ("server_is_learner", "1 if this member is a learner", |c| c.get(c.member).is_some_and(|m| !m.votes).into()),
+    ("mvcc_db_total_size_in_bytes", "Size of the state, including history", |c| c.store.bytes),
+    ("mvcc_db_total_size_in_use_in_bytes", "Size of the state in use, always equal to the total", |c| c.store.bytes),
+    ("debugging_mvcc_keys_total", "Number of keys", |c| c.store.keys),
+    ("debugging_mvcc_current_revision", "The current revision", |c| c.store.revision.0),
+    ("debugging_mvcc_compact_revision", "The oldest readable revision", |c| c.store.compacted.0),
 ];
 
 #[rustfmt::skip]
-const LOG_GAUGES: &[Row] = &[
+const LOG_GAUGES: &[MetricSpec] = &[
     ("server_proposals_committed_total", "Index of the last committed entry", |c| c.committed),
     ("server_proposals_applied_total", "Index of the last applied entry", |c| c.applied),
-    ("server_proposals_pending", "Writes that wait for their answer", |c| c.proposals_pending),
+    ("server_proposals_pending", "Proposals waiting to be committed", |c| c.proposals_pending),
 ];
 
 /// The encoder appends `_total`.
 #[rustfmt::skip]
-const LOG_COUNTERS: &[Row] = &[
-    ("server_proposals_failed", "Writes that no majority answered in time", |c| c.proposals_failed),
-    ("server_leader_changes_seen", "Leaders that this member has seen", |c| c.leader_changes),
+const LOG_COUNTERS: &[MetricSpec] = &[
+    ("server_proposals_failed", "Proposals that no quorum committed in time", |c| c.proposals_failed),
+    ("server_leader_changes_seen", "Leader changes seen by this member", |c| c.leader_changes),
 ];
 
-impl Core {
-    /// In the OpenMetrics text format.
+impl ServerState {
+    /// Renders the metrics in the OpenMetrics text format.
     pub(super) async fn metrics(&self) -> Result<String, Status> {
         let cluster = self.cluster().await?;
         let replicated = self.store.membership().is_some();
         let mut all = Registry::default();
         if let Some(bytes) = resident_memory() {
-            let help = "Memory of the whole process";
+            let help = "Resident memory of the whole process";
             all.register(
                 "process_resident_memory_bytes",
                 help,
@@ -55,11 +55,11 @@ impl Core {
             );
         }
         let registry = all.sub_registry_with_prefix("etcd");
-        for (name, help, figure) in GAUGES
+        for (name, help, value) in GAUGES
             .iter()
             .chain(LOG_GAUGES.iter().filter(|_| replicated))
         {
-            registry.register(*name, *help, ConstGauge::new(signed(figure(&cluster))));
+            registry.register(*name, *help, ConstGauge::new(signed(value(&cluster))));
         }
         if let Some(quota) = self.quota() {
             let help = "Size at which the NOSPACE alarm is raised";
@@ -70,10 +70,10 @@ impl Core {
             );
         }
         if replicated {
-            for (name, help, figure) in LOG_COUNTERS {
-                registry.register(*name, *help, ConstCounter::new(figure(&cluster)));
+            for (name, help, value) in LOG_COUNTERS {
+                registry.register(*name, *help, ConstCounter::new(value(&cluster)));
             }
-            let help = "Time to write and sync one record of the log";
+            let help = "Time to write and sync one WAL record";
             registry.register(
                 "disk_wal_fsync_duration_seconds",
                 help,
@@ -86,7 +86,7 @@ impl Core {
     }
 }
 
-/// In bytes, where the system tells. `etcdctl check datascale` cannot do without it.
+/// Returns the resident set size in bytes, if `/proc` has it. `etcdctl check datascale` needs it.
 fn resident_memory() -> Option<i64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"))?;

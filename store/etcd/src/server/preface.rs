@@ -1,8 +1,11 @@
-//! The first bytes of a connection, looked at before hyper reads them.
+//! Preprocessing of a connection's first bytes, before hyper reads them.
 //!
-//! hyper recognises HTTP/2 only if its preface comes in one piece. And etcdctl 3.4 calls some services with a whole URL where
-//! HTTP/2 wants a host (`:authority: http://127.0.0.1:2379`), for which h2 resets the request. This server does not mind whom it
-//! is taken for: what the first request of a connection says there is replaced, and later requests refer to the first.
+//! It works around two problems:
+//! - hyper detects HTTP/2 only if the preface arrives in a single read.
+//! - etcdctl 3.4 sends a whole URL as the authority for some services (`:authority:
+//!   http://127.0.0.1:2379`), and h2 resets such a request. The server ignores the authority, so it
+//!   is replaced in the first request. Later requests refer to that one through the HPACK dynamic
+//!   table.
 
 use bytes::{Buf, BytesMut};
 use std::{
@@ -13,27 +16,28 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How every client of HTTP/2 begins.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The first request is looked for in so many bytes.
-const FAR: usize = 32 << 10;
-/// Length, kind, flags and stream of a frame.
-const FRAME: usize = 9;
+/// Maximum number of bytes buffered while looking for the first request.
+const MAX_BUFFERED_BYTES: usize = 32 << 10;
+/// Size of an HTTP/2 frame header: length, type, flags and stream ID.
+const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
-/// `:authority` in the table of names that HPACK begins with.
+/// The index of `:authority` in the HPACK static table.
 const AUTHORITY: usize = 1;
-/// A host of one letter. Shorter than what it replaces, so that nothing falls out of the client's table later than out of ours.
+/// The replacement authority, as an HPACK string. It is shorter than the original, so our dynamic
+/// table never evicts an entry before the client's does.
 const HOST: &[u8] = &[1, b'e'];
 
-/// A connection whose beginning is being looked at.
-pub(super) struct Begun<S> {
+/// A socket that buffers the HTTP/2 preface and rewrites the first request's authority.
+pub(super) struct PrefaceReader<S> {
     stream: S,
-    /// Read, and not yet handed on.
-    held: BytesMut,
-    /// So much of it may be handed on.
-    free: usize,
+    /// Bytes read from the socket and not yet returned.
+    buffer: BytesMut,
+    /// The length of the prefix of `buffer` that may be returned.
+    released: usize,
     stage: Stage,
 }
 
@@ -41,96 +45,99 @@ pub(super) struct Begun<S> {
 enum Stage {
     Preface,
     Frames,
-    /// The first request has passed, or this is not HTTP/2: everything is handed on as it comes.
-    Over,
+    /// The first request has been seen, or this is not HTTP/2. All bytes pass through unchanged.
+    Passthrough,
 }
 
-impl<S: AsyncRead + Unpin> Begun<S> {
+impl<S: AsyncRead + Unpin> PrefaceReader<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
-            held: BytesMut::new(),
-            free: 0,
+            buffer: BytesMut::new(),
+            released: 0,
             stage: Stage::Preface,
         }
     }
 
-    /// Waits for the preface, or for bytes that are none; whether any came.
-    pub(super) async fn begin(&mut self) -> bool {
-        let begun = std::future::poll_fn(|cx| self.fill(cx)).await;
-        begun.is_ok() && self.free > 0
+    /// Waits for the preface or for bytes that rule it out, and returns whether any arrived.
+    pub(super) async fn read_preface(&mut self) -> bool {
+        let result = std::future::poll_fn(|cx| self.fill(cx)).await;
+        result.is_ok() && self.released > 0
     }
 
-    /// Reads until something may be handed on, or nothing more comes.
+    /// Reads until some bytes may be returned, or until the end of the stream.
     fn fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.free == 0 && self.stage != Stage::Over {
+        while self.released == 0 && self.stage != Stage::Passthrough {
             let mut space = [0; 4096];
             let mut read = ReadBuf::new(&mut space);
             ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
-            self.held.extend_from_slice(read.filled());
-            self.look();
-            if read.filled().is_empty() || self.held.len() > FAR {
-                self.stage = Stage::Over;
+            self.buffer.extend_from_slice(read.filled());
+            self.parse();
+            if read.filled().is_empty() || self.buffer.len() > MAX_BUFFERED_BYTES {
+                self.stage = Stage::Passthrough;
             }
-            if self.stage == Stage::Over {
-                self.free = self.held.len();
+            if self.stage == Stage::Passthrough {
+                self.released = self.buffer.len();
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Looks at what there is, up to the first request.
-    fn look(&mut self) {
+    /// Parses the buffered bytes, up to the first HEADERS frame.
+    fn parse(&mut self) {
         if self.stage == Stage::Preface {
-            if self.held.starts_with(PREFACE) {
-                (self.free, self.stage) = (PREFACE.len(), Stage::Frames);
-            } else if !PREFACE.starts_with(&self.held) {
-                self.stage = Stage::Over;
+            if self.buffer.starts_with(PREFACE) {
+                (self.released, self.stage) = (PREFACE.len(), Stage::Frames);
+            } else if !PREFACE.starts_with(&self.buffer) {
+                self.stage = Stage::Passthrough;
             }
         }
         while self.stage == Stage::Frames
-            && let Some(head) = self.held.get(self.free..self.free + FRAME)
+            && let Some(head) = self
+                .buffer
+                .get(self.released..self.released + FRAME_HEADER_BYTES)
         {
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
             let (kind, flags) = (head[3], head[4]);
-            let frame = self.free..self.free + FRAME + length;
-            if self.held.len() < frame.end {
-                return; // it is looked at when it is whole
+            let frame = self.released..self.released + FRAME_HEADER_BYTES + length;
+            if self.buffer.len() < frame.end {
+                return; // Wait for the rest of the frame.
             }
             if kind == HEADERS {
-                self.stage = Stage::Over;
-                if let Some(host) = authority(&self.held[frame.clone()], flags) {
+                self.stage = Stage::Passthrough;
+                if let Some(host) = authority(&self.buffer[frame.clone()], flags) {
                     self.replace(frame.start, host);
                 }
             }
-            self.free = frame.end;
+            self.released = frame.end;
         }
     }
 
-    /// Puts [`HOST`] in place of `host`, which lies in the frame that begins at `start`.
+    /// Replaces the range `host` of the frame at offset `start` with [`HOST`].
     fn replace(&mut self, start: usize, host: Range<usize>) {
         let host = start + host.start..start + host.end;
-        let rest = self.held.split_off(host.end);
-        self.held.truncate(host.start);
-        self.held.extend_from_slice(HOST);
-        self.held.extend_from_slice(&rest);
-        let head = &self.held[start..start + 3];
+        let rest = self.buffer.split_off(host.end);
+        self.buffer.truncate(host.start);
+        self.buffer.extend_from_slice(HOST);
+        self.buffer.extend_from_slice(&rest);
+        let head = &self.buffer[start..start + 3];
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
         let length = length - (host.len() - HOST.len()) as u32;
-        self.held[start..start + 3].copy_from_slice(&length.to_be_bytes()[1..]);
+        self.buffer[start..start + 3].copy_from_slice(&length.to_be_bytes()[1..]);
     }
 }
 
-/// Where in a frame of headers the value of `:authority` lies, with its length, if it is there and longer than [`HOST`].
+/// Returns the range of the length-prefixed `:authority` value in a HEADERS frame, if there is one
+/// longer than [`HOST`].
 fn authority(frame: &[u8], flags: u8) -> Option<Range<usize>> {
     let padding = if flags & PADDED == 0 { 0 } else { 1 };
     let priority = if flags & PRIORITY == 0 { 0 } else { 5 };
-    let mut at = FRAME + padding + priority;
+    let mut at = FRAME_HEADER_BYTES + padding + priority;
     let text = |at: &mut usize| {
-        let begin = *at;
-        let length = number(frame, at, 7)?;
+        let start = *at;
+        let length = hpack_integer(frame, at, 7)?;
         *at = at.checked_add(length).filter(|end| *end <= frame.len())?;
-        Some(begin..*at)
+        Some(start..*at)
     };
     loop {
         // RFC 7541, section 6
@@ -140,7 +147,7 @@ fn authority(frame: &[u8], flags: u8) -> Option<Range<usize>> {
             0x20.. => (5, false),
             _ => (4, true),
         };
-        let name = number(frame, &mut at, bits)?;
+        let name = hpack_integer(frame, &mut at, bits)?;
         if !literal {
             continue;
         }
@@ -154,13 +161,14 @@ fn authority(frame: &[u8], flags: u8) -> Option<Range<usize>> {
     }
 }
 
-/// A number whose first byte has so many bits for it (RFC 7541, section 5.1). None that matters here is large.
-fn number(frame: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut n = usize::from(*frame.get(*at)?) & most;
+/// Decodes an HPACK integer with a `bits`-bit prefix (RFC 7541, section 5.1). Returns `None` beyond
+/// three continuation bytes.
+fn hpack_integer(frame: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
+    let max_prefix = (1 << bits) - 1;
+    let mut n = usize::from(*frame.get(*at)?) & max_prefix;
     *at += 1;
     for shift in [0, 7, 14] {
-        if shift == 0 && n < most {
+        if shift == 0 && n < max_prefix {
             return Some(n);
         }
         let next = usize::from(*frame.get(*at)?);
@@ -173,7 +181,7 @@ fn number(frame: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Begun<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PrefaceReader<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -181,18 +189,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Begun<S> {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         ready!(this.fill(cx))?;
-        if this.free == 0 {
+        if this.released == 0 {
             return Pin::new(&mut this.stream).poll_read(cx, into);
         }
-        let some = this.free.min(into.remaining());
-        into.put_slice(&this.held[..some]);
-        this.held.advance(some);
-        this.free -= some;
+        let count = this.released.min(into.remaining());
+        into.put_slice(&this.buffer[..count]);
+        this.buffer.advance(count);
+        this.released -= count;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Begun<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PrefaceReader<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -228,45 +236,51 @@ mod tests {
         [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    async fn through(sent: &[u8], pieces: usize) -> Vec<u8> {
+    async fn through(sent: &[u8], chunk_bytes: usize) -> Vec<u8> {
         let (mut client, server) = tokio::io::duplex(64);
         let sent = sent.to_vec();
-        let mut begun = Begun::new(server);
+        let mut reader = PrefaceReader::new(server);
         let write = async move {
-            for piece in sent.chunks(pieces) {
-                client.write_all(piece).await.expect("it is read");
+            for piece in sent.chunks(chunk_bytes) {
+                client
+                    .write_all(piece)
+                    .await
+                    .expect("the server side is open");
             }
         };
         let mut got = vec![];
         let read = async {
-            assert!(begun.begin().await);
-            begun.read_to_end(&mut got).await.expect("it is written");
+            assert!(reader.read_preface().await);
+            reader
+                .read_to_end(&mut got)
+                .await
+                .expect("the client side is open");
         };
         futures::future::join(write, read).await;
         got
     }
 
     #[tokio::test]
-    async fn the_first_request_names_a_host_and_nothing_else_changes() {
+    async fn only_the_authority_of_the_first_request_is_replaced() {
         let settings = frame(4, 0, &[0, 3, 0, 0, 0, 100]);
-        // POST, a name of its own with a value, :authority, http
+        // `:method: POST`, a custom header, `:authority`, `:scheme: http`.
         let fields = |host: &[u8]| [&[0x83, 0x40, 1, b'x', 1, b'y', 0x41], host, &[0x86]].concat();
         let url = b"\x16http://127.0.0.1:23790";
         let tail = [&frame(0, 1, &[1; 300])[..], &frame(1, 4, &fields(url))].concat();
         for (flags, before) in [(4, &[][..]), (4 | PRIORITY, &[0; 5]), (4 | PADDED, &[0])] {
             let request = |host| frame(1, flags, &[before, &fields(host)].concat());
             let all = |host| [PREFACE, &settings, &request(host), &tail].concat();
-            for pieces in [1, 7, 64, 4000] {
+            for chunk_bytes in [1, 7, 64, 4000] {
                 assert!(
-                    through(&all(url), pieces).await == all(HOST),
-                    "{pieces} bytes at a time"
+                    through(&all(url), chunk_bytes).await == all(HOST),
+                    "{chunk_bytes} bytes at a time"
                 );
             }
         }
     }
 
     #[tokio::test]
-    async fn what_is_not_understood_passes_as_it_is() {
+    async fn unparsable_input_passes_through_unchanged() {
         let cut = frame(1, 4, &[0x83, 0x41, 0x7f, 0xff, 0xff]);
         for sent in [
             b"GET /health HTTP/1.1\r\n\r\n".to_vec(),
@@ -275,8 +289,8 @@ mod tests {
             [PREFACE, &[0xff; 200]].concat(),
             [PREFACE, &frame(4, 0, &[1; 40_000]), &cut].concat(),
         ] {
-            for pieces in [1, 4000] {
-                assert!(through(&sent, pieces).await == sent);
+            for chunk_bytes in [1, 4000] {
+                assert!(through(&sent, chunk_bytes).await == sent);
             }
         }
     }
@@ -286,11 +300,12 @@ mod tests {
         let request = frame(1, 4, b"\x83\x40\x01x\x01y\x41\x04host\x86");
         let seed = [PREFACE, &frame(4, 0, &[0; 6]), &request].concat();
         luthier_fuzz::fuzz("preface", vec![seed], |bytes| -> io::Result<_> {
-            let (mut begun, mut got) = (Begun::new(bytes), vec![]);
-            futures::FutureExt::now_or_never(begun.read_to_end(&mut got)).expect("all is there")?;
+            let (mut reader, mut got) = (PrefaceReader::new(bytes), vec![]);
+            futures::FutureExt::now_or_never(reader.read_to_end(&mut got))
+                .expect("a slice never blocks")?;
             assert!(
                 got == bytes || got.len() < bytes.len(),
-                "a host only becomes shorter"
+                "rewriting may only shorten the input"
             );
             Ok(format!("changed: {}", got != bytes))
         });

@@ -1,20 +1,20 @@
-//! Reads, with what etcd can do to an answer and a store cannot: sort it, and leave out by revision.
+//! Range requests, including the sorting and revision filters that etcd has and a store lacks.
 
 use crate::{
     proto::{
         self,
         range_request::{SortOrder, SortTarget},
     },
-    status::{BAD_SORT, NO_KEY},
+    status::{BAD_SORT, EMPTY_KEY},
     wire,
 };
 use luthier_store::{KeyValue, RangeRequest, RangeResponse, Revision};
 use std::ops::RangeInclusive;
 use tonic::Status;
 
-/// What is left to do when the store has answered.
+/// The sorting, filtering and limit to apply to the store's response.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct RangeOptions {
     by: SortTarget,
     descending: bool,
     modified: RangeInclusive<u64>,
@@ -23,10 +23,10 @@ pub(crate) struct Shape {
     keys_only: bool,
 }
 
-/// What to ask of the store. Where its answer needs a shape, it is asked for everything in the range.
-pub(crate) fn read(r: proto::RangeRequest) -> Result<(RangeRequest, Option<Shape>), Status> {
+/// Converts a range request. If it needs sorting or filtering, the store request has no limit.
+pub(crate) fn read(r: proto::RangeRequest) -> Result<(RangeRequest, Option<RangeOptions>), Status> {
     if r.key.is_empty() {
-        return Err(NO_KEY.into());
+        return Err(EMPTY_KEY.into());
     }
     let order = SortOrder::try_from(r.sort_order).map_err(|_| BAD_SORT)?;
     let by = SortTarget::try_from(r.sort_target).map_err(|_| BAD_SORT)?;
@@ -35,7 +35,7 @@ pub(crate) fn read(r: proto::RangeRequest) -> Result<(RangeRequest, Option<Shape
         0 => u64::MAX,
         max => wire::unsigned(max),
     };
-    let shape = Shape {
+    let options = RangeOptions {
         by,
         descending: order == SortOrder::Descend,
         modified: wire::unsigned(r.min_mod_revision)..=up_to(r.max_mod_revision),
@@ -49,28 +49,28 @@ pub(crate) fn read(r: proto::RangeRequest) -> Result<(RangeRequest, Option<Shape
         request = request.with_revision(Revision(wire::unsigned(r.revision)));
     }
     if r.count_only {
-        return Ok((request.with_count_only(), None)); // what is left out is counted too
+        return Ok((request.with_count_only(), None)); // As in etcd, the count ignores the filters.
     }
     request.keys_only = r.keys_only && by != SortTarget::Value;
-    if shape.needed() {
-        return Ok((request, Some(shape)));
+    if options.needed() {
+        return Ok((request, Some(options)));
     }
     Ok((request.with_limit(limit), None))
 }
 
-impl Shape {
+impl RangeOptions {
     fn needed(&self) -> bool {
         let all = 0..=u64::MAX;
         self.by != SortTarget::Key || self.descending || self.modified != all || self.created != all
     }
 
-    /// Whether it pays to [`thin`](Self::thin) what was read so far.
-    pub(crate) fn can_thin(&self, kvs: &[KeyValue]) -> bool {
+    /// Returns whether enough keys have been read to make [`prune`](Self::prune) worthwhile.
+    pub(crate) fn should_prune(&self, kvs: &[KeyValue]) -> bool {
         (1..kvs.len() / 2).contains(&self.limit)
     }
 
-    /// Sorts, leaves out, and keeps one more than the limit. Keys that are equal in what they are sorted by stay in their own order.
-    pub(crate) fn thin(&self, kvs: &mut Vec<KeyValue>) {
+    /// Filters, sorts stably, and keeps one key more than the limit.
+    pub(crate) fn prune(&self, kvs: &mut Vec<KeyValue>) {
         kvs.retain(|kv| {
             self.modified.contains(&kv.modified.0) && self.created.contains(&kv.created.0)
         });
@@ -91,12 +91,12 @@ impl Shape {
         }
     }
 
-    /// Makes the answer of all that was read.
-    pub(crate) fn apply(&self, answer: &mut RangeResponse) {
-        let kvs = &mut answer.kvs;
-        self.thin(kvs);
-        answer.more = self.limit > 0 && kvs.len() > self.limit;
-        if answer.more {
+    /// Turns the store's complete response into the final one.
+    pub(crate) fn apply(&self, response: &mut RangeResponse) {
+        let kvs = &mut response.kvs;
+        self.prune(kvs);
+        response.more = self.limit > 0 && kvs.len() > self.limit;
+        if response.more {
             kvs.truncate(self.limit);
         }
         if self.keys_only {
@@ -105,7 +105,7 @@ impl Shape {
     }
 }
 
-/// Bytes that an answer takes on the wire, about.
+/// Returns the approximate encoded size of `kvs`.
 pub(crate) fn size(kvs: &[KeyValue]) -> usize {
     kvs.iter()
         .map(|kv| kv.key.len() + kv.value.len() + 32)

@@ -1,68 +1,72 @@
-//! Requests that may look at any number of keys. They take turns, so that a flood of them leaves time for all others and for raft.
+//! A concurrency limit for multi-key requests, so that they cannot starve other requests and Raft.
 
-use luthier_store::{Keys, Op, RangeRequest, Txn};
+use luthier_store::{KeyRange, Op, RangeRequest, Txn};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// So many of a lane are under way at a time. Together they must stay below an election's timeout.
-const AT_A_TIME: usize = 8;
+/// Maximum concurrent scans per lane. Together they must take less than an election timeout.
+const MAX_CONCURRENT_SCANS: usize = 8;
 
-/// The turns of a server, for each [`Lane`].
+/// One semaphore per [`Lane`].
 #[derive(Debug)]
-pub(super) struct Scans([Semaphore; 3]);
+pub(super) struct ScanLimiter([Semaphore; 3]);
 
-/// What a request waits for during its turn: none queues behind those that wait for more.
+/// A class of scans, by the event they wait for. Fast classes do not queue behind slow ones.
 enum Lane {
-    Nothing,
+    Local,
     ReadIndex,
     Commit,
 }
 
-/// Held until the store has answered, by a future that is polled until then. `None`: the request is no scan.
-type Turn<'a> = Option<SemaphorePermit<'a>>;
+/// A permit, or `None` if the request is not a scan. Its holder must be polled until the store
+/// responds.
+type ScanPermit<'a> = Option<SemaphorePermit<'a>>;
 
-impl Default for Scans {
+impl Default for ScanLimiter {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Semaphore::new(AT_A_TIME)))
+        Self(std::array::from_fn(|_| {
+            Semaphore::new(MAX_CONCURRENT_SCANS)
+        }))
     }
 }
 
-impl Scans {
-    pub(super) async fn of_range(&self, range: &RangeRequest) -> Turn<'_> {
-        is_many(&range.keys).then_some(())?;
-        self.turn(if range.stale {
-            Lane::Nothing
+impl ScanLimiter {
+    pub(super) async fn acquire_for_range(&self, range: &RangeRequest) -> ScanPermit<'_> {
+        is_range(&range.keys).then_some(())?;
+        self.acquire(if range.stale {
+            Lane::Local
         } else {
             Lane::ReadIndex
         })
         .await
     }
 
-    pub(super) async fn of_txn(&self, txn: &Txn, writes: bool) -> Turn<'_> {
-        scans(txn).then_some(())?;
+    pub(super) async fn acquire_for_txn(&self, txn: &Txn, writes: bool) -> ScanPermit<'_> {
+        has_scan(txn).then_some(())?;
         let lane = match (writes, txn.may_be_stale()) {
             (true, _) => Lane::Commit,
-            (_, true) => Lane::Nothing,
+            (_, true) => Lane::Local,
             _ => Lane::ReadIndex,
         };
-        self.turn(lane).await
+        self.acquire(lane).await
     }
 
-    async fn turn(&self, lane: Lane) -> Turn<'_> {
-        let turn = self.0[lane as usize].acquire().await.ok();
-        // the streams of a connection share a task, which would else do all their scans in one go
+    async fn acquire(&self, lane: Lane) -> ScanPermit<'_> {
+        let permit = self.0[lane as usize].acquire().await.ok();
+        // The streams of a connection share a task, which would otherwise run all their scans
+        // without yielding.
         tokio::task::yield_now().await;
-        turn
+        permit
     }
 }
 
-fn is_many(keys: &Keys) -> bool {
-    !matches!(keys, Keys::One(_))
+fn is_range(keys: &KeyRange) -> bool {
+    !matches!(keys, KeyRange::One(_))
 }
 
-fn scans(txn: &Txn) -> bool {
-    txn.when.iter().any(|compare| is_many(&compare.keys))
+fn has_scan(txn: &Txn) -> bool {
+    txn.when.iter().any(|compare| is_range(&compare.keys))
         || txn.then.iter().chain(&txn.otherwise).any(|op| match op {
-            Op::Range(range) => is_many(&range.keys),
+            Op::Range(range) => is_range(&range.keys),
             Op::Txn(_) => true,
             _ => false,
         })

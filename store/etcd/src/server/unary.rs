@@ -1,10 +1,10 @@
-//! The calls that every read and write of an object is, without the machinery that tonic has for streams.
+//! A fast path for unary KV calls, which bypasses tonic's streaming machinery.
 
 use super::{
-    Core,
-    flight::{Held, SMALL},
-    frames::{self, PREFIX},
-    http::{Answering, SLACK},
+    ServerState,
+    frames::{self, PREFIX_BYTES},
+    http::{GRPC_OVERHEAD_BYTES, ResponseFuture},
+    inflight::{Reservation, SMALL_MESSAGE_BYTES},
     kv::KvService,
 };
 use crate::status::NO_LEADER;
@@ -19,78 +19,78 @@ use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status};
 
-/// How long a large request may take to arrive.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time allowed for receiving a large request.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A method of the KV service.
 type Method<T, U> = fn(&KvService, Request<T>) -> BoxFuture<'_, Result<Response<U>, Status>>;
 
-/// Reads one message, and answers with what `method` makes of it.
+/// Reads one request message, calls `method`, and encodes its response.
 pub(super) fn unary<T: Message + Default + 'static, U: Message + 'static>(
-    core: Arc<Core>,
+    core: Arc<ServerState>,
     request: http::Request<Incoming>,
     method: Method<T, U>,
-) -> Answering {
+) -> ResponseFuture {
     let needs_leader = core.needs_leader(request.headers());
     let (kv, (head, body)) = (KvService(core), request.into_parts());
-    let room = head.headers;
-    let answer = async move {
+    let headers = head.headers;
+    let response = async move {
         if needs_leader && !Box::pin(kv.0.has_leader()).await {
             return Err(NO_LEADER.into());
         }
         let message = read(&kv.0, body).await?;
         let call = T::decode(message).map(|request| method(&kv, Request::new(request)));
-        let answer = call.map_err(|e| Status::internal(e.to_string()))?.await?;
-        let held: Held = answer.extensions().get().cloned().unwrap_or_default();
-        let message = answer.into_inner();
+        let response = call.map_err(|e| Status::internal(e.to_string()))?.await?;
+        let reservation: Reservation = response.extensions().get().cloned().unwrap_or_default();
+        let message = response.into_inner();
         let encode = move || {
             let mut data = vec![];
             frames::encode(&message, 0, &mut data).map(|()| data)
         };
-        let data = held.work(&kv.0.env, encode).await??;
-        Ok(frames::one(room, held.until_sent(data)))
+        let data = reservation.work(&kv.0.env, encode).await??;
+        Ok(frames::one(headers, reservation.until_sent(data)))
     };
-    Box::pin(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))))
+    Box::pin(response.map(|response| Ok(response.unwrap_or_else(Status::into_http))))
 }
 
 async fn read(
-    core: &Core,
+    core: &ServerState,
     mut body: impl hyper::body::Body<Data = Bytes, Error: ToString> + Unpin,
 ) -> Result<Bytes, Status> {
-    let (limit, mut all) = (core.options.request + SLACK, BytesMut::new());
-    let (mut held, mut deadline) = (vec![], None);
+    let (limit, mut buffer) = (core.options.request + GRPC_OVERHEAD_BYTES, BytesMut::new());
+    let (mut reservations, mut deadline) = (vec![], None);
     loop {
-        let late = OptionFuture::from(deadline.as_mut());
+        let timeout = OptionFuture::from(deadline.as_mut());
         let frame = luthier_env::select! {
             frame = body.frame() => frame,
-            Some(()) = late => return Err(Status::deadline_exceeded("grpc: the rest of the request did not come")),
+            Some(()) = timeout => return Err(Status::deadline_exceeded("grpc: timed out receiving the request")),
         };
         let Some(frame) = frame else { break };
         let frame = frame.map_err(|e| Status::cancelled(e.to_string()))?;
-        all.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-        let Some(length) = announced(&all, limit)? else {
+        buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        let Some(length) = message_length(&buffer, limit)? else {
             continue;
         };
-        if all.len() > PREFIX + length {
+        if buffer.len() > PREFIX_BYTES + length {
             break;
         }
-        while held.len() < all.len() / SMALL {
-            held.push(core.requests.hold(SMALL)?);
-            deadline.get_or_insert_with(|| core.env.sleep(PATIENCE));
+        while reservations.len() < buffer.len() / SMALL_MESSAGE_BYTES {
+            reservations.push(core.requests.reserve(SMALL_MESSAGE_BYTES)?);
+            deadline.get_or_insert_with(|| core.env.sleep(RECEIVE_TIMEOUT));
         }
     }
-    if announced(&all, limit)?.is_none_or(|length| all.len() != PREFIX + length) {
+    if message_length(&buffer, limit)?.is_none_or(|length| buffer.len() != PREFIX_BYTES + length) {
         return Err(Status::internal(
             "grpc: the request is not exactly one message",
         ));
     }
-    all.advance(PREFIX);
-    Ok(all.freeze())
+    buffer.advance(PREFIX_BYTES);
+    Ok(buffer.freeze())
 }
 
-/// The length of the message that begins so, once that is known.
-fn announced(bytes: &[u8], limit: usize) -> Result<Option<usize>, Status> {
-    let Some(&[compressed, length @ ..]) = bytes.first_chunk::<PREFIX>() else {
+/// Returns the length from the message prefix, or `None` if the prefix is incomplete.
+fn message_length(bytes: &[u8], limit: usize) -> Result<Option<usize>, Status> {
+    let Some(&[compressed, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
     };
     let length = u32::from_be_bytes(length) as usize;
@@ -113,7 +113,7 @@ mod tests {
     use http_body_util::StreamBody;
     use hyper::body::Frame;
 
-    fn core() -> Arc<Core> {
+    fn core() -> Arc<ServerState> {
         let env = luthier_env::Env::simulated(1);
         let store = Arc::new(luthier_store::MemoryStore::new(&env));
         let options = crate::ServerOptions::default().with_replies(1 << 20);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_that_never_end_take_bounded_room_for_a_bounded_time() {
+    async fn incomplete_requests_are_bounded_in_memory_and_time() {
         use futures::{StreamExt, stream};
         use tonic::Code::{DeadlineExceeded, ResourceExhausted};
         let core = core();
@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    fn read_in_frames_of(core: &Core, size: usize, bytes: &[u8]) -> Result<Bytes, String> {
+    fn read_in_frames_of(core: &ServerState, size: usize, bytes: &[u8]) -> Result<Bytes, String> {
         let frames = bytes
             .chunks(size)
             .map(|part| Ok::<_, String>(Frame::data(Bytes::copy_from_slice(part))));
@@ -159,7 +159,7 @@ mod tests {
         luthier_fuzz::fuzz("framing", vec![b"\0\0\0\0\x03abc".to_vec()], |bytes| {
             let whole = read_in_frames_of(&core, usize::MAX, bytes);
             assert_eq!(whole, read_in_frames_of(&core, 2, bytes));
-            assert_eq!(whole?, bytes[PREFIX..]);
+            assert_eq!(whole?, bytes[PREFIX_BYTES..]);
             Ok::<_, String>("read".to_owned())
         });
     }

@@ -1,10 +1,12 @@
+//! The Watch service.
+
 mod progress;
 
 use super::{
-    Core,
+    ServerState,
     feeds::{Item, Reader, Topic},
-    flight::SMALL,
     frames,
+    inflight::SMALL_MESSAGE_BYTES,
 };
 use crate::{
     codec,
@@ -12,7 +14,7 @@ use crate::{
         WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
         watch_request::RequestUnion,
     },
-    status::{COMPACTED, TOO_MANY_REQUESTS, refuse},
+    status::{COMPACTED, TOO_MANY_REQUESTS, to_status},
     wire,
 };
 use bytes::Bytes;
@@ -29,87 +31,93 @@ use std::{
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Status, Streaming, body::Body};
 
-/// Stands for no watch, or for all of a stream.
-const ALL: i64 = -1;
-/// See [`ServerOptions::watches`](crate::ServerOptions::watches).
-const OVERHEAD: usize = 2 << 10;
+/// The watch ID of a response that applies to all watches of the stream, or to none.
+const ALL_WATCHES: i64 = -1;
+/// The fixed cost of a watch. See [`ServerOptions::watches`](crate::ServerOptions::watches).
+const WATCH_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// A response, and events of it that are encoded already.
+/// A response and its already encoded events.
 type Reply = (WatchResponse, Bytes);
 
-/// Answers the one method of the watch service: any number of watches on one stream.
-pub(super) fn serve(core: Arc<Core>, requests: Body) -> http::Response<Body> {
-    let talk = Talk {
-        requests: Streaming::new_request(codec::decoder(), requests, None, Some(SMALL)),
-        more: true,
-        broken: None,
-        watches: SelectAll::new(),
-        known: BTreeMap::new(),
-        next: 0,
+/// Handles the Watch RPC, which multiplexes any number of watches on one stream.
+pub(super) fn serve(core: Arc<ServerState>, requests: Body) -> http::Response<Body> {
+    let state = WatchStream {
+        requests: Streaming::new_request(
+            codec::decoder(),
+            requests,
+            None,
+            Some(SMALL_MESSAGE_BYTES),
+        ),
+        requests_open: true,
+        stream_error: None,
+        readers: SelectAll::new(),
+        watches: BTreeMap::new(),
+        next_id: 0,
         ready: VecDeque::new(),
-        asking: None,
-        again: false,
+        progress_call: None,
+        repeat_progress_call: false,
         waiting: 0,
-        seen_by_all: None,
-        furthest: Revision(0),
+        min_reported: None,
+        max_revision: Revision(0),
         tick: core.env.sleep(core.options.progress),
         core,
     };
-    frames::many(stream::try_unfold(Box::new(talk), Talk::next))
+    frames::many(stream::try_unfold(Box::new(state), WatchStream::next))
 }
 
-/// One stream. It moves when its responses are read: while nobody reads, nothing is taken from the store.
-struct Talk {
-    core: Arc<Core>,
+/// The state of one Watch RPC. It pulls from the store only while the client reads responses.
+struct WatchStream {
+    core: Arc<ServerState>,
     requests: Streaming<WatchRequest>,
-    /// The client may still send.
-    more: bool,
-    /// Why the stream ends once what is ready has been sent.
-    broken: Option<Status>,
-    watches: SelectAll<BoxStream<'static, (i64, Item)>>,
-    known: BTreeMap<i64, Known>,
-    /// The next id to give.
-    next: i64,
+    /// Whether the client's request stream is still open.
+    requests_open: bool,
+    /// The error that ends the stream once `ready` has been sent.
+    stream_error: Option<Status>,
+    readers: SelectAll<BoxStream<'static, (i64, Item)>>,
+    watches: BTreeMap<i64, WatchState>,
+    /// The next watch ID to assign.
+    next_id: i64,
     ready: VecDeque<Reply>,
-    /// The store is being asked to report progress.
-    asking: Option<BoxFuture<'static, store::Result<()>>>,
-    /// It is to be asked once more after that.
-    again: bool,
-    /// So many watches have yet to report what the client wants to know of all.
+    /// The pending call to [`Store::progress`].
+    progress_call: Option<BoxFuture<'static, store::Result<()>>>,
+    /// Whether to call it again when the pending call completes.
+    repeat_progress_call: bool,
+    /// The number of watches that have not yet reported for the client's progress request.
     waiting: usize,
-    /// What those that have reported have all seen.
-    seen_by_all: Option<Revision>,
-    /// How far any watch has come. Progress before that would lead it back when the client resumes.
-    furthest: Revision,
+    /// The lowest revision among the watches that have reported.
+    min_reported: Option<Revision>,
+    /// The highest revision that any watch has reached. Progress below it would make the client
+    /// resume that watch too early.
+    max_revision: Revision,
     tick: BoxFuture<'static, ()>,
 }
 
-/// What is remembered of a watch beside its changes.
-struct Known {
+/// The settings and progress state of one watch.
+struct WatchState {
     topic: Topic,
-    end: AbortHandle,
+    abort: AbortHandle,
     fragment: bool,
-    /// It is to hear from time to time that nothing happened.
-    notify: bool,
-    /// Something happened since the last time.
-    told: bool,
-    /// It begins after this revision, which was still to come when last looked at.
-    ahead: Option<Revision>,
-    report: Report,
-    _room: OwnedSemaphorePermit,
+    /// Whether the client asked for periodic progress notifications.
+    progress_notify: bool,
+    /// Whether events were sent since the last progress interval.
+    sent_events: bool,
+    /// The revision after which the watch starts, if that was in the future when last checked.
+    future_start: Option<Revision>,
+    progress_reason: ProgressReason,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// For what it matters how far a watch has seen.
+/// The reason that a watch's next progress notification is needed.
 #[derive(Copy, Clone, PartialEq, Eq)]
-enum Report {
-    Nothing,
-    /// The client asked about all watches of the stream.
+enum ProgressReason {
+    NotNeeded,
+    /// The client sent a progress request, which covers the whole stream.
     Stream,
-    /// The watch has been quiet for long.
-    Quiet,
+    /// The watch was idle for a whole progress interval.
+    Idle,
 }
 
-fn begins_after(r: &WatchCreateRequest, now: Revision) -> Revision {
+fn starts_after(r: &WatchCreateRequest, now: Revision) -> Revision {
     match r.start_revision {
         0 => now,
         first => Revision(wire::unsigned(first.saturating_sub(1))),
@@ -118,7 +126,7 @@ fn begins_after(r: &WatchCreateRequest, now: Revision) -> Revision {
 
 fn topic(r: &WatchCreateRequest) -> Topic {
     Topic {
-        // copied: a slice would keep the network's buffer
+        // Copied, because a slice would keep the network buffer alive.
         key: Bytes::copy_from_slice(if r.key.is_empty() { &[0] } else { &r.key }),
         range_end: Bytes::copy_from_slice(&r.range_end),
         prev: r.prev_kv,
@@ -127,9 +135,9 @@ fn topic(r: &WatchCreateRequest) -> Topic {
     }
 }
 
-impl Core {
-    fn room_for(&self, topic: &Topic) -> Option<OwnedSemaphorePermit> {
-        let bytes = OVERHEAD + 3 * (topic.key.len() + topic.range_end.len());
+impl ServerState {
+    fn reserve_watch(&self, topic: &Topic) -> Option<OwnedSemaphorePermit> {
+        let bytes = WATCH_OVERHEAD_BYTES + 3 * (topic.key.len() + topic.range_end.len());
         self.watches
             .clone()
             .try_acquire_many_owned(bytes.try_into().ok()?)
@@ -148,58 +156,59 @@ impl Core {
     }
 }
 
-impl Talk {
+impl WatchStream {
     async fn next(mut self: Box<Self>) -> Result<Option<(Reply, Box<Self>)>, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(Some((response, self)));
             }
-            self.broken.take().map_or(Ok(()), Err)?;
-            let asking = async {
-                match &mut self.asking {
-                    Some(asking) => asking.await,
+            self.stream_error.take().map_or(Ok(()), Err)?;
+            let progress_call = async {
+                match &mut self.progress_call {
+                    Some(progress_call) => progress_call.await,
                     None => std::future::pending().await,
                 }
             };
             luthier_env::select! {
-                request = self.requests.message(), if self.more => match request? {
-                    Some(request) => Box::pin(self.take(request)).await,
-                    None => self.more = false,
+                request = self.requests.message(), if self.requests_open => match request? {
+                    Some(request) => Box::pin(self.handle_request(request)).await,
+                    None => self.requests_open = false,
                 },
-                Some((id, item)) = self.watches.next() => match item {
-                    Item::Events(revision, events) => self.tell(id, revision, events),
-                    Item::Progress(at) => self.progressed(id, at),
+                Some((id, item)) = self.readers.next() => match item {
+                    Item::Events(revision, events) => self.send_events(id, revision, events),
+                    Item::Progress(at) => self.on_progress(id, at),
                     Item::Dropped(after) => Box::pin(self.resume(id, after)).await,
-                    Item::Failed(why) => self.fail(id, &why),
+                    Item::Failed(error) => self.fail(id, &error),
                 },
-                asked = asking => self.asked(asked),
+                result = progress_call => self.on_progress_call_done(result),
                 () = &mut self.tick => {
                     self.tick = self.core.env.sleep(self.core.options.progress);
-                    self.remind();
+                    self.notify_idle_watches();
                 }
             }
         }
     }
 
-    async fn take(&mut self, request: WatchRequest) {
+    async fn handle_request(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(r)) => self.create(r).await,
             Some(RequestUnion::CancelRequest(r)) => {
-                if let Some(known) = self.forget(r.watch_id) {
-                    known.end.abort();
+                if let Some(watch) = self.remove_watch(r.watch_id) {
+                    watch.abort.abort();
                     let now = self.core.store.status().await.unwrap_or_default().revision;
                     self.send(WatchResponse {
                         canceled: true,
                         ..self.response(r.watch_id, now)
                     });
-                    self.answer_progress(); // it may have been the last one waited for
+                    // The progress request may have been waiting only for this watch.
+                    self.send_stream_progress();
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                if !self.all_have_begun().await {
-                    return; // as with etcd: the answer would lead that watch back
+                if !self.all_have_started().await {
+                    return; // Ignored, as in etcd: the response would move that watch backwards.
                 }
-                self.ask_all();
+                self.request_stream_progress();
             }
             None => {}
         }
@@ -215,31 +224,34 @@ impl Talk {
 
     async fn create(&mut self, r: WatchCreateRequest) {
         let (core, topic) = (self.core.clone(), topic(&r));
-        // the revision first, since a client that lost its connection goes on from there
+        // Read the revision first, since a client resumes from it after a connection loss.
         let (now, opened) = match core.store.status().await.map(|s| s.revision) {
-            Ok(now) => (now, core.open_watch(&topic, begins_after(&r, now)).await),
+            Ok(now) => (now, core.open_watch(&topic, starts_after(&r, now)).await),
             Err(e) => (Revision(0), Err(e)),
         };
-        if opened.as_ref().is_err_and(|e| self.breaks(e)) {
+        if opened
+            .as_ref()
+            .is_err_and(|e| self.end_stream_if_unavailable(e))
+        {
             return;
         }
-        let admitted = match (&opened, core.room_for(&topic)) {
+        let admitted = match (&opened, core.reserve_watch(&topic)) {
             _ if r.start_revision < 0 => Err(Status::from(COMPACTED).message().to_owned()),
             _ if wire::is_empty(&topic.key, &topic.range_end) => {
                 Err("mvcc: watcher range is empty".to_owned())
             }
-            (Err(e), _) if compacted(e).is_none() => Err(refuse(e).message().to_owned()),
+            (Err(e), _) if compacted(e).is_none() => Err(to_status(e).message().to_owned()),
             (_, None) => Err(Status::from(TOO_MANY_REQUESTS).message().to_owned()),
-            (_, Some(room)) => self
+            (_, Some(permit)) => self
                 .new_id(r.watch_id)
-                .map(|id| (id, room))
+                .map(|id| (id, permit))
                 .ok_or_else(|| "mvcc: duplicate watch ID provided on the WatchStream".to_owned()),
         };
         let created = WatchResponse {
             created: true,
-            ..self.response(admitted.as_ref().map_or(ALL, |(id, _)| *id), now)
+            ..self.response(admitted.as_ref().map_or(ALL_WATCHES, |(id, _)| *id), now)
         };
-        let (id, room) = match admitted {
+        let (id, permit) = match admitted {
             Ok(admitted) => admitted,
             Err(cancel_reason) => {
                 return self.send(WatchResponse {
@@ -250,46 +262,46 @@ impl Talk {
             }
         };
         self.send(created);
-        let end = match opened {
+        let abort = match opened {
             Ok(reader) => self.follow(id, reader),
-            // clients expect it of a watch that is there
-            Err(e) => return self.send(self.ended(id, &e)),
+            // Clients expect the compaction error after a `created` response.
+            Err(e) => return self.send(self.canceled_response(id, &e)),
         };
-        self.furthest = self.furthest.max(now);
-        let ahead = Some(begins_after(&r, now)).filter(|after| *after > now);
-        if ahead.is_some() {
-            self.give_up_progress();
+        self.max_revision = self.max_revision.max(now);
+        let future_start = Some(starts_after(&r, now)).filter(|after| *after > now);
+        if future_start.is_some() {
+            self.cancel_progress();
         }
-        let report = if self.waiting > 0 {
+        let progress_reason = if self.waiting > 0 {
             self.waiting += 1;
-            self.ask();
-            Report::Stream
+            self.request_progress();
+            ProgressReason::Stream
         } else {
-            Report::Nothing
+            ProgressReason::NotNeeded
         };
-        let known = Known {
+        let watch = WatchState {
             topic,
-            end,
+            abort,
             fragment: r.fragment,
-            notify: r.progress_notify,
-            told: false,
-            ahead,
-            report,
-            _room: room,
+            progress_notify: r.progress_notify,
+            sent_events: false,
+            future_start,
+            progress_reason,
+            _permit: permit,
         };
-        self.known.insert(id, known);
+        self.watches.insert(id, watch);
     }
 
-    /// The id asked for, or a new one; `None` if it is taken.
+    /// Returns the requested watch ID, or a new one for 0. Returns `None` if the ID is in use.
     fn new_id(&mut self, wanted: i64) -> Option<i64> {
         if wanted != 0 {
-            return (!self.known.contains_key(&wanted)).then_some(wanted);
+            return (!self.watches.contains_key(&wanted)).then_some(wanted);
         }
-        while self.known.contains_key(&self.next) {
-            self.next += 1;
+        while self.watches.contains_key(&self.next_id) {
+            self.next_id += 1;
         }
-        self.next += 1;
-        Some(self.next - 1)
+        self.next_id += 1;
+        Some(self.next_id - 1)
     }
 
     fn send(&mut self, response: WatchResponse) {
@@ -297,35 +309,38 @@ impl Talk {
     }
 
     fn follow(&mut self, id: i64, reader: Reader) -> AbortHandle {
-        let (items, end) = stream::abortable(reader.map(move |item| (id, item)));
-        self.watches.push(items.boxed());
-        end
+        let (items, abort) = stream::abortable(reader.map(move |item| (id, item)));
+        self.readers.push(items.boxed());
+        abort
     }
 
-    /// Goes on with a watch that has lost its place in a feed.
+    /// Reopens a watch that was dropped from its feed.
     async fn resume(&mut self, id: i64, after: Revision) {
-        let Some(topic) = self.known.get(&id).map(|known| known.topic.clone()) else {
+        let Some(topic) = self.watches.get(&id).map(|watch| watch.topic.clone()) else {
             return;
         };
-        let end = match self.core.clone().open_watch(&topic, after).await {
+        let abort = match self.core.clone().open_watch(&topic, after).await {
             Ok(reader) => self.follow(id, reader),
-            Err(why) => return self.fail(id, &why),
+            Err(error) => return self.fail(id, &error),
         };
-        let known = self.known.get_mut(&id).expect("it was just found");
-        known.end = end;
-        if known.report != Report::Nothing {
-            self.ask(); // the answer may be in the feed that it left
+        let watch = self
+            .watches
+            .get_mut(&id)
+            .expect("the watch was looked up above");
+        watch.abort = abort;
+        if watch.progress_reason != ProgressReason::NotNeeded {
+            self.request_progress(); // The progress notification may be in the feed that it left.
         }
     }
 
-    fn tell(&mut self, id: i64, revision: Revision, mut events: Bytes) {
+    fn send_events(&mut self, id: i64, revision: Revision, mut events: Bytes) {
         let (mut response, limit) = (self.response(id, revision), self.core.options.request);
-        let Some(known) = self.known.get_mut(&id) else {
-            return; // canceled meanwhile
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return; // The watch has been canceled.
         };
-        known.told = true;
-        self.furthest = self.furthest.max(revision);
-        let limit = if known.fragment { limit } else { usize::MAX };
+        watch.sent_events = true;
+        self.max_revision = self.max_revision.max(revision);
+        let limit = if watch.fragment { limit } else { usize::MAX };
         while !events.is_empty() {
             let part = fragment(&mut events, limit);
             response.fragment = !events.is_empty();
@@ -333,26 +348,28 @@ impl Talk {
         }
     }
 
-    /// Ends the stream if another member may do better. Clients resume after that, but take a canceled watch or "no leader" as final.
-    fn breaks(&mut self, why: &store::Error) -> bool {
-        if *why.kind() == ErrorKind::Unavailable {
-            self.broken = Some(Status::unavailable(why.to_string()));
+    /// Ends the stream if another member may succeed, and returns whether it is ending. Clients
+    /// resume after that, but treat a canceled watch or "no leader" as final.
+    fn end_stream_if_unavailable(&mut self, error: &store::Error) -> bool {
+        if *error.kind() == ErrorKind::Unavailable {
+            self.stream_error = Some(Status::unavailable(error.to_string()));
         }
-        self.broken.is_some()
+        self.stream_error.is_some()
     }
 
-    fn fail(&mut self, id: i64, why: &store::Error) {
-        if self.breaks(why) {
+    fn fail(&mut self, id: i64, error: &store::Error) {
+        if self.end_stream_if_unavailable(error) {
             return;
         }
-        self.forget(id);
-        self.send(self.ended(id, why));
-        self.answer_progress();
+        self.remove_watch(id);
+        self.send(self.canceled_response(id, error));
+        self.send_stream_progress();
     }
 
-    fn ended(&self, id: i64, error: &store::Error) -> WatchResponse {
+    fn canceled_response(&self, id: i64, error: &store::Error) -> WatchResponse {
         let oldest = compacted(error);
-        let reason = oldest.map_or_else(|| refuse(error).message().to_owned(), |_| String::new());
+        let reason =
+            oldest.map_or_else(|| to_status(error).message().to_owned(), |_| String::new());
         WatchResponse {
             canceled: true,
             compact_revision: oldest.unwrap_or(0),
@@ -361,14 +378,14 @@ impl Talk {
         }
     }
 
-    fn forget(&mut self, id: i64) -> Option<Known> {
-        let known = self.known.remove(&id)?;
-        self.waiting -= usize::from(known.report == Report::Stream);
-        Some(known)
+    fn remove_watch(&mut self, id: i64) -> Option<WatchState> {
+        let watch = self.watches.remove(&id)?;
+        self.waiting -= usize::from(watch.progress_reason == ProgressReason::Stream);
+        Some(watch)
     }
 }
 
-/// The first revision that can still be watched, if that is what the error is about.
+/// Returns the oldest revision that can be watched, if `error` is a compaction error.
 fn compacted(error: &store::Error) -> Option<i64> {
     match error.kind() {
         ErrorKind::Compacted { oldest } => Some(wire::signed(oldest.next().0)),
@@ -376,16 +393,17 @@ fn compacted(error: &store::Error) -> Option<i64> {
     }
 }
 
-/// Takes as many encoded events as have room in `limit` bytes, and at least one.
+/// Splits off as many encoded events as fit in `limit` bytes, and at least one.
 fn fragment(events: &mut Bytes, limit: usize) -> Bytes {
     let mut taken = if events.len() <= limit {
         events.len()
     } else {
         0
     };
-    // each is a tag of one byte, a length, and so many bytes
+    // Each event is a one-byte tag, a length and the payload.
     while let Some(mut rest) = events.get(taken + 1..) {
-        let length = prost::decode_length_delimiter(&mut rest).expect("this server has encoded it");
+        let length =
+            prost::decode_length_delimiter(&mut rest).expect("the feed encoded these events");
         let end = events.len() - rest.len() + length;
         if taken > 0 && end > limit {
             break;
@@ -402,7 +420,7 @@ mod tests {
     use prost::Message;
 
     #[test]
-    fn a_response_is_cut_between_events() {
+    fn fragments_split_at_event_boundaries() {
         let event = |n: usize| Event {
             kv: Some(KeyValue {
                 value: vec![0; n].into(),

@@ -1,7 +1,7 @@
-//! The client end among servers that stop, connections that break, certificates and passwords.
+//! Client tests: failover, broken connections, TLS and authentication.
 
 use crate::etcd::{self, Etcd};
-use crate::served::{serve, serve_with};
+use crate::test_server::{serve, serve_with};
 use async_trait::async_trait;
 use futures::StreamExt;
 use hyper::body::Incoming;
@@ -9,7 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env, Task};
 use luthier_pki::{Authority, Credentials, ServerIdentity, Template};
 use luthier_store::{
-    ErrorKind, Keys, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store,
+    ErrorKind, KeyRange, MemoryStore, Put, RangeRequest, RangeResponse, Result, Revision, Store,
     StoreExt, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
@@ -22,31 +22,36 @@ use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
 
 async fn listen() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a loopback port is free");
+    let address = listener
+        .local_addr()
+        .expect("the listener has an address")
+        .to_string();
     (listener, address)
 }
 
-/// Passes bytes on until it is dropped, which breaks every connection at once.
-struct Wire(
+/// A TCP proxy. Dropping it breaks all its connections.
+struct Proxy(
     Cancel,
-    #[expect(dead_code, reason = "ends with it")] Task<()>,
+    #[expect(dead_code, reason = "aborted on drop")] Task<()>,
 );
 
-impl Drop for Wire {
+impl Drop for Proxy {
     fn drop(&mut self) {
         self.0.cancel();
     }
 }
 
-async fn wire(env: &Env, listener: TcpListener, to: String) -> Wire {
+async fn proxy(env: &Env, listener: TcpListener, to: String) -> Proxy {
     let cut = Cancel::new();
     let (until, own) = (cut.clone(), env.clone());
     let work = async move {
         loop {
             let (mut from, _) = luthier_env::select! {
                 () = until.cancelled() => return,
-                accepted = listener.accept() => accepted.expect("it listens"),
+                accepted = listener.accept() => accepted.expect("the listener accepts connections"),
             };
             let (until, to) = (until.clone(), to.clone());
             let pass = async move {
@@ -59,44 +64,55 @@ async fn wire(env: &Env, listener: TcpListener, to: String) -> Wire {
             own.spawn("wire", pass).detach();
         }
     };
-    Wire(cut, env.spawn("wires", work))
+    Proxy(cut, env.spawn("wires", work))
 }
 
 #[tokio::test]
-async fn another_endpoint_takes_over_and_a_watch_misses_nothing() {
+async fn watch_misses_no_event_across_endpoint_failover() {
     let env = Env::real();
-    let served = serve(ServerOptions::default()).await;
-    let (store, server) = (served.store.clone(), served.address.clone());
+    let server = serve(ServerOptions::default()).await;
+    let (store, address) = (server.store.clone(), server.address.clone());
     let (first, a) = listen().await;
     let (second, b) = listen().await;
-    let one = wire(&env, first, server.clone()).await;
-    let two = wire(&env, second, server.clone()).await;
-    let urls = [a, b, server].map(|a| format!("http://{a}"));
+    let one = proxy(&env, first, address.clone()).await;
+    let two = proxy(&env, second, address.clone()).await;
+    let urls = [a, b, address].map(|a| format!("http://{a}"));
     let client = EtcdStore::connect(&env, ClientOptions::new(urls))
         .await
-        .expect("connects");
+        .expect("the client connects");
     let mut watch = client
-        .watch(WatchRequest::new(Keys::all()))
+        .watch(WatchRequest::new(KeyRange::all()))
         .await
-        .expect("watches");
-    let mut next = client.put("k", "0").await.expect("writes");
+        .expect("the watch opens");
+    let mut next = client.put("k", "0").await.expect("the write succeeds");
     for lost in [Some(one), Some(two), None] {
-        let seen = watch.next().await.expect("goes on").expect("no error");
+        let seen = watch
+            .next()
+            .await
+            .expect("the stream continues")
+            .expect("the watch does not fail");
         assert_eq!(seen.revision, next);
         drop(lost);
-        next = store.put("k", "while it was away").await.expect("writes");
-        let seen = watch.next().await.expect("goes on").expect("no error");
-        assert_eq!(seen.revision, next, "nothing missed, nothing twice");
+        next = store
+            .put("k", "while it was away")
+            .await
+            .expect("the write succeeds");
+        let seen = watch
+            .next()
+            .await
+            .expect("the stream continues")
+            .expect("the watch does not fail");
+        assert_eq!(seen.revision, next, "no event is missed or repeated");
         assert_eq!(
             client
                 .get("k")
                 .await
-                .expect("reads")
-                .expect("there")
+                .expect("the read succeeds")
+                .expect("the key exists")
                 .modified,
             next
         );
-        next = client.put("k", "after").await.expect("writes");
+        next = client.put("k", "after").await.expect("the write succeeds");
     }
 }
 
@@ -105,10 +121,10 @@ struct Faulty(MemoryStore, Fault);
 
 #[derive(Debug)]
 enum Fault {
-    /// Takes writes and never answers.
+    /// Applies writes and never responds.
     Silent,
-    /// Takes watches, says when, and ends them at once.
-    Fickle(tokio::sync::mpsc::UnboundedSender<()>),
+    /// Accepts watches, signals each on the channel, and ends them at once.
+    EndsWatches(tokio::sync::mpsc::UnboundedSender<()>),
 }
 
 #[async_trait]
@@ -117,17 +133,17 @@ impl Store for Faulty {
         self.0.range(request).await
     }
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
-        let answer = self.0.txn(txn).await?;
+        let response = self.0.txn(txn).await?;
         match self.1 {
             Fault::Silent => std::future::pending().await,
-            Fault::Fickle(_) => Ok(answer),
+            Fault::EndsWatches(_) => Ok(response),
         }
     }
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
-        let Fault::Fickle(took) = &self.1 else {
+        let Fault::EndsWatches(opened) = &self.1 else {
             return self.0.watch(request).await;
         };
-        let _ = took.send(());
+        let _ = opened.send(());
         let late = async {
             Env::real().sleep(Duration::from_millis(5)).await;
             Err(luthier_store::Error::new(ErrorKind::Unavailable, "watch"))
@@ -143,113 +159,138 @@ impl Store for Faulty {
 }
 
 #[tokio::test]
-async fn a_write_that_was_never_sent_is_told_from_one_that_may_have_happened() {
+async fn unanswered_write_is_indeterminate_and_unsent_write_is_unavailable() {
     let env = Env::real();
     let silent = Faulty(MemoryStore::new(&env), Fault::Silent);
-    let served = serve_with(&env, silent, ServerOptions::default(), None).await;
+    let server = serve_with(&env, silent, ServerOptions::default(), None).await;
     let (listener, address) = listen().await;
-    let wire = wire(&env, listener, served.address.clone()).await;
+    let proxy = proxy(&env, listener, server.address.clone()).await;
     let options = ClientOptions::new([format!("http://{address}")]);
-    let client = EtcdStore::connect(&env, options).await.expect("connects");
-    let mut watch = client.watch(WatchRequest::new("k")).await.expect("watches");
+    let client = EtcdStore::connect(&env, options)
+        .await
+        .expect("the client connects");
+    let mut watch = client
+        .watch(WatchRequest::new("k"))
+        .await
+        .expect("the watch opens");
     let cut = async {
         watch
             .next()
             .await
-            .expect("goes on")
+            .expect("the stream continues")
             .expect("the write has happened");
-        drop(wire);
+        drop(proxy);
     };
     let (written, ()) = futures::future::join(client.put("k", "v"), cut).await;
-    let e = written.expect_err("nobody answered");
+    let e = written.expect_err("the response is lost");
     assert_eq!(e.kind(), &ErrorKind::Indeterminate, "{e}");
-    let e = client.put("k", "v").await.expect_err("nobody is there");
+    let e = client
+        .put("k", "v")
+        .await
+        .expect_err("the endpoint is down");
     assert_eq!(e.kind(), &ErrorKind::Unavailable, "{e}: {}", e.subject());
     assert!(
         e.subject().contains(&address),
-        "it says where: {}",
+        "the error names the endpoint: {}",
         e.subject()
     );
 }
 
 #[tokio::test]
-async fn a_long_range_comes_in_pages_of_one_revision() {
-    let served = serve(ServerOptions::default()).await;
-    let store = &served.store;
+async fn long_range_is_paginated_at_one_revision() {
+    let server = serve(ServerOptions::default()).await;
+    let store = &server.store;
     for n in 0..120 {
         let puts = (0..100).map(|i| Put::new(format!("k{n:03}{i:02}"), "v"));
         store
             .txn(puts.fold(Txn::new(), Txn::then))
             .await
-            .expect("writes");
+            .expect("the write succeeds");
     }
-    let client = served.connect().await;
+    let client = server.connect().await;
     for (request, keys, more) in [
-        (RangeRequest::new(Keys::all()), 12_000, false),
+        (RangeRequest::new(KeyRange::all()), 12_000, false),
         (
-            RangeRequest::new(Keys::prefix("k")).with_limit(11_000),
+            RangeRequest::new(KeyRange::prefix("k")).with_limit(11_000),
             11_000,
             true,
         ),
-        (RangeRequest::new(Keys::From("k060".into())), 6_000, false),
+        (
+            RangeRequest::new(KeyRange::From("k060".into())),
+            6_000,
+            false,
+        ),
     ] {
         let found = client
             .range(request.clone().with_total())
             .await
-            .expect("reads");
+            .expect("the read succeeds");
         assert_eq!((found.kvs.len(), found.more), (keys, more));
         assert_eq!(
             found,
-            store.range(request.with_total()).await.expect("reads")
+            store
+                .range(request.with_total())
+                .await
+                .expect("the read succeeds")
         );
     }
 }
 
-fn only_for(authority: &Authority, server: &Credentials) -> Arc<ServerConfig> {
+fn mutual_tls_config(authority: &Authority, server: &Credentials) -> Arc<ServerConfig> {
     let mut roots = RootCertStore::empty();
     let pem = authority.certificate_pem().as_bytes();
-    let root = rustls::pki_types::CertificateDer::from_pem_slice(pem).expect("a certificate");
-    roots.add(root).expect("an authority");
+    let root =
+        rustls::pki_types::CertificateDer::from_pem_slice(pem).expect("the PEM is a certificate");
+    roots.add(root).expect("the CA is valid");
     let provider = luthier_pki::provider;
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    let identity = ServerIdentity::new(server).expect("a key");
+    let identity = ServerIdentity::new(server).expect("the server key is valid");
     let mut tls = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("the provider has them")
-        .with_client_cert_verifier(clients.build().expect("there is a root"))
+        .expect("the provider supports the default TLS versions")
+        .with_client_cert_verifier(clients.build().expect("the root store is not empty"))
         .with_cert_resolver(Arc::new(identity));
     tls.alpn_protocols = vec![b"h2".to_vec()];
     Arc::new(tls)
 }
 
 #[tokio::test]
-async fn with_tls_only_owners_of_certificates_get_in() {
+async fn mutual_tls_rejects_clients_without_a_trusted_certificate() {
     let env = Env::real();
-    let authority = Authority::create(&env, "etcd").expect("made");
-    let issue = |template: &Template| authority.issue(&env, template).expect("issued");
-    let tls = only_for(&authority, &issue(&Template::server("etcd", ["127.0.0.1"])));
+    let authority = Authority::create(&env, "etcd").expect("the CA is created");
+    let issue = |template: &Template| {
+        authority
+            .issue(&env, template)
+            .expect("the certificate is issued")
+    };
+    let tls = mutual_tls_config(&authority, &issue(&Template::server("etcd", ["127.0.0.1"])));
     let store = MemoryStore::new(&env);
-    let served = serve_with(&env, store, ServerOptions::default(), Some(tls)).await;
+    let server = serve_with(&env, store, ServerOptions::default(), Some(tls)).await;
     let connect = |credentials: Option<&Credentials>| {
         let tls = luthier_pki::client_config(&env, authority.certificate_pem(), credentials);
-        let options = ClientOptions::new([format!("https://{}", served.address)]);
-        EtcdStore::connect(&env, options.with_tls(Arc::new(tls.expect("good"))))
+        let options = ClientOptions::new([format!("https://{}", server.address)]);
+        EtcdStore::connect(
+            &env,
+            options.with_tls(Arc::new(tls.expect("the TLS configuration is valid"))),
+        )
     };
     let ours = issue(&Template::client("luthier"));
-    let store = connect(Some(&ours)).await.expect("it is let in");
-    store.put("k", "v").await.expect("writes");
-    let stranger = Authority::create(&env, "other").expect("made");
-    let stranger = stranger
+    let store = connect(Some(&ours))
+        .await
+        .expect("the client is authenticated");
+    store.put("k", "v").await.expect("the write succeeds");
+    let untrusted = Authority::create(&env, "other").expect("the CA is created");
+    let untrusted = untrusted
         .issue(&env, &Template::client("luthier"))
-        .expect("issued");
-    for refused in [connect(None).await, connect(Some(&stranger)).await] {
-        let e = refused.expect_err("it is not let in");
+        .expect("the certificate is issued");
+    for refused in [connect(None).await, connect(Some(&untrusted)).await] {
+        let e = refused.expect_err("the client is rejected");
         assert_eq!(e.kind(), &ErrorKind::Unavailable, "{e}");
     }
 }
 
 #[tokio::test]
-async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
+async fn client_logs_in_again_after_etcd_restart() {
     let (Some(program), Some(etcdctl)) = (etcd::program("etcd-3.5"), etcd::program("etcdctl-3.5"))
     else {
         return;
@@ -264,7 +305,10 @@ async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
     ] {
         let mut command = Command::new(&etcdctl);
         command.args(["--endpoints", &etcd.url]).args(args);
-        assert!(command.output().expect("runs").status.success(), "{args:?}");
+        assert!(
+            command.output().expect("etcdctl runs").status.success(),
+            "{args:?}"
+        );
     }
     let options = || ClientOptions::new([etcd.url.clone()]).with_timeout(Duration::from_secs(10));
     let refused = EtcdStore::connect(&env, options().with_user("root", "wrong")).await;
@@ -279,39 +323,44 @@ async fn users_log_in_and_again_when_etcd_has_forgotten_them() {
     );
     let store = EtcdStore::connect(&env, options.clone())
         .await
-        .expect("it is let in");
-    store.put("k", "v").await.expect("writes");
+        .expect("the client is authenticated");
+    store.put("k", "v").await.expect("the write succeeds");
     let other = EtcdStore::connect(&env, options)
         .await
-        .expect("it is let in");
+        .expect("the client is authenticated");
     etcd.restart();
-    etcd.answers().await;
-    // not its value: a single etcd 3.5.1 that is killed can lose its last write
+    etcd.wait_until_listening().await;
+    // The value is not checked: a single etcd 3.5.1 can lose its last write when killed.
     let together = (0..3).map(|_| store.get("k"));
     futures::future::try_join_all(together)
         .await
-        .expect("log in again");
+        .expect("the client logs in again");
     let watch = other.watch(WatchRequest::new("k").with_after(Revision(1)));
     drop(watch.await.expect("a watch logs in again too"));
-    store.put("k", "w").await.expect("writes");
+    store.put("k", "w").await.expect("the write succeeds");
     assert_eq!(
-        store.get("k").await.expect("reads").expect("there").value,
+        store
+            .get("k")
+            .await
+            .expect("the read succeeds")
+            .expect("the key exists")
+            .value,
         "w"
     );
 }
 
 #[tokio::test]
-async fn a_password_does_no_harm_where_auth_is_off() {
-    let served = serve(ServerOptions::default()).await;
-    let options = ClientOptions::new([served.url()]).with_user("root", "secret");
-    let client = EtcdStore::connect(&served.env, options)
+async fn client_with_password_connects_when_auth_is_disabled() {
+    let server = serve(ServerOptions::default()).await;
+    let options = ClientOptions::new([server.url()]).with_user("root", "secret");
+    let client = EtcdStore::connect(&server.env, options)
         .await
-        .expect("connects");
-    client.put("k", "v").await.expect("writes");
+        .expect("the client connects");
+    client.put("k", "v").await.expect("the write succeeds");
 }
 
 #[tokio::test]
-async fn writes_that_get_no_answer_together_lead_to_the_next_endpoint() {
+async fn concurrent_write_timeouts_advance_by_one_endpoint() {
     let good = serve(ServerOptions::default()).await;
     let silent = Faulty(MemoryStore::new(&good.env), Fault::Silent);
     let silent = serve_with(&good.env, silent, ServerOptions::default(), None).await;
@@ -325,9 +374,9 @@ async fn writes_that_get_no_answer_together_lead_to_the_next_endpoint() {
 }
 
 #[tokio::test]
-async fn watches_that_nobody_reads_hold_up_no_other_call() {
-    let served = serve(ServerOptions::default()).await;
-    let client = served.connect().await;
+async fn unread_watches_do_not_block_other_calls() {
+    let server = serve(ServerOptions::default()).await;
+    let client = server.connect().await;
     let watches = (0..12).map(|_| client.watch(WatchRequest::new("k")));
     let _unread = futures::future::try_join_all(watches).await.unwrap();
     for _ in 0..20 {
@@ -337,12 +386,12 @@ async fn watches_that_nobody_reads_hold_up_no_other_call() {
 }
 
 #[tokio::test]
-async fn a_watch_is_refused_where_etcd_would_skip_a_compacted_deletion() {
+async fn watch_fails_as_compacted_where_etcd_would_skip_a_deletion() {
     let Some(program) = etcd::program("etcd-3.5") else {
         return;
     };
     let etcd = Etcd::start(&program);
-    etcd.answers().await;
+    etcd.wait_until_listening().await;
     let store = EtcdStore::connect(&Env::real(), ClientOptions::new([&etcd.url]))
         .await
         .unwrap();
@@ -360,7 +409,7 @@ async fn a_watch_is_refused_where_etcd_would_skip_a_compacted_deletion() {
 }
 
 #[tokio::test]
-async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
+async fn client_works_when_status_is_restricted_to_root() {
     let s = serve(ServerOptions::default()).await;
     let (listener, address) = listen().await;
     let (url, channel) = (format!("http://{address}"), s.channel());
@@ -370,8 +419,8 @@ async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
             if request.uri().path().ends_with("Maintenance/Status") {
                 return Ok(Status::permission_denied("etcdserver: permission denied").into_http());
             }
-            let answer = channel.oneshot(request.map(Body::new)).await;
-            answer.map(|answer| answer.map(Body::new))
+            let response = channel.oneshot(request.map(Body::new)).await;
+            response.map(|response| response.map(Body::new))
         }
     });
     let guarded = async move {
@@ -389,119 +438,133 @@ async fn an_etcd_that_tells_its_status_to_root_alone_is_used_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_ended_again_and_again_waits_ever_longer() {
-    let (env, (took, mut taken)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
-    let fickle = Faulty(MemoryStore::new(&env), Fault::Fickle(took));
-    let served = serve_with(&env, fickle, ServerOptions::default(), None).await;
-    let (client, began) = (served.connect().await, env.now());
-    let mut watch = client.watch(WatchRequest::new("k")).await.expect("watches");
+async fn repeatedly_ended_watch_backs_off_exponentially() {
+    let (env, (opened, mut receiver)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
+    let faulty = Faulty(MemoryStore::new(&env), Fault::EndsWatches(opened));
+    let server = serve_with(&env, faulty, ServerOptions::default(), None).await;
+    let (client, began) = (server.connect().await, env.now());
+    let mut watch = client
+        .watch(WatchRequest::new("k"))
+        .await
+        .expect("the watch opens");
     let six_times = async {
         for _ in 0..6 {
-            taken.recv().await;
+            receiver.recv().await;
         }
     };
     luthier_env::select! {
-        ended = watch.next() => panic!("it gave up: {ended:?}"),
+        ended = watch.next() => panic!("the watch ended: {ended:?}"),
         () = six_times => assert!(env.now() - began >= Duration::from_millis(50 + 100 + 200 + 400)),
     }
 }
 
 #[tokio::test]
-async fn a_server_with_too_many_watches_is_unavailable_and_the_next_one_is_asked() {
+async fn watch_fails_over_from_server_at_its_watch_limit() {
     let full = serve(ServerOptions::default().with_watches(0)).await;
     let refused = full.connect().await.watch(WatchRequest::new("k")).await;
     assert_eq!(
-        refused.err().expect("no room").kind(),
+        refused.err().expect("the watch is rejected").kind(),
         &ErrorKind::Unavailable
     );
     let other = serve(ServerOptions::default()).await;
     let client = EtcdStore::connect(&full.env, ClientOptions::new([full.url(), other.url()])).await;
     let mut watch = client
-        .expect("connects")
+        .expect("the client connects")
         .watch(WatchRequest::new("k"))
         .await
-        .expect("watches");
-    let written = other.store.put("k", "").await.expect("writes");
+        .expect("the watch opens");
+    let written = other.store.put("k", "").await.expect("the write succeeds");
     assert_eq!(
         watch
             .next()
             .await
-            .expect("goes on")
-            .expect("no error")
+            .expect("the stream continues")
+            .expect("the watch does not fail")
             .revision,
         written
     );
 }
 
 #[tokio::test]
-async fn a_lease_is_kept_alive_more_often_than_a_connection_has_streams() {
-    let served = serve(ServerOptions::default()).await;
-    let client = served.connect().await;
-    let leases = client.leases().expect("it has them");
+async fn lease_keep_alive_does_not_leak_streams() {
+    let server = serve(ServerOptions::default()).await;
+    let client = server.connect().await;
+    let leases = client.leases().expect("the client supports leases");
     let lease = leases
         .grant(Duration::from_secs(600), None)
         .await
-        .expect("grants");
+        .expect("the lease is granted");
     for _ in 0..101 {
         let renewals = (0..100).map(|_| leases.keep_alive(lease.id));
         futures::future::try_join_all(renewals)
             .await
-            .expect("renews");
+            .expect("the lease is renewed");
     }
 }
 
 #[tokio::test]
-async fn a_watch_that_has_seen_the_last_write_tells_of_progress_though_the_server_does_not() {
+async fn caught_up_watch_reports_progress_without_the_server() {
     let (env, store) = (Env::real(), MemoryStore::new(&Env::real()));
-    let written = store.put("k", "v").await.expect("writes");
-    let served = serve_with(
+    let written = store.put("k", "v").await.expect("the write succeeds");
+    let server = serve_with(
         &env,
         Faulty(store, Fault::Silent),
         ServerOptions::default(),
         None,
     )
     .await;
-    let client = served.connect().await;
+    let client = server.connect().await;
     let request = WatchRequest::new("k").with_after(written).with_progress();
-    let mut watch = client.watch(request).await.expect("watches");
-    client.progress().await.expect("asks");
-    let told = env.timeout(Duration::from_secs(30), watch.next()).await;
+    let mut watch = client.watch(request).await.expect("the watch opens");
+    client
+        .progress()
+        .await
+        .expect("the progress request succeeds");
+    let progress = env.timeout(Duration::from_secs(30), watch.next()).await;
     assert_eq!(
-        told.expect("in time")
-            .expect("goes on")
-            .expect("no error")
+        progress
+            .expect("progress arrives in time")
+            .expect("the stream continues")
+            .expect("the watch does not fail")
             .revision,
         written
     );
 }
 
 #[tokio::test]
-async fn a_write_goes_past_an_endpoint_that_never_ends_its_handshake() {
-    let (env, served) = (Env::real(), serve(ServerOptions::default()).await);
+async fn write_skips_endpoint_with_stalled_tls_handshake() {
+    let (env, server) = (Env::real(), serve(ServerOptions::default()).await);
     let (listener, address) = listen().await;
-    let wire = wire(&env, listener, served.address.clone()).await;
+    let proxy = proxy(&env, listener, server.address.clone()).await;
     let (_mute, second) = listen().await;
-    let authority = Authority::create(&env, "etcd").expect("an authority");
-    let tls = luthier_pki::client_config(&env, authority.certificate_pem(), None).expect("good");
+    let authority = Authority::create(&env, "etcd").expect("the CA is valid");
+    let tls = luthier_pki::client_config(&env, authority.certificate_pem(), None)
+        .expect("the TLS configuration is valid");
     let options = ClientOptions::new([
         format!("http://{address}"),
         format!("https://{second}"),
-        served.url(),
+        server.url(),
     ]);
     let options = options
         .with_tls(Arc::new(tls))
         .with_timeout(Duration::from_secs(2));
-    let client = EtcdStore::connect(&env, options).await.expect("connects");
-    drop(wire);
-    // if it was sent before the cut was noticed, it is the next that meets the second endpoint
+    let client = EtcdStore::connect(&env, options)
+        .await
+        .expect("the client connects");
+    drop(proxy);
+    // If this write is sent before the client notices the broken connection, it fails, and the
+    // next one hits the second endpoint.
     if let Err(e) = client.put("k", "v").await {
-        assert!(!e.subject().contains("in time"), "{}", e.subject());
+        assert!(!e.subject().contains("timed out"), "{}", e.subject());
     }
-    client.put("k", "v").await.expect("the third answers");
+    client
+        .put("k", "v")
+        .await
+        .expect("the third endpoint responds");
 }
 
 #[tokio::test]
-async fn watch_ends_when_etcd_comes_back_without_the_revisions_it_had() {
+async fn watch_fails_when_etcd_is_restored_without_its_revisions() {
     use futures::StreamExt;
     // The second endpoint plays the restored etcd, with fewer and with more revisions.
     for restored_writes in [1, 5] {

@@ -1,12 +1,12 @@
-//! The client end keeps the contract of a store: over our own server end, and over etcd.
+//! The store contract, run against the client with our server and with etcd.
 
 use crate::etcd::{self, Etcd};
-use crate::served::{Served, serve};
+use crate::test_server::{TestServer, serve};
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_store::{
     Store,
-    testing::{self, Fixture, Report, Verdict},
+    testing::{self, Fixture, Report, TestResult},
 };
 use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
 use std::{
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// A server may take a while to listen.
+/// Connects, retrying until the server listens.
 async fn connect(env: &Env, url: &str) -> Arc<dyn Store> {
     for _ in 0..400 {
         match EtcdStore::connect(env, ClientOptions::new([url])).await {
@@ -23,33 +23,30 @@ async fn connect(env: &Env, url: &str) -> Arc<dyn Store> {
             Err(_) => env.sleep(Duration::from_millis(25)).await,
         }
     }
-    panic!("nothing answers at {url}");
+    panic!("no server at {url}");
 }
 
-/// For `cargo xtask contract --table`.
-fn tell(implementation: &str, report: &Report) {
-    for (clause, verdict) in &report.verdicts {
-        let verdict = match verdict {
-            Verdict::Passed => "yes",
-            Verdict::Skipped(_) => "-",
+/// Prints the results for `cargo xtask contract --table`.
+fn print_results(implementation: &str, report: &Report) {
+    for (case, result) in &report.verdicts {
+        let result = match result {
+            TestResult::Passed => "yes",
+            TestResult::Skipped(_) => "-",
             _ => "NO",
         };
-        eprintln!(
-            "CLAUSE Store | {implementation} | {verdict} | {}",
-            clause.name
-        );
+        eprintln!("CLAUSE Store | {implementation} | {result} | {}", case.name);
     }
 }
 
 #[derive(Debug, Default)]
-struct Ours(Mutex<Option<Served>>);
+struct OwnServer(Mutex<Option<TestServer>>);
 
 #[async_trait]
-impl Fixture for Ours {
+impl Fixture for OwnServer {
     async fn open(&self) -> Arc<dyn Store> {
-        let served = serve(ServerOptions::default()).await;
-        let store = served.connect().await;
-        *self.0.lock().expect("not poisoned") = Some(served); // the one before ends
+        let server = serve(ServerOptions::default()).await;
+        let store = server.connect().await;
+        *self.0.lock().expect("not poisoned") = Some(server); // Stops the previous server.
         Arc::new(store)
     }
     async fn advance(&self, time: Duration) {
@@ -58,40 +55,50 @@ impl Fixture for Ours {
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract_over_our_server_end() {
-    let report = testing::run(&Ours::default()).await;
-    tell("etcd protocol", &report);
+async fn client_passes_store_contract_against_own_server() {
+    let report = testing::run(&OwnServer::default()).await;
+    print_results("etcd protocol", &report);
     assert!(report.passed(), "{report}");
-    let skipped = |v: &Verdict| matches!(v, Verdict::Skipped(_));
+    let skipped = |v: &TestResult| matches!(v, TestResult::Skipped(_));
     let skipped = report.verdicts.iter().filter(|(_, v)| skipped(v));
-    assert_eq!(skipped.count(), 4, "what is about crashes:\n{report}");
+    assert_eq!(
+        skipped.count(),
+        4,
+        "only the crash tests are skipped:\n{report}"
+    );
 }
 
 #[derive(Debug)]
-struct Theirs {
+struct RealEtcd {
     env: Env,
     program: PathBuf,
-    now: Mutex<Option<Etcd>>,
+    current: Mutex<Option<Etcd>>,
 }
 
 #[async_trait]
-impl Fixture for Theirs {
+impl Fixture for RealEtcd {
     async fn open(&self) -> Arc<dyn Store> {
         let etcd = Etcd::start(&self.program);
         let url = etcd.url.clone();
-        *self.now.lock().expect("not poisoned") = Some(etcd);
+        *self.current.lock().expect("not poisoned") = Some(etcd);
         connect(&self.env, &url).await
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
-        let url = self.now.lock().expect("not poisoned").as_ref()?.url.clone();
+        let url = self
+            .current
+            .lock()
+            .expect("not poisoned")
+            .as_ref()?
+            .url
+            .clone();
         // A single etcd 3.5.1 can acknowledge a write before it is in the WAL (etcd#14370), and
         // takes the next one only after that. A lease grant is such a write, and uses no revision.
         let store = connect(&self.env, &url).await;
         let barrier = store.leases()?.grant(Duration::from_secs(60), None).await;
-        barrier.expect("granted");
+        barrier.expect("the lease is granted");
         let url = {
-            let mut now = self.now.lock().expect("not poisoned");
-            let etcd = now.as_mut().expect("opened");
+            let mut current = self.current.lock().expect("not poisoned");
+            let etcd = current.as_mut().expect("etcd was started");
             etcd.restart();
             etcd.url.clone()
         };
@@ -106,27 +113,28 @@ async fn over_etcd(version: &str) {
     let Some(program) = etcd::program(&format!("etcd-{version}")) else {
         return;
     };
-    let fixture = Theirs {
+    let fixture = RealEtcd {
         env: Env::real(),
         program,
-        now: Mutex::default(),
+        current: Mutex::default(),
     };
     let report = testing::run(&fixture).await;
-    tell(&format!("etcd {version}"), &report);
+    print_results(&format!("etcd {version}"), &report);
     assert!(report.passed(), "{report}");
-    let progress = |v: &Verdict| matches!(v, Verdict::Passed | Verdict::Skipped("progress"));
+    let progress =
+        |v: &TestResult| matches!(v, TestResult::Passed | TestResult::Skipped("progress"));
     assert!(
         report.verdicts.iter().all(|(_, v)| progress(v)),
-        "all but what came with later versions:\n{report}"
+        "only progress tests may be skipped:\n{report}"
     );
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract_over_etcd_3_4() {
+async fn client_passes_store_contract_against_etcd_3_4() {
     over_etcd("3.4").await;
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract_over_etcd_3_5() {
+async fn client_passes_store_contract_against_etcd_3_5() {
     over_etcd("3.5").await;
 }

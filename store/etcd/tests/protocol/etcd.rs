@@ -1,4 +1,4 @@
-//! etcd itself, as a process of the test.
+//! A real etcd, run as a child process.
 
 use std::{
     net::Ipv4Addr,
@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-/// A program of etcd, such as `etcdctl-3.5`, where the tools of the end-to-end tests are.
+/// Returns the path of a binary in `LUTHIER_TOOLS`, such as `etcdctl-3.5`, or reports a skip.
 pub(crate) fn program(name: &str) -> Option<PathBuf> {
     let found = std::env::var_os("LUTHIER_TOOLS")
         .map(|dir| Path::new(&dir).join(name))
@@ -18,7 +18,7 @@ pub(crate) fn program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// A member that runs, and is killed with the value.
+/// A single-member etcd that is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Etcd {
     program: PathBuf,
@@ -28,7 +28,8 @@ pub(crate) struct Etcd {
     process: Child,
 }
 
-/// On a loopback address of this process, below the ephemeral ports: one of those could be taken before etcd binds it.
+/// Returns an unused URL on a loopback address derived from the process ID. The port is below the
+/// ephemeral range, where another socket could take it before etcd binds.
 fn free_url() -> String {
     static PORT: AtomicU16 = AtomicU16::new(21_000);
     let address = Ipv4Addr::from(0x7f80_0000 | std::process::id());
@@ -37,7 +38,7 @@ fn free_url() -> String {
 
 impl Etcd {
     pub(crate) fn start(program: &Path) -> Self {
-        let data = tempfile::tempdir().expect("a directory");
+        let data = tempfile::tempdir().expect("a temporary directory is created");
         let (url, peer) = (free_url(), free_url());
         Self {
             process: run(program, data.path(), &url, &peer),
@@ -48,15 +49,17 @@ impl Etcd {
         }
     }
 
-    /// Kills it, and starts it again with what it has on disk.
+    /// Kills etcd and restarts it on the same data directory.
     pub(crate) fn restart(&mut self) {
         self.stop();
         self.process = run(&self.program, self.data.path(), &self.url, &self.peer);
     }
 
     pub(crate) fn stop(&mut self) {
-        self.process.kill().expect("it runs");
-        self.process.wait().expect("it ends");
+        self.process
+            .kill()
+            .expect("the process can be started or killed");
+        self.process.wait().expect("the process exits");
     }
 }
 
@@ -87,11 +90,11 @@ fn run(program: &Path, data: &Path, url: &str, peer: &str) -> Child {
 }
 
 impl Etcd {
-    /// Waits until it answers.
+    /// Waits until etcd serves reads.
     pub(crate) fn ready(&self, etcdctl: &Path) {
-        let mut ask = Command::new(etcdctl);
-        ask.env("ETCDCTL_API", "3");
-        ask.args([
+        let mut command = Command::new(etcdctl);
+        command.env("ETCDCTL_API", "3");
+        command.args([
             "--endpoints",
             &self.url,
             "--dial-timeout",
@@ -99,11 +102,11 @@ impl Etcd {
             "get",
             "none",
         ]);
-        assert!(ask.status().expect("etcdctl runs").success());
+        assert!(command.status().expect("etcdctl runs").success());
     }
 
-    /// Waits until it listens.
-    pub(crate) async fn answers(&self) {
+    /// Waits until etcd accepts connections.
+    pub(crate) async fn wait_until_listening(&self) {
         let address = self.url.trim_start_matches("http://");
         while tokio::net::TcpStream::connect(address).await.is_err() {
             tokio::task::yield_now().await;

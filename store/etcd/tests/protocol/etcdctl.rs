@@ -1,8 +1,8 @@
-//! What etcdctl prints of our server end is what it prints of etcd.
+//! Compares etcdctl's output against our server and against etcd.
 
 use crate::etcd::{self, Etcd};
-use crate::served::serve;
-use luthier_store::{Machine, State, Store, StoreExt};
+use crate::test_server::serve;
+use luthier_store::{State, StateMachine, Store, StoreExt};
 use luthier_store_etcd::{Member, ServerOptions, snapshot};
 use std::{
     fs::File,
@@ -11,8 +11,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// One command a line, on the store that the lines before have left. `<` gives it input, in which `;` ends a line; `N|` takes N
-/// lines of what it prints and ends it.
+/// The etcdctl commands, one per line, run in order on one store. Text after `<` is standard input,
+/// with `;` for a newline. The prefix `N|` reads N lines of output and kills the command.
 const SCRIPT: &str = r#"
 put a 1
 put b 2
@@ -82,12 +82,12 @@ lock name echo held
 2| elect name me
 "#;
 
-/// Numbers that no two clusters share.
-fn common(line: &str, lease: &str) -> String {
+/// Removes the values that differ between clusters, such as IDs.
+fn normalize(line: &str, lease: &str) -> String {
     let mut line = line.to_owned();
     if !lease.is_empty() {
         line = line.replace(lease, "LEASE");
-        let decimal = u64::from_str_radix(lease, 16).expect("a number");
+        let decimal = u64::from_str_radix(lease, 16).expect("the lease ID is hexadecimal");
         line = line.replace(&decimal.to_string(), "LEASE");
     }
     for name in [
@@ -104,7 +104,7 @@ fn common(line: &str, lease: &str) -> String {
             line.replace_range(at..end, "");
         }
     }
-    // how long something took, where it listens, the name of a session
+    // Addresses, session names and durations.
     let words = line.split(' ').map(|word| match word {
         w if w.contains("127.") && w.contains(':') => "URL".to_owned(),
         w if w.starts_with("name/") => "name/SESSION".to_owned(),
@@ -114,12 +114,12 @@ fn common(line: &str, lease: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Runs the script, and gives back each command with what it printed.
+/// Runs the script, and returns each command with its output.
 fn transcript(etcdctl: &Path, url: &str) -> Vec<String> {
     let mut lease = String::new();
-    let mut told = vec![];
+    let mut outputs = vec![];
     for line in SCRIPT.lines().filter(|l| !l.is_empty()) {
-        let (most, rest) = match line.split_once("| ") {
+        let (max_lines, rest) = match line.split_once("| ") {
             Some((n, rest)) => (n.parse().expect("a number of lines"), rest),
             None => (usize::MAX, line),
         };
@@ -136,35 +136,37 @@ fn transcript(etcdctl: &Path, url: &str) -> Vec<String> {
             .stderr(Stdio::piped())
             .spawn()
             .expect("etcdctl starts");
-        let mut typed = process.stdin.take().expect("piped");
-        typed.write_all(input.as_bytes()).expect("it reads");
-        let whole = most == usize::MAX;
-        let typed = (!whole).then_some(typed); // else it is closed here
-        let mut said = format!("$ {line}");
-        let output = BufReader::new(process.stdout.take().expect("piped"));
-        for line in output.lines().map_while(Result::ok).take(most) {
+        let mut stdin = process.stdin.take().expect("the stream is piped");
+        stdin
+            .write_all(input.as_bytes())
+            .expect("etcdctl reads its input");
+        let runs_to_exit = max_lines == usize::MAX;
+        let stdin = (!runs_to_exit).then_some(stdin); // Otherwise stdin is closed here.
+        let mut text = format!("$ {line}");
+        let output = BufReader::new(process.stdout.take().expect("the stream is piped"));
+        for line in output.lines().map_while(Result::ok).take(max_lines) {
             if let Some(id) = line
                 .strip_prefix("lease ")
                 .and_then(|l| l.strip_suffix(" granted with TTL(100s)"))
             {
                 id.clone_into(&mut lease);
             }
-            said = format!("{said}\n{}", common(&line, &lease));
+            text = format!("{text}\n{}", normalize(&line, &lease));
         }
-        if typed.is_some() {
-            process.kill().expect("it runs or has ended");
+        if stdin.is_some() {
+            process.kill().expect("etcdctl can be killed");
         }
-        let ended = process.wait_with_output().expect("it ends");
-        if whole {
+        let ended = process.wait_with_output().expect("the process exits");
+        if runs_to_exit {
             let errors = String::from_utf8_lossy(&ended.stderr);
             for line in errors.lines().filter(|l| !l.starts_with('{')) {
-                said = format!("{said}\n! {}", common(line, &lease));
+                text = format!("{text}\n! {}", normalize(line, &lease));
             }
-            said = format!("{said}\n= {:?}", ended.status.code());
+            text = format!("{text}\n= {:?}", ended.status.code());
         }
-        told.push(said);
+        outputs.push(text);
     }
-    told
+    outputs
 }
 
 fn programs(version: &str) -> Option<(PathBuf, PathBuf)> {
@@ -181,34 +183,41 @@ async fn compare(version: &str) {
     let theirs = Etcd::start(&etcd);
     theirs.ready(&etcdctl);
     let (url, same) = (ours.url(), etcdctl.clone());
-    let (told, expected) = tokio::join!(
+    let (outputs, expected) = tokio::join!(
         ours.env.blocking(move || transcript(&same, &url)),
         ours.env.blocking(move || transcript(&etcdctl, &theirs.url)),
     );
-    let (told, expected) = (told.expect("no panic"), expected.expect("no panic"));
-    let differences: Vec<_> = told.iter().zip(&expected).filter(|(a, b)| a != b).collect();
+    let (outputs, expected) = (
+        outputs.expect("the task does not panic"),
+        expected.expect("the task does not panic"),
+    );
+    let differences: Vec<_> = outputs
+        .iter()
+        .zip(&expected)
+        .filter(|(a, b)| a != b)
+        .collect();
     for (ours, theirs) in &differences {
         eprintln!("--- ours\n{ours}\n--- etcd {version}\n{theirs}\n");
     }
     assert!(
         differences.is_empty(),
-        "{} answers differ",
+        "{} outputs differ",
         differences.len()
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_3_4_prints_the_same_as_of_etcd() {
+async fn etcdctl_3_4_output_matches_etcd() {
     compare("3.4").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_3_5_prints_the_same_as_of_etcd() {
+async fn etcdctl_3_5_output_matches_etcd() {
     compare("3.5").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_etcdctl_saves_can_be_restored() {
+async fn snapshot_saved_by_etcdctl_can_be_restored() {
     for version in ["3.4", "3.5"] {
         let Some((_, etcdctl)) = programs(version) else {
             return;
@@ -218,9 +227,9 @@ async fn what_etcdctl_saves_can_be_restored() {
             ours.store
                 .put(format!("k{i}"), vec![7; 1000])
                 .await
-                .expect("writes");
+                .expect("the write succeeds");
         }
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
         let path = dir.path().join("saved.db");
         let mut save = Command::new(etcdctl);
         save.env("ETCDCTL_API", "3")
@@ -230,18 +239,18 @@ async fn what_etcdctl_saves_can_be_restored() {
             .env
             .blocking(move || save.output())
             .await
-            .expect("no panic")
-            .expect("it runs");
+            .expect("the task does not panic")
+            .expect("the process can be started or killed");
         assert!(
             saved.status.success(),
             "{}",
             String::from_utf8_lossy(&saved.stderr)
         );
-        let file = BufReader::new(File::open(&path).expect("it is there"));
-        let state = State::load(snapshot::read(file)).expect("it is whole");
+        let file = BufReader::new(File::open(&path).expect("etcdctl wrote the file"));
+        let state = State::load(snapshot::read(file)).expect("the snapshot is intact");
         assert_eq!(
-            Machine::new(state).status(),
-            ours.store.status().await.expect("answers")
+            StateMachine::new(state).status(),
+            ours.store.status().await.expect("the request succeeds")
         );
     }
 }

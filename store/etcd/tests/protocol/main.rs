@@ -1,4 +1,4 @@
-//! The etcd v3 protocol over real sockets: our client and server, with each other and with etcd.
+//! Tests over real sockets: our client and server, against each other and against etcd.
 
 mod client;
 mod contract;
@@ -6,5 +6,5 @@ mod etcd;
 mod etcdctl;
 mod hostile;
 mod robustness;
-mod served;
 mod server;
+mod test_server;

@@ -1,8 +1,9 @@
-//! A test for each fault in the track record of etcd's robustness suite. `docs/store-testing.md` says which is for which.
+//! One test per bug in the track record of etcd's robustness suite, as listed in
+//! `docs/store-testing.md`.
 
 mod cluster;
 mod crashes;
 mod members;
 mod watches;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+type Fallible<T = ()> = Result<T, Box<dyn std::error::Error>>;

@@ -1,9 +1,9 @@
-//! The server end, as clients of etcd meet it: answers, texts and codes.
+//! Server tests: responses, error codes and messages as etcd clients see them.
 
 mod kv;
 mod watch;
 
-use crate::served::{Served, serve};
+use crate::test_server::{TestServer, serve};
 use futures::StreamExt;
 use luthier_store::StoreExt;
 use luthier_store_etcd::{
@@ -11,31 +11,40 @@ use luthier_store_etcd::{
     proto::{self, LeaseGrantRequest, lease_client::LeaseClient},
 };
 
-impl Served {
+impl TestServer {
     async fn put(&self, key: &'static str, value: &'static str) -> i64 {
-        self.store.put(key, value).await.expect("writes").0 as i64
+        self.store
+            .put(key, value)
+            .await
+            .expect("the write succeeds")
+            .0 as i64
     }
 }
 
 #[tokio::test]
-async fn a_lease_is_kept_alive_on_a_stream() {
+async fn lease_keep_alive_stream_returns_ttl_per_lease() {
     let s = serve(ServerOptions::default()).await;
     let mut client = LeaseClient::new(s.channel());
     let lease = client
         .lease_grant(LeaseGrantRequest { ttl: 30, id: 0 })
         .await;
-    let lease = lease.expect("granted").into_inner();
-    let asks = [lease.id, 99].map(|id| proto::LeaseKeepAliveRequest { id });
-    let answers = client.lease_keep_alive(futures::stream::iter(asks)).await;
-    let answers = answers.expect("a stream").into_inner();
-    let ttls: Vec<_> = answers.map(|a| a.expect("goes on").ttl).collect().await;
-    assert_eq!(ttls, [30, 0], "0 for one that is not there");
-    let look = proto::LeaseTimeToLiveRequest { id: 99, keys: true };
+    let lease = lease.expect("the lease is granted").into_inner();
+    let requests = [lease.id, 99].map(|id| proto::LeaseKeepAliveRequest { id });
+    let responses = client
+        .lease_keep_alive(futures::stream::iter(requests))
+        .await;
+    let responses = responses.expect("the stream opens").into_inner();
+    let ttls: Vec<_> = responses
+        .map(|a| a.expect("the stream continues").ttl)
+        .collect()
+        .await;
+    assert_eq!(ttls, [30, 0], "an unknown lease has TTL 0");
+    let request = proto::LeaseTimeToLiveRequest { id: 99, keys: true };
     assert_eq!(
         client
-            .lease_time_to_live(look)
+            .lease_time_to_live(request)
             .await
-            .expect("answers")
+            .expect("the request succeeds")
             .into_inner()
             .ttl,
         -1
@@ -43,7 +52,7 @@ async fn a_lease_is_kept_alive_on_a_stream() {
 }
 
 #[tokio::test]
-async fn reflection_describes_the_services_of_etcd_and_that_of_health() {
+async fn reflection_describes_etcd_and_health_services() {
     use tonic_reflection::pb::v1::{
         ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
         server_reflection_request::MessageRequest::FileContainingSymbol,
@@ -55,16 +64,16 @@ async fn reflection_describes_the_services_of_etcd_and_that_of_health() {
             message_request: Some(FileContainingSymbol(service.to_owned())),
         };
         let mut client = ServerReflectionClient::new(s.channel());
-        let answers = client
+        let responses = client
             .server_reflection_info(futures::stream::iter([request]))
             .await;
-        let answer = answers.unwrap().into_inner().message().await;
-        answer.expect(service).expect("an answer");
+        let response = responses.unwrap().into_inner().message().await;
+        response.expect(service).expect("a response arrives");
     }
 }
 
 #[tokio::test]
-async fn a_check_of_health_is_answered_unless_it_is_large() {
+async fn health_check_succeeds_unless_oversized() {
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     let s = serve(ServerOptions::default()).await;
     let check = async |service| {
@@ -72,7 +81,9 @@ async fn a_check_of_health_is_answered_unless_it_is_large() {
             .check(HealthCheckRequest { service })
             .await
     };
-    check(String::new()).await.expect("it serves");
-    let refused = check("x".repeat(100_000)).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+    check(String::new())
+        .await
+        .expect("the health check succeeds");
+    let rejected = check("x".repeat(100_000)).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::ResourceExhausted);
 }

@@ -2,19 +2,19 @@ use super::*;
 use crate::proto::WatchResponse;
 use futures::FutureExt;
 use luthier_env::Rng;
-use luthier_store::{Command, Machine, Put, Txn, WatchRequest};
+use luthier_store::{Command, Put, StateMachine, Txn, WatchRequest};
 use prost::Message;
 
 struct Server {
-    machine: Machine,
+    machine: StateMachine,
     feeds: Arc<Feeds>,
 }
 
 impl Server {
     fn new() -> Self {
         Self {
-            machine: Machine::default(),
-            feeds: Feeds::new(&Env::simulated(1), Flight::new(1 << 30)),
+            machine: StateMachine::default(),
+            feeds: Feeds::new(&Env::simulated(1), InflightBudget::new(1 << 30)),
         }
     }
 
@@ -31,7 +31,7 @@ impl Server {
         self.feeds.read(&Topic::default(), after, own.unwrap())
     }
 
-    /// Checks that the next item follows `seen`; whether the reader was dropped.
+    /// Checks that the next item follows `seen`, and returns whether the reader was dropped.
     fn follow(&self, (reader, seen): &mut (Reader, Revision)) -> bool {
         match reader.next().now_or_never().map(Option::unwrap) {
             Some(Item::Events(last, events)) => {
@@ -55,14 +55,14 @@ impl Server {
 }
 
 #[test]
-fn readers_of_any_pace_see_each_revision_once_and_leave_nothing_behind() {
+fn readers_of_any_speed_see_each_revision_once_and_free_all_buffers() {
     let mut dropped = 0;
     for seed in 0..10 {
         let (server, mut rng) = (Server::new(), Rng::new(seed));
         let mut now = server.put(1);
         let mut readers: Vec<_> = (0..8).map(|_| (server.read(now), now)).collect();
         for _ in 0..2000 {
-            // each reads half as often as the one before
+            // Each reader is polled half as often as the previous one.
             let reader = &mut readers[rng.next_u64().trailing_zeros().min(7) as usize];
             match rng.below(100) {
                 0..20 => now = server.put(rng.below(200_000) as usize),
@@ -84,11 +84,11 @@ fn readers_of_any_pace_see_each_revision_once_and_leave_nothing_behind() {
         assert_eq!(server.feeds.bytes.load(Ordering::Relaxed), 0);
         assert!(lock(&server.feeds.open).is_empty());
     }
-    assert!(dropped > 0, "nobody was slow enough");
+    assert!(dropped > 0, "no reader was slow enough to be dropped");
 }
 
 #[test]
-fn a_compaction_ends_only_the_readers_that_it_overtook() {
+fn compaction_fails_only_readers_behind_it() {
     let server = Server::new();
     let mut old = server.read(server.put(1));
     let now = server.put(1);
@@ -105,7 +105,7 @@ fn a_compaction_ends_only_the_readers_that_it_overtook() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_crowd_waits_and_only_for_changes_that_follow_closely() {
+async fn feed_pauses_only_with_many_readers_and_consecutive_changes() {
     for (count, millis) in [(19, 0), (100, 10), (1000, 20)] {
         let server = Server::new();
         let mut readers: Vec<_> = (0..count).map(|_| server.read(Revision(1))).collect();
@@ -117,7 +117,7 @@ async fn only_a_crowd_waits_and_only_for_changes_that_follow_closely() {
             assert_eq!(server.feeds.env.now().0, Duration::from_millis(waited));
         }
         server.machine.progress();
-        server.feeds.hurry();
+        server.feeds.flush();
         assert!(matches!(
             readers[0].next().now_or_never(),
             Some(Some(Item::Progress(_)))

@@ -1,94 +1,107 @@
-//! Telling a client how far its watches have seen.
+//! Watch progress notifications.
 
-use super::{ALL, Report, Talk};
+use super::{ALL_WATCHES, ProgressReason, WatchStream};
 use luthier_store::{self as store, Revision, Store};
 
-impl Talk {
-    /// Has the store's watches say how far they have seen.
-    pub(super) fn ask(&mut self) {
-        if self.asking.is_some() {
-            self.again = true;
+impl WatchStream {
+    /// Requests a progress notification from all of the store's watches.
+    pub(super) fn request_progress(&mut self) {
+        if self.progress_call.is_some() {
+            self.repeat_progress_call = true;
             return;
         }
         let core = self.core.clone();
-        self.asking = Some(Box::pin(async move {
-            core.store.progress().await.inspect(|()| core.feeds.hurry())
+        self.progress_call = Some(Box::pin(async move {
+            core.store.progress().await.inspect(|()| core.feeds.flush())
         }));
     }
 
-    pub(super) fn ask_all(&mut self) {
-        for known in self.known.values_mut() {
-            known.report = Report::Stream;
+    pub(super) fn request_stream_progress(&mut self) {
+        for watch in self.watches.values_mut() {
+            watch.progress_reason = ProgressReason::Stream;
         }
-        (self.waiting, self.seen_by_all) = (self.known.len(), None);
-        self.ask();
+        (self.waiting, self.min_reported) = (self.watches.len(), None);
+        self.request_progress();
     }
 
-    pub(super) async fn all_have_begun(&mut self) -> bool {
-        if let Some(last) = self.known.values().filter_map(|k| k.ahead).max() {
+    pub(super) async fn all_have_started(&mut self) -> bool {
+        if let Some(last) = self
+            .watches
+            .values()
+            .filter_map(|watch| watch.future_start)
+            .max()
+        {
             if !self.core.status().await.is_ok_and(|s| s.revision >= last) {
                 return false;
             }
-            self.known.values_mut().for_each(|k| k.ahead = None);
+            self.watches
+                .values_mut()
+                .for_each(|watch| watch.future_start = None);
         }
         true
     }
 
-    pub(super) fn give_up_progress(&mut self) {
-        let all = self.known.values_mut();
-        all.for_each(|k| k.report = Report::Nothing);
-        (self.waiting, self.seen_by_all) = (0, None);
+    pub(super) fn cancel_progress(&mut self) {
+        let all = self.watches.values_mut();
+        all.for_each(|watch| watch.progress_reason = ProgressReason::NotNeeded);
+        (self.waiting, self.min_reported) = (0, None);
     }
 
-    pub(super) fn asked(&mut self, asked: store::Result<()>) {
-        self.asking = None;
-        if let Err(error) = asked {
-            // the client asks again, or does without
-            tracing::debug!(%error, "the store does not report progress");
-            self.give_up_progress();
-        } else if std::mem::take(&mut self.again) {
-            self.ask();
+    pub(super) fn on_progress_call_done(&mut self, result: store::Result<()>) {
+        self.progress_call = None;
+        if let Err(error) = result {
+            // The client can repeat its request.
+            tracing::debug!(%error, "progress request to the store failed");
+            self.cancel_progress();
+        } else if std::mem::take(&mut self.repeat_progress_call) {
+            self.request_progress();
         }
     }
 
-    /// A watch has seen everything up to `at`.
-    pub(super) fn progressed(&mut self, id: i64, at: Revision) {
-        let Some(known) = self.known.get_mut(&id) else {
+    /// Handles the store's notification that watch `id` has seen everything up to `at`.
+    pub(super) fn on_progress(&mut self, id: i64, at: Revision) {
+        let Some(watch) = self.watches.get_mut(&id) else {
             return;
         };
-        match std::mem::replace(&mut known.report, Report::Nothing) {
-            Report::Nothing => {} // somebody else wanted to know
-            Report::Quiet => self.send(self.response(id, at)),
-            Report::Stream => {
+        match std::mem::replace(&mut watch.progress_reason, ProgressReason::NotNeeded) {
+            ProgressReason::NotNeeded => {} // Requested by another stream or watch.
+            ProgressReason::Idle => self.send(self.response(id, at)),
+            ProgressReason::Stream => {
                 self.waiting -= 1;
-                self.seen_by_all = Some(self.seen_by_all.map_or(at, |all| all.min(at)));
-                self.answer_progress();
+                self.min_reported = Some(self.min_reported.map_or(at, |all| all.min(at)));
+                self.send_stream_progress();
             }
         }
     }
 
-    pub(super) fn answer_progress(&mut self) {
+    pub(super) fn send_stream_progress(&mut self) {
         if self.waiting == 0
-            && let Some(at) = self.seen_by_all.take()
+            && let Some(at) = self.min_reported.take()
         {
-            match at < self.furthest {
-                true => self.ask_all(),
-                false => self.send(self.response(ALL, at)),
+            match at < self.max_revision {
+                true => self.request_stream_progress(),
+                false => self.send(self.response(ALL_WATCHES, at)),
             }
         }
     }
 
-    /// Lets those hear from us for which nothing has happened.
-    pub(super) fn remind(&mut self) {
+    /// Requests periodic progress notifications for the watches that were idle.
+    pub(super) fn notify_idle_watches(&mut self) {
         let mut any = false;
-        for known in self.known.values_mut().filter(|k| k.notify) {
-            if !std::mem::take(&mut known.told) && known.report == Report::Nothing {
-                known.report = Report::Quiet;
+        for watch in self
+            .watches
+            .values_mut()
+            .filter(|watch| watch.progress_notify)
+        {
+            if !std::mem::take(&mut watch.sent_events)
+                && watch.progress_reason == ProgressReason::NotNeeded
+            {
+                watch.progress_reason = ProgressReason::Idle;
                 any = true;
             }
         }
         if any {
-            self.ask();
+            self.request_progress();
         }
     }
 }

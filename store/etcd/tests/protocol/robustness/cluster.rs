@@ -1,7 +1,8 @@
-//! Three members on a network that can be cut. Their time is virtual in a paused runtime, and real in one that serves sockets.
+//! A three-member cluster on a simulated network. Time is virtual in a paused runtime, and real in
+//! tests that use sockets.
 
-use super::Outcome;
-use crate::served::{Served, serve_with};
+use super::Fallible;
+use crate::test_server::{TestServer, serve_with};
 use luthier_env::{Env, MemoryDisk, Rng};
 use luthier_store::{Membership, Revision, StoreExt};
 use luthier_store_etcd::ServerOptions;
@@ -10,7 +11,8 @@ use std::{sync::Arc, time::Duration};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// A few writes fill a segment, and a few segments make a checkpoint.
+/// Returns options under which a few writes fill a WAL segment, and a few segments trigger a
+/// checkpoint.
 pub(crate) fn tiny() -> Options {
     Options::default().with_log(4 << 10, 12 << 10)
 }
@@ -18,7 +20,7 @@ pub(crate) fn tiny() -> Options {
 pub(crate) struct Cluster {
     pub(crate) env: Env,
     network: SimulatedNetwork,
-    /// The first one leads at the start.
+    /// The first member is the initial leader.
     pub(crate) members: Vec<Member>,
 }
 
@@ -29,7 +31,7 @@ pub(crate) struct Member {
 }
 
 impl Cluster {
-    pub(crate) async fn new() -> Outcome<Self> {
+    pub(crate) async fn new() -> Fallible<Self> {
         let env = Env::simulated(1);
         let mut cluster = Self {
             network: SimulatedNetwork::new(&env),
@@ -46,7 +48,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    async fn open(&self, i: usize, disk: MemoryDisk) -> Outcome<Member> {
+    async fn open(&self, i: usize, disk: MemoryDisk) -> Fallible<Member> {
         let process = self.env.node(NAMES[i], None);
         let network =
             Network::new(self.network.at(NAMES[i]), NAMES[i]).with_join(NAMES[..i].to_vec());
@@ -63,7 +65,7 @@ impl Cluster {
         &self.members[i].store
     }
 
-    pub(crate) async fn serve(&self, i: usize) -> Served<Arc<RaftStore>> {
+    pub(crate) async fn serve(&self, i: usize) -> TestServer<Arc<RaftStore>> {
         serve_with(
             &self.env,
             self.members[i].store.clone(),
@@ -73,7 +75,7 @@ impl Cluster {
         .await
     }
 
-    pub(crate) async fn power_cycle(&mut self, i: usize, seed: u64) -> Outcome {
+    pub(crate) async fn power_cycle(&mut self, i: usize, seed: u64) -> Fallible {
         self.members[i].process.kill();
         let disk = self.members[i].disk.after_crash(&mut Rng::new(seed));
         self.members[i] = self.open(i, disk).await?;
@@ -85,19 +87,19 @@ impl Cluster {
     }
 
     pub(crate) fn reconnect(&self, i: usize) {
-        links(i).for_each(|(from, to)| self.network.mend(from, to));
+        links(i).for_each(|(from, to)| self.network.heal(from, to));
     }
 
-    /// Writes more than the leader keeps of its log: whoever misses it needs a snapshot.
-    pub(crate) async fn outrun(&self) -> Outcome<Revision> {
+    /// Writes more than the leader's log retains, so that a partitioned member needs a snapshot.
+    pub(crate) async fn write_past_log(&self) -> Fallible<Revision> {
         for _ in 0..4 {
             self.store(0).put("filler", vec![0; 3000]).await?;
         }
         Ok(self.store(0).put("k", "outrun").await?)
     }
 
-    /// How far a member has come, whether or not it has a majority.
-    pub(crate) async fn revision(&self, i: usize) -> Outcome<Revision> {
+    /// Returns the local revision of member `i`, which needs no quorum.
+    pub(crate) async fn revision(&self, i: usize) -> Fallible<Revision> {
         Ok(self.store(i).cluster_status().await?.store.revision)
     }
 }

@@ -1,17 +1,19 @@
-//! One member loses its power before each step on its disk in turn.
+//! Power loss on a single member, before each disk operation in turn.
 
-use super::{Outcome, cluster::tiny};
+use super::{Fallible, cluster::tiny};
 use futures::future::join_all;
 use luthier_env::{Disk, Env, MemoryDisk, Rng};
 use luthier_store::{Result, Revision, Store, StoreExt};
 use luthier_store_raft::RaftStore;
 use std::{cell::Cell, io, sync::Arc};
 
-/// Repeats `work` until the disk fails; it notes the newest revision that was acknowledged. What is left must have that one, and
-/// each key written once. Gives each state that was left, with the files that it came from.
+/// Repeats `work` until the disk fails, then recovers, for each failure point.
+///
+/// `work` records the newest acknowledged revision. The recovered store must have that revision,
+/// and each key at version 1. Returns a summary of each recovery.
 async fn crash_during(
     work: impl AsyncFn(&RaftStore, u64, &Cell<Revision>) -> Result<()>,
-) -> Outcome<Vec<Left>> {
+) -> Fallible<Vec<Recovered>> {
     let mut all = vec![];
     for step in 0..120 {
         let (env, disk, acknowledged) = (Env::simulated(step), MemoryDisk::new(), Cell::default());
@@ -40,7 +42,7 @@ async fn crash_during(
             kvs.iter().all(|kv| kv.version == 1),
             "step {step}: applied twice"
         );
-        all.push(Left {
+        all.push(Recovered {
             writes: revision.0 - 1,
             keys: kvs.len() as u64,
             checkpoints,
@@ -51,14 +53,14 @@ async fn crash_during(
 }
 
 #[derive(Debug)]
-struct Left {
+struct Recovered {
     writes: u64,
     keys: u64,
     checkpoints: usize,
 }
 
-/// So many clients at once put new keys with values of `size` bytes.
-async fn crash_during_puts(clients: u64, size: usize) -> Outcome<Vec<Left>> {
+/// Crashes while `clients` concurrent clients put new keys with values of `size` bytes.
+async fn crash_during_puts(clients: u64, size: usize) -> Fallible<Vec<Recovered>> {
     let all = crash_during(async |store, round, acknowledged| {
         let put = async |client| {
             let revision = store
@@ -70,35 +72,42 @@ async fn crash_during_puts(clients: u64, size: usize) -> Outcome<Vec<Left>> {
         join_all((0..clients).map(put)).await.into_iter().collect()
     });
     let all = all.await?;
-    assert!(all.iter().all(|left| left.writes == left.keys), "{all:?}");
-    assert!(all.iter().any(|left| left.keys > 3 * clients), "{all:?}");
+    assert!(
+        all.iter()
+            .all(|recovered| recovered.writes == recovered.keys),
+        "{all:?}"
+    );
+    assert!(
+        all.iter().any(|recovered| recovered.keys > 3 * clients),
+        "{all:?}"
+    );
     Ok(all)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_under_load_leaves_revision_and_keys_in_step() -> Outcome {
+async fn crash_under_load_keeps_revision_and_keys_consistent() -> Fallible {
     crash_during_puts(32, 10).await.map(drop)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_member_acknowledges_only_what_a_crash_keeps() -> Outcome {
+async fn single_member_keeps_acknowledged_writes_after_crash() -> Fallible {
     crash_during_puts(1, 10).await.map(drop)
 }
 
-/// A checkpoint is what rewrites the files here, as a defragmentation does in etcd.
+/// A checkpoint rewrites this store's files, as defragmentation does in etcd.
 #[tokio::test(start_paused = true)]
-async fn a_crash_during_a_checkpoint_applies_nothing_twice() -> Outcome {
+async fn crash_during_checkpoint_applies_nothing_twice() -> Fallible {
     let all = crash_during_puts(1, 1500).await?;
     assert!(
-        all.iter().any(|left| left.checkpoints > 1),
-        "none was interrupted"
+        all.iter().any(|recovered| recovered.checkpoints > 1),
+        "no checkpoint was interrupted"
     );
     Ok(())
 }
 
-/// No key is left from which the revision could be told.
+/// No key remains from which the revision could be derived.
 #[tokio::test(start_paused = true)]
-async fn a_crash_after_compacting_a_deletion_keeps_the_revision() -> Outcome {
+async fn crash_after_compacting_a_deletion_keeps_the_revision() -> Fallible {
     let all = crash_during(async |store, _, acknowledged| {
         let deleted = store.put("k", "v").await?.next();
         store.delete("k").await?;
@@ -108,7 +117,7 @@ async fn a_crash_after_compacting_a_deletion_keeps_the_revision() -> Outcome {
     assert!(
         all.await?
             .iter()
-            .any(|left| left.keys == 0 && left.checkpoints > 1)
+            .any(|recovered| recovered.keys == 0 && recovered.checkpoints > 1)
     );
     Ok(())
 }

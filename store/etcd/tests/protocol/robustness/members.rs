@@ -1,6 +1,6 @@
-//! Members that are cut off, frozen, or sent a snapshot.
+//! Members that are partitioned, paused or sent a snapshot.
 
-use super::{Outcome, cluster::Cluster};
+use super::{Fallible, cluster::Cluster};
 use futures::{FutureExt, StreamExt};
 use luthier_env::Disk;
 use luthier_store::{
@@ -10,7 +10,7 @@ use luthier_store_etcd::proto::{AuthManagementRequest, auth_client::AuthClient};
 use std::{io, time::Duration};
 
 impl Cluster {
-    async fn assert_members_agree(&self) -> Outcome {
+    async fn assert_members_agree(&self) -> Fallible {
         let first = self.store(0).list("").await?;
         for i in [1, 2] {
             assert_eq!(self.store(i).list("").await?, first, "member {i}");
@@ -18,40 +18,40 @@ impl Cluster {
         Ok(())
     }
 
-    fn checkpoints(&self, i: usize) -> Outcome<Vec<String>> {
+    fn checkpoints(&self, i: usize) -> Fallible<Vec<String>> {
         let mut names = self.members[i].disk.list()?;
         names.retain(|name| name.starts_with("state-"));
         Ok(names)
     }
 }
 
-/// The revisions of the items that a watch has now.
-fn ready(watch: &mut WatchStream) -> Outcome<Vec<Revision>> {
+/// Returns the revisions of the changes that a watch yields without waiting.
+fn ready(watch: &mut WatchStream) -> Fallible<Vec<Revision>> {
     let items = std::iter::from_fn(|| watch.next().now_or_never()?);
     items.map(|item| Ok(item?.revision)).collect()
 }
 
 #[tokio::test]
-async fn enabling_auth_is_refused_and_members_stay_alike() -> Outcome {
+async fn auth_enable_is_rejected_and_members_stay_consistent() -> Fallible {
     let mut cluster = Cluster::new().await?;
-    let served = cluster.serve(0).await;
-    let enabled = AuthClient::new(served.channel())
+    let server = cluster.serve(0).await;
+    let enabled = AuthClient::new(server.channel())
         .auth_enable(AuthManagementRequest::default())
         .await;
     assert_eq!(enabled.unwrap_err().code(), tonic::Code::FailedPrecondition);
     cluster.power_cycle(2, 0).await?;
-    served.connect().await.put("k", "v").await?;
+    server.connect().await.put("k", "v").await?;
     cluster.assert_members_agree().await
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_does_not_go_back_when_its_member_takes_a_snapshot() -> Outcome {
+async fn watch_does_not_go_back_when_member_installs_snapshot() -> Fallible {
     let cluster = Cluster::new().await?;
     let mut watch = cluster.store(2).watch(WatchRequest::new("k")).await?;
     let before = cluster.store(2).put("k", "before").await?;
     assert_eq!(ready(&mut watch)?, [before]);
     cluster.isolate(2);
-    let missed = cluster.outrun().await?;
+    let missed = cluster.write_past_log().await?;
     cluster.reconnect(2);
     let after = cluster.store(0).put("k", "after").await?;
     cluster.assert_members_agree().await?;
@@ -60,15 +60,15 @@ async fn a_watch_does_not_go_back_when_its_member_takes_a_snapshot() -> Outcome 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_of_the_future_gets_no_old_events_from_a_snapshot() -> Outcome {
+async fn future_watch_gets_no_old_events_from_snapshot() -> Fallible {
     let cluster = Cluster::new().await?;
     cluster.isolate(2);
-    let seen = cluster.outrun().await?;
+    let seen = cluster.write_past_log().await?;
     let mut watch = cluster
         .store(2)
         .watch(WatchRequest::new("k").with_after(seen))
         .await?;
-    let new = cluster.outrun().await?;
+    let new = cluster.write_past_log().await?;
     assert!(cluster.revision(2).await? < seen);
     cluster.reconnect(2);
     cluster.assert_members_agree().await?;
@@ -77,14 +77,14 @@ async fn a_watch_of_the_future_gets_no_old_events_from_a_snapshot() -> Outcome {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshots_in_quick_succession_are_taken_in() -> Outcome {
+async fn snapshots_in_quick_succession_are_installed() -> Fallible {
     let mut cluster = Cluster::new().await?;
     for round in 0..3 {
         let before = cluster.checkpoints(2)?;
         cluster.isolate(2);
-        // beyond the longer log that a leader keeps until the snapshot before is confirmed
+        // Exceed the longer log that a leader retains until the previous snapshot is confirmed.
         for _ in 0..9 {
-            cluster.outrun().await?;
+            cluster.write_past_log().await?;
         }
         cluster.reconnect(2);
         cluster.assert_members_agree().await?;
@@ -95,19 +95,19 @@ async fn snapshots_in_quick_succession_are_taken_in() -> Outcome {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_while_a_snapshot_replaces_the_files_leaves_them_readable() -> Outcome {
+async fn crash_during_snapshot_install_leaves_files_readable() -> Fallible {
     let mut outcomes = [false; 2];
     for step in 0..40 {
         let mut cluster = Cluster::new().await?;
         cluster.isolate(2);
-        let last = cluster.outrun().await?;
+        let last = cluster.write_past_log().await?;
         cluster.members[2]
             .disk
             .fail_after(step, io::ErrorKind::Other);
         cluster.reconnect(2);
         cluster.env.sleep(Duration::from_secs(1)).await;
         outcomes[usize::from(cluster.revision(2).await.is_ok_and(|at| at == last))] = true;
-        // twice: the second start reads what the first wrote
+        // Twice, so that the second start reads what the first wrote.
         for _ in 0..2 {
             cluster.power_cycle(2, step).await?;
             cluster.store(2).put("k", "again").await?;
@@ -116,13 +116,13 @@ async fn a_crash_while_a_snapshot_replaces_the_files_leaves_them_readable() -> O
     }
     assert_eq!(
         outcomes, [true; 2],
-        "crashes came before and after it was in place"
+        "crashes came both before and after the snapshot was installed"
     );
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transaction_that_reads_a_compacted_revision_writes_on_no_member() -> Outcome {
+async fn txn_reading_compacted_revision_writes_on_no_member() -> Fallible {
     let mut cluster = Cluster::new().await?;
     let store = cluster.store(1);
     let (old, oldest) = (store.put("k", "1").await?, store.put("k", "2").await?);
@@ -139,9 +139,10 @@ async fn a_transaction_that_reads_a_compacted_revision_writes_on_no_member() -> 
     cluster.assert_members_agree().await
 }
 
-/// It is frozen at each stage of an earlier read, whose confirmations wait for it when it wakes.
+/// The leader is paused at each stage of an earlier read, whose acknowledgements arrive when it
+/// resumes.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_frozen_serves_no_stale_read() -> Outcome {
+async fn paused_leader_serves_no_stale_read() -> Fallible {
     for stage in 0..4 {
         let cluster = Cluster::new().await?;
         let (leader, env) = (&cluster.members[0], &cluster.env);

@@ -1,12 +1,12 @@
-//! Watches, as the clients of etcd see them on the wire.
+//! Watch guarantees, checked at the gRPC level.
 
-use super::{Outcome, cluster::Cluster};
-use crate::served::{Served, serve, serve_with};
+use super::{Fallible, cluster::Cluster};
+use crate::test_server::{TestServer, serve, serve_with};
 use futures::StreamExt;
 use luthier_env::Env;
 use luthier_store::{
-    Answer, Command, Delete, Keys, Limits, LocalStore, Machine, Put, Revision, Sequencer, Store,
-    StoreExt, Txn,
+    ApplyResult, Command, Delete, KeyRange, Limits, LocalStore, Put, Revision, Sequencer,
+    StateMachine, Store, StoreExt, Txn,
 };
 use luthier_store_etcd::{
     ClientOptions, EtcdStore, ServerOptions,
@@ -29,16 +29,16 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open<S>(served: &Served<S>) -> Result<Self, Status> {
-        let (requests, mut taken) = mpsc::unbounded_channel();
-        let taken = futures::stream::poll_fn(move |cx| taken.poll_recv(cx));
-        let mut request = Request::new(taken.map(|r| WatchRequest {
+    async fn open<S>(server: &TestServer<S>) -> Result<Self, Status> {
+        let (requests, mut receiver) = mpsc::unbounded_channel();
+        let receiver = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let mut request = Request::new(receiver.map(|r| WatchRequest {
             request_union: Some(r),
         }));
         request
             .metadata_mut()
             .insert("hasleader", MetadataValue::from_static("true"));
-        let responses = WatchClient::new(served.channel())
+        let responses = WatchClient::new(server.channel())
             .watch(request)
             .await?
             .into_inner();
@@ -49,8 +49,8 @@ impl Stream {
         })
     }
 
-    /// Watches the keys that begin with `letter`, from `first` on.
-    async fn watch(&mut self, letter: u8, first: u64) -> Outcome {
+    /// Watches the keys that start with `letter`, from revision `first`.
+    async fn watch(&mut self, letter: u8, first: u64) -> Fallible {
         self.requests
             .send(RequestUnion::CreateRequest(WatchCreateRequest {
                 key: vec![letter].into(),
@@ -63,21 +63,21 @@ impl Stream {
         Ok(())
     }
 
-    fn ask_progress(&self) -> Outcome {
+    fn request_progress(&self) -> Fallible {
         Ok(self
             .requests
             .send(RequestUnion::ProgressRequest(WatchProgressRequest {}))?)
     }
 
-    async fn next(&mut self) -> Outcome<WatchResponse> {
+    async fn next(&mut self) -> Fallible<WatchResponse> {
         let response = self.responses.message().await?.ok_or("the stream ended")?;
         let kvs = response.events.iter().flat_map(|e| &e.kv);
         self.events.extend(kvs.map(|kv| kv.mod_revision as u64));
         Ok(response)
     }
 
-    /// Reads on to the first response without events: progress, or the end of a watch.
-    async fn drain(&mut self) -> Outcome<WatchResponse> {
+    /// Reads up to the first response without events: a progress notification or a cancellation.
+    async fn drain(&mut self) -> Fallible<WatchResponse> {
         loop {
             let response = self.next().await?;
             if response.events.is_empty() {
@@ -91,43 +91,43 @@ fn revision(response: &WatchResponse) -> u64 {
     response.header.map_or(0, |h| h.revision as u64)
 }
 
-async fn open() -> Outcome<(Served, Stream)> {
-    let served = serve(ServerOptions::default()).await;
-    let stream = Stream::open(&served).await?;
-    Ok((served, stream))
+async fn open() -> Fallible<(TestServer, Stream)> {
+    let server = serve(ServerOptions::default()).await;
+    let stream = Stream::open(&server).await?;
+    Ok((server, stream))
 }
 
-/// Writes many times what a stream and its socket hold; the revisions.
-async fn flood(served: &Served) -> Outcome<Vec<u64>> {
+/// Writes far more than a stream and its socket can buffer, and returns the revisions.
+async fn flood(server: &TestServer) -> Fallible<Vec<u64>> {
     let mut revisions = vec![];
     for _ in 0..300 {
-        revisions.push(served.store.put("k", vec![0; 100_000]).await?.0);
+        revisions.push(server.store.put("k", vec![0; 100_000]).await?.0);
         tokio::task::yield_now().await;
     }
     Ok(revisions)
 }
 
 #[tokio::test]
-async fn progress_does_not_overtake_events() -> Outcome {
-    let (served, mut stream) = open().await?;
-    let written = flood(&served).await?;
+async fn progress_does_not_overtake_events() -> Fallible {
+    let (server, mut stream) = open().await?;
+    let written = flood(&server).await?;
     stream.watch(b'k', 1).await?;
-    stream.ask_progress()?;
+    stream.request_progress()?;
     assert_eq!(Some(&revision(&stream.drain().await?)), written.last());
     assert_eq!(stream.events, written);
     Ok(())
 }
 
-/// A member that applies what it has missed when it is next asked to be up to date.
+/// A lagging member, which applies its missed commands at the next read barrier.
 #[derive(Debug, Default)]
 struct Lagging {
-    machine: Machine,
+    machine: StateMachine,
     missed: Mutex<Vec<Command>>,
 }
 
 #[async_trait::async_trait]
 impl Sequencer for Lagging {
-    async fn submit(&self, command: Command) -> luthier_store::Result<Answer> {
+    async fn submit(&self, command: Command) -> luthier_store::Result<ApplyResult> {
         self.machine.apply(&command)
     }
     async fn barrier(&self) -> luthier_store::Result<()> {
@@ -138,36 +138,37 @@ impl Sequencer for Lagging {
     }
 }
 
-/// A client resumes all watches of the stream after that revision, and would get the event again.
+/// A client resumes all watches of a stream from the progress revision, so a lower one would repeat
+/// events.
 #[tokio::test]
-async fn progress_does_not_fall_behind_events() -> Outcome {
+async fn progress_does_not_fall_behind_events() -> Fallible {
     let (env, member) = (Env::real(), Lagging::default());
     let store = LocalStore::with(&env, member.machine.clone(), member, Limits::default());
-    let served = serve_with(&env, store, ServerOptions::default(), None).await;
-    let mut stream = Stream::open(&served).await?;
+    let server = serve_with(&env, store, ServerOptions::default(), None).await;
+    let mut stream = Stream::open(&server).await?;
     stream.watch(b'q', 1).await?;
     stream.watch(b'k', 1).await?;
     let put = Command::Txn(Txn::new().then(Put::new("k", vec![0; 100_000])));
-    *served.store.sequencer().missed.lock().unwrap() = vec![put; 300];
-    stream.ask_progress()?;
+    *server.store.sequencer().missed.lock().unwrap() = vec![put; 300];
+    stream.request_progress()?;
     while stream.events.len() < 50 {
         stream.next().await?;
     }
-    // the quiet watch has reported by now, and the other still catches up
-    let last = served.store.put("q", "").await?.0;
+    // The idle watch has reported by now, while the other is still catching up.
+    let last = server.store.put("q", "").await?.0;
     assert_eq!(revision(&stream.drain().await?), last);
     assert!(stream.events.contains(&last));
     Ok(())
 }
 
 #[tokio::test]
-async fn each_event_of_a_transaction_comes_once() -> Outcome {
-    let (served, mut live) = open().await?;
-    let (client, mut late) = (served.connect().await, Stream::open(&served).await?);
+async fn txn_events_are_delivered_exactly_once() -> Fallible {
+    let (server, mut live) = open().await?;
+    let (client, mut late) = (server.connect().await, Stream::open(&server).await?);
     live.watch(b'k', 1).await?;
     let mut expected = vec![client.put("k0", "").await?.0];
     for n in 0..40 {
-        let gone = Delete::new(Keys::one(format!("k{n}")));
+        let gone = Delete::new(KeyRange::one(format!("k{n}")));
         let txn = Txn::new()
             .then(Put::new(format!("k{}", n + 1), ""))
             .then(gone);
@@ -177,7 +178,7 @@ async fn each_event_of_a_transaction_comes_once() -> Outcome {
         }
     }
     for mut stream in [live, late] {
-        stream.ask_progress()?;
+        stream.request_progress()?;
         stream.drain().await?;
         assert_eq!(stream.events, expected);
     }
@@ -185,35 +186,36 @@ async fn each_event_of_a_transaction_comes_once() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_starved_stream_loses_no_event() -> Outcome {
-    let (served, mut stream) = open().await?;
+async fn starved_stream_loses_no_event() -> Fallible {
+    let (server, mut stream) = open().await?;
     stream.watch(b'k', 1).await?;
-    let written = flood(&served).await?;
-    stream.ask_progress()?;
+    let written = flood(&server).await?;
+    stream.request_progress()?;
     stream.drain().await?;
     assert_eq!(stream.events, written);
     Ok(())
 }
 
-/// Deletes the key, compacts at that revision, and writes the key again; the revision of the deletion.
-async fn compact_at_a_deletion(served: &Served) -> Outcome<u64> {
-    let deleted = served
+/// Deletes the key, compacts at that revision and recreates the key. Returns the revision of the
+/// deletion.
+async fn compact_at_a_deletion(server: &TestServer) -> Fallible<u64> {
+    let deleted = server
         .store
-        .txn(Txn::new().then(Delete::new(Keys::one("k"))))
+        .txn(Txn::new().then(Delete::new(KeyRange::one("k"))))
         .await?
         .revision;
-    served.store.compact(deleted).await?;
-    served.store.put("k", "again").await?;
+    server.store.compact(deleted).await?;
+    server.store.put("k", "again").await?;
     Ok(deleted.0)
 }
 
 #[tokio::test]
-async fn a_slow_watch_is_canceled_when_a_deletion_is_compacted() -> Outcome {
-    let (served, mut stream) = open().await?;
+async fn slow_watch_is_canceled_when_deletion_is_compacted() -> Fallible {
+    let (server, mut stream) = open().await?;
     stream.watch(b'k', 1).await?;
-    let written = flood(&served).await?;
-    let deleted = compact_at_a_deletion(&served).await?;
-    stream.ask_progress()?;
+    let written = flood(&server).await?;
+    let deleted = compact_at_a_deletion(&server).await?;
+    stream.request_progress()?;
     let end = stream.drain().await?;
     assert!(
         end.canceled && end.compact_revision as u64 >= deleted,
@@ -224,10 +226,10 @@ async fn a_slow_watch_is_canceled_when_a_deletion_is_compacted() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_watch_from_the_compacted_revision_does_not_skip_its_deletion() -> Outcome {
-    let (served, mut stream) = open().await?;
-    served.store.put("k", "v").await?;
-    let deleted = compact_at_a_deletion(&served).await?;
+async fn watch_from_compacted_revision_sees_its_deletion() -> Fallible {
+    let (server, mut stream) = open().await?;
+    server.store.put("k", "v").await?;
+    let deleted = compact_at_a_deletion(&server).await?;
     stream.watch(b'k', deleted).await?;
     while stream.events.last() != Some(&(deleted + 1)) {
         assert!(!stream.next().await?.canceled);
@@ -237,27 +239,27 @@ async fn a_watch_from_the_compacted_revision_does_not_skip_its_deletion() -> Out
 }
 
 #[tokio::test]
-async fn a_watch_of_the_future_gets_no_progress_from_before() -> Outcome {
-    let served = serve(ServerOptions::default().with_progress(Duration::from_millis(5))).await;
-    let mut stream = Stream::open(&served).await?;
+async fn future_watch_gets_no_earlier_progress() -> Fallible {
+    let server = serve(ServerOptions::default().with_progress(Duration::from_millis(5))).await;
+    let mut stream = Stream::open(&server).await?;
     stream.watch(b'k', 10).await?;
     stream.watch(b'q', 1).await?;
-    stream.ask_progress()?;
+    stream.request_progress()?;
     for _ in 0..5 {
         assert_eq!(
             stream.next().await?.watch_id,
             1,
-            "only the other one hears of progress"
+            "only the watch that has started gets progress"
         );
     }
-    while served.store.put("k", "").await? < Revision(10) {}
+    while server.store.put("k", "").await? < Revision(10) {}
     while stream.next().await?.events.is_empty() {}
     assert_eq!(stream.events, [10]);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_member_that_is_cut_off_ends_the_watches_that_require_a_leader() -> Outcome {
+async fn partitioned_member_ends_watches_that_require_a_leader() -> Fallible {
     let cluster = Cluster::new().await?;
     let (lost, other) = (cluster.serve(2).await, cluster.serve(1).await);
     let client =
@@ -285,17 +287,17 @@ async fn a_member_that_is_cut_off_ends_the_watches_that_require_a_leader() -> Ou
     assert_eq!(
         moved.unwrap()?.revision,
         written,
-        "our client goes on at another member"
+        "the client fails over to another member"
     );
     Ok(())
 }
 
-/// Clients go on at another member when the stream breaks, and give up when the watch is canceled.
+/// Clients fail over when the stream breaks, but give up when the watch is canceled.
 #[tokio::test]
-async fn a_member_that_stops_breaks_the_stream_and_cancels_no_watch() -> Outcome {
+async fn stopping_member_ends_stream_without_canceling_watches() -> Fallible {
     let cluster = Cluster::new().await?;
-    let served = cluster.serve(2).await;
-    let mut stream = Stream::open(&served).await?;
+    let server = cluster.serve(2).await;
+    let mut stream = Stream::open(&server).await?;
     stream.watch(b'k', 1).await?;
     cluster.store(2).close().await;
     let status = stream.responses.message().await.unwrap_err();

@@ -1,6 +1,6 @@
 //! Ranges and transactions.
 
-use crate::served::{Served, serve};
+use crate::test_server::{TestServer, serve};
 use futures::StreamExt;
 use luthier_store::{Store, StoreExt};
 use luthier_store_etcd::{
@@ -18,7 +18,7 @@ use luthier_store_etcd::{
 };
 use tonic::Code;
 
-impl Served {
+impl TestServer {
     fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel()).max_decoding_message_size(usize::MAX)
     }
@@ -26,11 +26,16 @@ impl Served {
         self.kv()
             .txn(txn)
             .await
-            .expect("a good transaction")
+            .expect("the transaction is valid")
             .into_inner()
     }
     async fn keys(&self, request: RangeRequest) -> (Vec<String>, bool, i64) {
-        let found = self.kv().range(request).await.expect("reads").into_inner();
+        let found = self
+            .kv()
+            .range(request)
+            .await
+            .expect("the read succeeds")
+            .into_inner();
         let name = |kv: &KeyValue| String::from_utf8_lossy(&kv.key).into_owned();
         (
             found.kvs.iter().map(name).collect(),
@@ -69,7 +74,8 @@ fn op(request: Request) -> RequestOp {
     }
 }
 
-/// What a Kubernetes API server makes of every write: if the key was last written at `seen`.
+/// Builds the transaction that a Kubernetes API server uses for every write: `then` runs if the
+/// key's mod revision is `seen`.
 fn guarded(key: &'static str, seen: i64, then: Request, otherwise: Option<Request>) -> TxnRequest {
     TxnRequest {
         compare: vec![Compare {
@@ -84,7 +90,7 @@ fn guarded(key: &'static str, seen: i64, then: Request, otherwise: Option<Reques
     }
 }
 
-fn doing(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+fn txn_of(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     TxnRequest {
         success: requests.into_iter().map(op).collect(),
         ..TxnRequest::default()
@@ -92,20 +98,20 @@ fn doing(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
 }
 
 #[tokio::test]
-async fn the_transactions_of_a_kubernetes_api_server() {
+async fn kubernetes_create_update_delete_and_compact_txns_behave_as_in_etcd() {
     let s = serve(ServerOptions::default()).await;
     let created = s
         .txn(guarded("/registry/a", 0, put("/registry/a", "1"), None))
         .await;
     assert!(created.succeeded);
-    let made = created.header.expect("always").revision;
+    let created_at = created.header.expect("responses have a header").revision;
     let again = s
         .txn(guarded("/registry/a", 0, put("/registry/a", "2"), None))
         .await;
     assert!(!again.succeeded && again.responses.is_empty());
     assert_eq!(
-        again.header.expect("always").revision,
-        made,
+        again.header.expect("responses have a header").revision,
+        created_at,
         "nothing was written"
     );
 
@@ -117,15 +123,15 @@ async fn the_transactions_of_a_kubernetes_api_server() {
             Some(get("/registry/a")),
         )
     };
-    let updated = s.txn(update(made)).await;
+    let updated = s.txn(update(created_at)).await;
     assert!(updated.succeeded);
-    let stale = s.txn(update(made)).await;
+    let stale = s.txn(update(created_at)).await;
     let Some(Response::ResponseRange(found)) = &stale.responses[0].response else {
-        panic!("it reads what is there: {stale:?}");
+        panic!("expected a range response: {stale:?}");
     };
     assert_eq!(
         (&found.kvs[0].value[..], found.kvs[0].mod_revision),
-        (&b"3"[..], made + 1)
+        (&b"3"[..], created_at + 1)
     );
 
     let delete = Request::RequestDeleteRange(DeleteRangeRequest {
@@ -135,7 +141,7 @@ async fn the_transactions_of_a_kubernetes_api_server() {
     let deleted = s
         .txn(guarded(
             "/registry/a",
-            made + 1,
+            created_at + 1,
             delete,
             Some(get("/registry/a")),
         ))
@@ -144,7 +150,7 @@ async fn the_transactions_of_a_kubernetes_api_server() {
         matches!(&deleted.responses[0].response, Some(Response::ResponseDeleteRange(d)) if d.deleted == 1)
     );
 
-    // who compacts next is decided by the version of one key
+    // API servers elect the next compactor by the version of one key.
     let compacts = |version| TxnRequest {
         compare: vec![Compare {
             key: "compact_rev_key".into(),
@@ -161,7 +167,7 @@ async fn the_transactions_of_a_kubernetes_api_server() {
 }
 
 #[tokio::test]
-async fn a_range_is_limited_sorted_and_filtered_and_its_count_is_the_total() {
+async fn range_is_limited_sorted_and_filtered_and_counts_all_keys() {
     let s = serve(ServerOptions::default()).await;
     let first = s.put("c", "1").await;
     for (k, v) in [("a", "3"), ("b", "2"), ("a", "0"), ("d", "9")] {
@@ -232,7 +238,10 @@ async fn a_range_is_limited_sorted_and_filtered_and_its_count_is_the_total() {
         let (found, cut, count) = s.keys(request.clone()).await;
         assert_eq!((found, cut), (names(keys), more), "{request:?}");
         let total = if request.revision == 0 { 4 } else { 2 };
-        assert_eq!(count, total, "the total, whatever is left out: {request:?}");
+        assert_eq!(
+            count, total,
+            "the count ignores limits and filters: {request:?}"
+        );
     }
     let only = s
         .keys(RangeRequest {
@@ -244,7 +253,7 @@ async fn a_range_is_limited_sorted_and_filtered_and_its_count_is_the_total() {
 }
 
 #[tokio::test]
-async fn every_page_says_how_many_keys_there_are_from_its_beginning_on() {
+async fn page_count_is_the_number_of_remaining_keys() {
     let s = serve(ServerOptions::default()).await;
     for k in ["p/1", "p/2", "p/3", "p/4", "p/5", "p/6", "p/7", "q"] {
         s.put(k, "").await;
@@ -260,26 +269,31 @@ async fn every_page_says_how_many_keys_there_are_from_its_beginning_on() {
             .kv()
             .range(page.clone())
             .await
-            .expect("reads")
+            .expect("the read succeeds")
             .into_inner();
         assert_eq!((found.kvs.len(), found.count), (keys, count));
         if page.revision == 0 {
-            page.revision = found.header.expect("always").revision;
+            page.revision = found.header.expect("responses have a header").revision;
         }
         page.key = [&found.kvs[keys - 1].key[..], &[0]].concat().into();
-        s.store.delete("p/5").await.expect("writes"); // later than the list
+        s.store.delete("p/5").await.expect("the write succeeds"); // After the list's revision.
     }
 }
 
 #[tokio::test]
-async fn a_long_range_is_whole_in_one_answer_and_in_a_stream() {
+async fn range_and_range_stream_return_the_same_keys() {
     let s = serve(ServerOptions::default()).await;
     for n in 0..240 {
         let puts = (0..100).map(|i| luthier_store::Put::new(format!("k{n:03}{i:02}"), vec![7; 40]));
         let txn = puts.fold(luthier_store::Txn::new(), luthier_store::Txn::then);
-        s.store.txn(txn).await.expect("writes");
+        s.store.txn(txn).await.expect("the write succeeds");
     }
-    let whole = s.kv().range(all()).await.expect("reads").into_inner();
+    let whole = s
+        .kv()
+        .range(all())
+        .await
+        .expect("the read succeeds")
+        .into_inner();
     assert_eq!(
         (whole.kvs.len(), whole.count, whole.more),
         (24_000, 24_000, false)
@@ -290,19 +304,23 @@ async fn a_long_range_is_whole_in_one_answer_and_in_a_stream() {
             .kv()
             .range(request.clone())
             .await
-            .expect("reads")
+            .expect("the read succeeds")
             .into_inner();
         let parts = s
             .kv()
             .range_stream(request)
             .await
-            .expect("reads")
+            .expect("the read succeeds")
             .into_inner();
         let parts: Vec<_> = parts
-            .map(|p| p.expect("goes on").range_response.expect("set"))
+            .map(|p| {
+                p.expect("the stream continues")
+                    .range_response
+                    .expect("the field is set")
+            })
             .collect()
             .await;
-        let (last, before) = parts.split_last().expect("one at least");
+        let (last, before) = parts.split_last().expect("there is at least one chunk");
         assert!(before.len() > 1 && before.iter().all(|p| p.header.is_none() && p.count == 0));
         assert_eq!(
             (last.header, last.count, last.more),
@@ -314,7 +332,7 @@ async fn a_long_range_is_whole_in_one_answer_and_in_a_stream() {
 }
 
 #[tokio::test]
-async fn refusals_have_the_codes_and_texts_of_etcd() {
+async fn errors_have_etcd_codes_and_messages() {
     let s = serve(ServerOptions::default()).await;
     for v in ["1", "2", "3"] {
         s.put("k", v).await;
@@ -323,7 +341,7 @@ async fn refusals_have_the_codes_and_texts_of_etcd() {
     s.store
         .compact(luthier_store::Revision(now as u64 - 1))
         .await
-        .expect("compacts");
+        .expect("the compaction succeeds");
     let (mut kv, mut lease) = (s.kv(), LeaseClient::new(s.channel()));
     let range = |revision| RangeRequest { revision, ..all() };
     let large = |n: usize| PutRequest {
@@ -366,9 +384,12 @@ async fn refusals_have_the_codes_and_texts_of_etcd() {
         physical: true,
     };
     let grant = |ttl| LeaseGrantRequest { ttl, id: 5 };
-    lease.lease_grant(grant(60)).await.expect("granted");
+    lease
+        .lease_grant(grant(60))
+        .await
+        .expect("the lease is granted");
     use Code::{FailedPrecondition, InvalidArgument, NotFound, OutOfRange};
-    for (refused, code, text) in [
+    for (rejected, code, text) in [
         (
             kv.range(range(now - 2)).await.err(),
             OutOfRange,
@@ -451,30 +472,32 @@ async fn refusals_have_the_codes_and_texts_of_etcd() {
             "requested lease not found",
         ),
     ] {
-        let refused = refused.unwrap_or_else(|| panic!("not refused: {text}"));
+        let rejected = rejected.unwrap_or_else(|| panic!("expected the error: {text}"));
         assert_eq!(
-            (refused.code(), refused.message()),
+            (rejected.code(), rejected.message()),
             (code, &format!("etcdserver: {text}")[..])
         );
     }
     let beyond = kv
         .put(large(3 << 20))
         .await
-        .expect_err("beyond what the transport takes");
+        .expect_err("the request exceeds the transport's limit");
     assert_eq!(beyond.code(), Code::ResourceExhausted);
-    kv.put(large((3 << 19) - 64)).await.expect("just below");
-    kv.txn(ops(128)).await.expect("as many as there may be");
+    kv.put(large((3 << 19) - 64))
+        .await
+        .expect("a request below the limit is accepted");
+    kv.txn(ops(128)).await.expect("128 operations are accepted");
 }
 
 #[tokio::test]
-async fn a_read_before_the_first_change_of_a_transaction_names_the_revision_before() {
+async fn txn_read_before_first_write_reports_previous_revision() {
     let s = serve(ServerOptions::default()).await;
     let before = s.put("a", "1").await;
     let read = || Request::RequestRange(all());
     let done = s
-        .txn(doing([
+        .txn(txn_of([
             read(),
-            Request::RequestTxn(doing([put("b", "1")])),
+            Request::RequestTxn(txn_of([put("b", "1")])),
             read(),
         ]))
         .await;
@@ -489,20 +512,20 @@ async fn a_read_before_the_first_change_of_a_transaction_names_the_revision_befo
 }
 
 #[tokio::test]
-async fn a_transaction_that_is_nested_too_deep_has_too_many_operations() {
+async fn txn_nested_too_deep_is_rejected_as_too_many_operations() {
     let s = serve(ServerOptions::default()).await;
     let nested =
-        |levels| (1..levels).fold(doing([]), |inner, _| doing([Request::RequestTxn(inner)]));
+        |levels| (1..levels).fold(txn_of([]), |inner, _| txn_of([Request::RequestTxn(inner)]));
     s.txn(nested(16)).await;
-    let refused = s.kv().txn(nested(17)).await.unwrap_err();
+    let rejected = s.kv().txn(nested(17)).await.unwrap_err();
     assert!(
-        refused.message().contains("too many operations"),
-        "{refused}"
+        rejected.message().contains("too many operations"),
+        "{rejected}"
     );
 }
 
 #[tokio::test]
-async fn a_compaction_to_a_negative_revision_is_refused() {
+async fn compaction_to_negative_revision_is_rejected() {
     let s = serve(ServerOptions::default()).await;
     let request = CompactionRequest {
         revision: -4,

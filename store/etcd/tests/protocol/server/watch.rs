@@ -1,6 +1,6 @@
-//! Watches.
+//! Tests of the Watch service.
 
-use crate::served::{Served, serve};
+use crate::test_server::{TestServer, serve};
 use futures::StreamExt;
 use luthier_store::{Put, Store, StoreExt, Txn};
 use luthier_store_etcd::{
@@ -13,36 +13,43 @@ use luthier_store_etcd::{
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-struct Talk {
-    asks: mpsc::Sender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+struct WatchStream {
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
 }
 
-impl Talk {
-    async fn open(s: &Served) -> Self {
-        let (asks, mut taken) = mpsc::channel(16);
-        let taken = futures::stream::poll_fn(move |cx| taken.poll_recv(cx));
+impl WatchStream {
+    async fn open(s: &TestServer) -> Self {
+        let (requests, mut receiver) = mpsc::channel(16);
+        let receiver = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
         let mut client = WatchClient::new(s.channel());
         Self {
-            asks,
-            answers: client.watch(taken).await.expect("a stream").into_inner(),
+            requests,
+            responses: client
+                .watch(receiver)
+                .await
+                .expect("the stream opens")
+                .into_inner(),
         }
     }
-    async fn ask(&self, request: RequestUnion) {
+    async fn send(&self, request: RequestUnion) {
         let request = WatchRequest {
             request_union: Some(request),
         };
-        self.asks.send(request).await.expect("the stream is open");
+        self.requests
+            .send(request)
+            .await
+            .expect("the stream is open");
     }
     async fn next(&mut self) -> WatchResponse {
-        self.answers
+        self.responses
             .message()
             .await
-            .expect("goes on")
-            .expect("does not end")
+            .expect("the stream continues")
+            .expect("another response arrives")
     }
     async fn create(&mut self, create: WatchCreateRequest) -> WatchResponse {
-        self.ask(RequestUnion::CreateRequest(create)).await;
+        self.send(RequestUnion::CreateRequest(create)).await;
         self.next().await
     }
 }
@@ -55,16 +62,16 @@ fn watch(key: &'static str) -> WatchCreateRequest {
 }
 
 #[tokio::test]
-async fn many_watches_share_a_stream_and_are_told_apart() {
+async fn watches_on_one_stream_are_separated_by_id() {
     let s = serve(ServerOptions::default()).await;
     let now = s.put("a", "0").await;
-    let mut t = Talk::open(&s).await;
+    let mut t = WatchStream::open(&s).await;
     let a = t.create(watch("a")).await;
     assert!(a.created && !a.canceled);
     assert_eq!(
-        a.header.expect("always").revision,
+        a.header.expect("responses have a header").revision,
         now,
-        "from where a client would go on"
+        "the header has the revision to resume from"
     );
     let b = t
         .create(WatchCreateRequest {
@@ -74,15 +81,15 @@ async fn many_watches_share_a_stream_and_are_told_apart() {
         })
         .await;
     assert_eq!((a.watch_id, b.watch_id), (0, 7));
-    let taken = t
+    let duplicate = t
         .create(WatchCreateRequest {
             watch_id: 7,
             ..watch("b")
         })
         .await;
     assert!(
-        taken.created && taken.canceled && taken.watch_id == -1,
-        "{taken:?}"
+        duplicate.created && duplicate.canceled && duplicate.watch_id == -1,
+        "{duplicate:?}"
     );
 
     s.put("b", "1").await;
@@ -99,7 +106,7 @@ async fn many_watches_share_a_stream_and_are_told_apart() {
         Some(&b"1"[..])
     );
 
-    t.ask(RequestUnion::CancelRequest(proto::WatchCancelRequest {
+    t.send(RequestUnion::CancelRequest(proto::WatchCancelRequest {
         watch_id: 7,
     }))
     .await;
@@ -109,19 +116,22 @@ async fn many_watches_share_a_stream_and_are_told_apart() {
     s.put("a", "1").await;
     let r = t.next().await;
     assert_eq!(
-        (r.watch_id, &r.events[0].kv.as_ref().expect("set").key[..]),
+        (
+            r.watch_id,
+            &r.events[0].kv.as_ref().expect("the field is set").key[..]
+        ),
         (0, &b"a"[..])
     );
 }
 
 #[tokio::test]
-async fn a_watch_from_the_past_gets_all_of_it_without_what_it_filters() {
+async fn watch_from_past_revision_replays_filtered_history() {
     let s = serve(ServerOptions::default()).await;
     let first = s.put("a", "1").await;
     s.put("a", "2").await;
-    s.store.delete("a").await.expect("writes");
+    s.store.delete("a").await.expect("the write succeeds");
     s.put("a", "3").await;
-    let mut t = Talk::open(&s).await;
+    let mut t = WatchStream::open(&s).await;
     let from = |filter: i32| WatchCreateRequest {
         start_revision: first,
         filters: vec![filter],
@@ -136,16 +146,16 @@ async fn a_watch_from_the_past_gets_all_of_it_without_what_it_filters() {
             seen.extend(
                 r.events
                     .iter()
-                    .map(|e| e.kv.as_ref().expect("set").mod_revision),
+                    .map(|e| e.kv.as_ref().expect("the field is set").mod_revision),
             );
         }
         assert_eq!(seen, revisions);
     }
-    // what was compacted: created first, then canceled with the first revision that is left
+    // A watch at a compacted revision is created, then canceled with the oldest revision.
     s.store
         .compact(luthier_store::Revision(first as u64 + 1))
         .await
-        .expect("compacts");
+        .expect("the compaction succeeds");
     let created = t.create(from(0)).await;
     assert!(created.created && !created.canceled);
     let ended = t.next().await;
@@ -157,18 +167,20 @@ async fn a_watch_from_the_past_gets_all_of_it_without_what_it_filters() {
     };
     t.create(again).await;
     let events = t.next().await.events.into_iter();
-    let seen: Vec<_> = events.map(|e| e.kv.expect("set").mod_revision).collect();
+    let seen: Vec<_> = events
+        .map(|e| e.kv.expect("the field is set").mod_revision)
+        .collect();
     assert_eq!(
         seen,
         [first + 1, first + 2, first + 3],
-        "one can go on from there"
+        "a watch can start at the compacted revision"
     );
 }
 
 #[tokio::test]
-async fn progress_is_told_once_all_watches_of_the_stream_have_seen_it() {
+async fn progress_is_sent_after_all_watches_have_caught_up() {
     let s = serve(ServerOptions::default()).await;
-    let mut t = Talk::open(&s).await;
+    let mut t = WatchStream::open(&s).await;
     let first = s.put("a", "1").await;
     t.create(watch("b")).await;
     t.create(WatchCreateRequest {
@@ -177,7 +189,7 @@ async fn progress_is_told_once_all_watches_of_the_stream_have_seen_it() {
     })
     .await;
     let last = s.put("elsewhere", "").await;
-    t.ask(RequestUnion::ProgressRequest(
+    t.send(RequestUnion::ProgressRequest(
         proto::WatchProgressRequest {},
     ))
     .await;
@@ -189,38 +201,48 @@ async fn progress_is_told_once_all_watches_of_the_stream_have_seen_it() {
         }
         events += r.events.len();
     };
-    assert_eq!((events, progress.watch_id), (1, -1), "changes come before");
-    assert_eq!(progress.header.expect("always").revision, last);
+    assert_eq!(
+        (events, progress.watch_id),
+        (1, -1),
+        "events precede the progress notification"
+    );
+    assert_eq!(
+        progress.header.expect("responses have a header").revision,
+        last
+    );
 }
 
 #[tokio::test]
-async fn progress_is_not_told_before_all_watches_of_the_stream_have_begun() {
+async fn progress_request_is_ignored_until_all_watches_have_started() {
     let s = serve(ServerOptions::default()).await;
-    let mut w = Talk::open(&s).await;
+    let mut w = WatchStream::open(&s).await;
     let progress = || RequestUnion::ProgressRequest(Default::default());
     w.create(WatchCreateRequest {
         start_revision: 3,
         ..watch("a")
     })
     .await;
-    w.ask(progress()).await;
+    w.send(progress()).await;
     assert!(w.create(watch("b")).await.created);
     let now = s.put("c", "").await;
-    w.ask(progress()).await;
-    let told = w.next().await;
+    w.send(progress()).await;
+    let response = w.next().await;
     assert_eq!(
-        (told.watch_id, told.header.expect("always").revision),
+        (
+            response.watch_id,
+            response.header.expect("responses have a header").revision
+        ),
         (-1, now)
     );
 }
 
 #[tokio::test]
-async fn a_quiet_watch_hears_that_nothing_happened() {
+async fn idle_watch_gets_periodic_progress_notifications() {
     let every = std::time::Duration::from_millis(100);
     let s = serve(ServerOptions::default().with_progress(every)).await;
-    let mut t = Talk::open(&s).await;
+    let mut t = WatchStream::open(&s).await;
     t.create(watch("silent")).await;
-    let told = t
+    let response = t
         .create(WatchCreateRequest {
             progress_notify: true,
             ..watch("b")
@@ -228,17 +250,20 @@ async fn a_quiet_watch_hears_that_nothing_happened() {
         .await;
     let last = s.put("elsewhere", "").await;
     let mut r = t.next().await;
-    while r.header.expect("always").revision < last {
+    while r.header.expect("responses have a header").revision < last {
         r = t.next().await;
     }
-    assert!(r.events.is_empty() && r.watch_id == told.watch_id, "{r:?}");
+    assert!(
+        r.events.is_empty() && r.watch_id == response.watch_id,
+        "{r:?}"
+    );
 }
 
 #[tokio::test]
-async fn a_watch_of_no_keys_or_from_a_negative_revision_is_refused() {
+async fn watch_with_empty_range_or_negative_revision_is_rejected() {
     let s = serve(ServerOptions::default()).await;
-    let mut t = Talk::open(&s).await;
-    for (end, start_revision, why) in [
+    let mut t = WatchStream::open(&s).await;
+    for (end, start_revision, reason) in [
         ("a", 0, "range is empty"),
         ("c", 0, "range is empty"),
         ("", -1, "compacted"),
@@ -251,18 +276,18 @@ async fn a_watch_of_no_keys_or_from_a_negative_revision_is_refused() {
             })
             .await;
         assert!(
-            r.canceled && r.watch_id == -1 && r.cancel_reason.contains(why),
+            r.canceled && r.watch_id == -1 && r.cancel_reason.contains(reason),
             "{r:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn the_client_end_watches_no_keys_as_any_store_does() {
+async fn client_accepts_watch_on_empty_range() {
     let s = serve(ServerOptions::default()).await;
     let (client, none) = (
         s.connect().await,
-        luthier_store::Keys::Between("c".into(), "a".into()),
+        luthier_store::KeyRange::Between("c".into(), "a".into()),
     );
     let mut watch = client
         .watch(luthier_store::WatchRequest::new(none).with_progress())
@@ -274,7 +299,7 @@ async fn the_client_end_watches_no_keys_as_any_store_does() {
 }
 
 #[tokio::test]
-async fn a_large_revision_comes_in_fragments_to_those_who_ask_for_that() {
+async fn large_revision_is_fragmented_only_on_request() {
     let s = serve(ServerOptions::default().with_request(1000)).await;
     let puts = [("a", 10), ("b", 500), ("c", 2000), ("d", 20), ("e", 30)];
     let puts = puts.map(|(key, bytes)| Put::new(key, vec![0; bytes]));
@@ -282,8 +307,8 @@ async fn a_large_revision_comes_in_fragments_to_those_who_ask_for_that() {
         .store
         .txn(puts.into_iter().fold(Txn::new(), Txn::then))
         .await;
-    let start_revision = written.expect("writes").revision.0 as i64;
-    let mut t = Talk::open(&s).await;
+    let start_revision = written.expect("the write succeeds").revision.0 as i64;
+    let mut t = WatchStream::open(&s).await;
     for (watch_id, fragment, parts) in [
         (7, true, &[(2, true), (1, true), (2, false)][..]),
         (8, false, &[(5, false)]),
@@ -307,26 +332,30 @@ async fn a_large_revision_comes_in_fragments_to_those_who_ask_for_that() {
 }
 
 #[tokio::test]
-async fn watches_are_bounded_on_all_streams_together_and_one_that_ends_makes_room() {
+async fn watch_limit_spans_streams_and_is_freed_by_cancel() {
     let s = serve(ServerOptions::default().with_watches(5000)).await;
-    let (mut one, mut other) = (Talk::open(&s).await, Talk::open(&s).await);
+    let (mut one, mut other) = (WatchStream::open(&s).await, WatchStream::open(&s).await);
     let watch_id = one.create(watch("a")).await.watch_id;
     assert!(!other.create(watch("a")).await.canceled);
-    let refused = other.create(watch("b")).await;
+    let rejected = other.create(watch("b")).await;
     assert_eq!(
         (
-            refused.canceled,
-            refused.watch_id,
-            &refused.cancel_reason[..]
+            rejected.canceled,
+            rejected.watch_id,
+            &rejected.cancel_reason[..]
         ),
         (true, -1, "etcdserver: too many requests")
     );
-    one.ask(RequestUnion::CancelRequest(proto::WatchCancelRequest {
+    one.send(RequestUnion::CancelRequest(proto::WatchCancelRequest {
         watch_id,
     }))
     .await;
     assert!(one.next().await.canceled);
     assert!(!other.create(watch("b")).await.canceled);
     s.put("a", "").await;
-    assert_eq!(other.next().await.events.len(), 1, "the first goes on");
+    assert_eq!(
+        other.next().await.events.len(),
+        1,
+        "the first watch still gets events"
+    );
 }

@@ -1,4 +1,4 @@
-//! The server end over a store, on a port of its own.
+//! An `EtcdServer` on an ephemeral port.
 
 use luthier_env::{Cancel, Env};
 use luthier_store::{MemoryStore, Store};
@@ -6,23 +6,23 @@ use luthier_store_etcd::{Channel, ClientOptions, EtcdServer, EtcdStore, ServerOp
 use std::sync::Arc;
 use tokio::net::TcpListener;
 
-/// A server that ends with the value.
+/// A running server that stops on drop.
 #[derive(Debug)]
-pub(crate) struct Served<S = MemoryStore> {
+pub(crate) struct TestServer<S = MemoryStore> {
     pub(crate) env: Env,
     pub(crate) store: Arc<S>,
     pub(crate) address: String,
     stop: Cancel,
 }
 
-impl<S> Drop for Served<S> {
+impl<S> Drop for TestServer<S> {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-/// Over an empty store in memory.
-pub(crate) async fn serve(options: ServerOptions) -> Served {
+/// Starts a server on an empty in-memory store.
+pub(crate) async fn serve(options: ServerOptions) -> TestServer {
     let env = Env::real();
     let store = MemoryStore::new(&env);
     serve_with(&env, store, options, None).await
@@ -33,16 +33,21 @@ pub(crate) async fn serve_with<S: Store>(
     store: S,
     options: ServerOptions,
     tls: Option<Arc<rustls::ServerConfig>>,
-) -> Served<S> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
+) -> TestServer<S> {
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a loopback port is free");
+    let address = listener
+        .local_addr()
+        .expect("the listener has an address")
+        .to_string();
     let store = Arc::new(store);
     let server = EtcdServer::new(env, store.clone(), options);
     let stop = Cancel::new();
     let until = stop.clone();
     let serve = async move { server.serve(listener, tls, until).await };
     env.spawn("server", serve).detach();
-    Served {
+    TestServer {
         env: env.clone(),
         store,
         address,
@@ -50,18 +55,18 @@ pub(crate) async fn serve_with<S: Store>(
     }
 }
 
-impl<S> Served<S> {
+impl<S> TestServer<S> {
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// For clients of the bare protocol.
+    /// Returns a channel for the generated gRPC clients.
     pub(crate) fn channel(&self) -> Channel {
-        Channel::new(&self.env, [self.url()], None).expect("a good URL")
+        Channel::new(&self.env, [self.url()], None).expect("the URL is valid")
     }
 
     pub(crate) async fn connect(&self) -> EtcdStore {
         let connected = EtcdStore::connect(&self.env, ClientOptions::new([self.url()]));
-        connected.await.expect("connects")
+        connected.await.expect("the client connects")
     }
 }

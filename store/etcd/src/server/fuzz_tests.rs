@@ -1,8 +1,11 @@
-//! Fuzz targets for whole calls. An input is a byte that chooses the method, and then messages, each after a byte with its length.
+//! Fuzz targets for whole RPCs.
+//!
+//! An input is one byte that selects the method, followed by messages with one-byte length
+//! prefixes.
 
 use super::{
-    Core, EtcdServer, ServerOptions, auth::AuthService, cluster::ClusterService, kv::KvService,
-    lease::LeaseService, maintenance::MaintenanceService, watch,
+    EtcdServer, ServerOptions, ServerState, auth::AuthService, cluster::ClusterService,
+    kv::KvService, lease::LeaseService, maintenance::MaintenanceService, watch,
 };
 use crate::proto::{self, watch_request::RequestUnion};
 use http_body_util::{BodyExt, Full};
@@ -14,8 +17,8 @@ use std::{sync::Arc, time::Duration};
 use tonic::{Status, body::Body};
 use tower::Service;
 
-/// With a lease, keys that have it, and a history that is partly compacted.
-async fn server() -> Arc<Core> {
+/// Creates a server with a lease, keys attached to it, and a partly compacted history.
+async fn server() -> Arc<ServerState> {
     let env = Env::simulated(1);
     let store = MemoryStore::new(&env);
     store
@@ -36,7 +39,7 @@ async fn server() -> Arc<Core> {
     EtcdServer::new(&env, Arc::new(store), options).core
 }
 
-async fn call(core: Arc<Core>, method: &str, messages: &[u8]) -> http::Response<Body> {
+async fn call(core: Arc<ServerState>, method: &str, messages: &[u8]) -> http::Response<Body> {
     let frame = |m: &[u8]| [&[0, 0, 0, 0, m.len() as u8], m].concat();
     let body = Body::new(Full::from(
         split(messages).flat_map(frame).collect::<Vec<_>>(),
@@ -44,7 +47,7 @@ async fn call(core: Arc<Core>, method: &str, messages: &[u8]) -> http::Response<
     let r = http::Request::post(format!("/etcdserverpb.{method}"))
         .body(body)
         .unwrap();
-    let answer = match method.split_once('/').unwrap().0 {
+    let response = match method.split_once('/').unwrap().0 {
         "KV" => proto::kv_server::KvServer::new(KvService(core)).call(r),
         "Watch" => return watch::serve(core, r.into_body()),
         "Lease" => proto::lease_server::LeaseServer::new(LeaseService(core)).call(r),
@@ -52,10 +55,10 @@ async fn call(core: Arc<Core>, method: &str, messages: &[u8]) -> http::Response<
         "Cluster" => proto::cluster_server::ClusterServer::new(ClusterService(core)).call(r),
         _ => proto::maintenance_server::MaintenanceServer::new(MaintenanceService(core)).call(r),
     };
-    answer.await.unwrap()
+    response.await.unwrap()
 }
 
-/// The method, a dot for each part of its answer, and its status.
+/// Calls a method, and summarizes the result as its name, a dot per data frame, and the status.
 async fn outcome(method: &str, messages: &[u8]) -> String {
     let core = server().await;
     let (head, mut body) = call(core.clone(), method, messages).await.into_parts();
