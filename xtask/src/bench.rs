@@ -6,11 +6,6 @@ use std::process::Command;
 
 /// What is measured without the rest, and the crate and its example that do it.
 const ALONE: &[(&str, &str, &str)] = &[
-    (
-        "cold-values",
-        "luthier-example-cold-values",
-        "beside-memory",
-    ),
     ("sched", "luthier-sched", "speed"),
     ("store", "luthier-store-etcd", "beside-etcd"),
 ];

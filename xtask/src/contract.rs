@@ -22,7 +22,7 @@ const PACKAGES: &[&str] = &[
     "luthier-net-linux",
     "luthier-example-own-store",
     "luthier-example-redb-journal",
-    "luthier-strangers",
+    "luthier-example-custom-orchestrator",
 ];
 const LIAR: &str = "liar";
 const WIDTH: usize = 80;

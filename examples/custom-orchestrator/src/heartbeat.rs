@@ -1,0 +1,126 @@
+//! Node failure detection: each node sends heartbeats, and the control plane monitors them.
+
+use crate::{Node, Record, RecordCache};
+use async_trait::async_trait;
+use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+use luthier_env::MonotonicTime;
+use luthier_store::{Compare, Delete, Revision, Store, StoreExt, Txn};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+/// The time between two heartbeats of a node.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without a heartbeat after which a node is deleted.
+const NODE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A control loop that runs on each node and rewrites the node's record periodically.
+#[derive(Debug)]
+pub struct Heartbeat {
+    /// The store to write to.
+    pub store: Arc<dyn Store>,
+    /// The record of the local node.
+    pub node: Node,
+}
+
+#[async_trait]
+impl ControlLoop for Heartbeat {
+    type Key = ();
+    type Error = luthier_store::Error;
+
+    fn name(&self) -> &'static str {
+        "heartbeat"
+    }
+
+    fn sources(&self, sources: &mut Sources<()>) {
+        // There is a single key, which requeues itself after each reconcile.
+        sources.once(());
+    }
+
+    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Self::Error> {
+        self.store
+            .put(Node::key(&self.node.name), self.node.encode())
+            .await?;
+        Ok(Next::After(HEARTBEAT_INTERVAL))
+    }
+}
+
+/// A control loop that runs on the control plane and deletes nodes whose heartbeats stop.
+#[derive(Debug)]
+pub struct NodeMonitor {
+    store: Arc<dyn Store>,
+    nodes: RecordCache<Node>,
+    last_heartbeats: Mutex<BTreeMap<String, LastHeartbeat>>,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct LastHeartbeat {
+    revision: Revision,
+    /// The local time of the observation. The nodes' own clocks are not trusted.
+    observed_at: MonotonicTime,
+}
+
+impl NodeMonitor {
+    /// Creates a monitor for the nodes in the cache.
+    pub fn new(store: Arc<dyn Store>, nodes: RecordCache<Node>) -> Self {
+        Self {
+            store,
+            nodes,
+            last_heartbeats: Mutex::default(),
+        }
+    }
+
+    fn last_heartbeats(&self) -> MutexGuard<'_, BTreeMap<String, LastHeartbeat>> {
+        self.last_heartbeats
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the node's heartbeat if it is new, and returns the time since its last one.
+    fn observe(&self, node: &Node, now: MonotonicTime) -> Duration {
+        let current = LastHeartbeat {
+            revision: node.revision,
+            observed_at: now,
+        };
+        let mut heartbeats = self.last_heartbeats();
+        let last = heartbeats.entry(node.name.clone()).or_insert(current);
+        if last.revision != node.revision {
+            *last = current;
+        }
+        now - last.observed_at
+    }
+}
+
+#[async_trait]
+impl ControlLoop for NodeMonitor {
+    type Key = String;
+    type Error = luthier_store::Error;
+
+    fn name(&self) -> &'static str {
+        "node-monitor"
+    }
+
+    fn sources(&self, sources: &mut Sources<String>) {
+        sources.keys(&*self.nodes);
+    }
+
+    async fn reconcile(&self, cx: &Ctx, name: &String) -> Result<Next, Self::Error> {
+        let Some(node) = self.nodes.get(name) else {
+            self.last_heartbeats().remove(name);
+            return Ok(Next::Done);
+        };
+        let elapsed = self.observe(&node, cx.env.now());
+        if elapsed < NODE_TIMEOUT {
+            return Ok(Next::After(NODE_TIMEOUT - elapsed));
+        }
+        // The cache may be stale, so delete the node only if it has sent no newer heartbeat.
+        let key = Node::key(name);
+        let unchanged = Compare::modified(key.clone(), node.revision);
+        self.store
+            .txn(Txn::new().when(unchanged).then(Delete::new(key)))
+            .await?;
+        Ok(Next::Done)
+    }
+}
