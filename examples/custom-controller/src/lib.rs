@@ -1,14 +1,14 @@
-//! A controller of one's own: each `WebApp` becomes a Deployment, and its status says how many of its pods serve.
+//! A custom controller that creates a Deployment for each `WebApp` and reports its ready replicas.
 //!
-//! What a controller does for one object is [`serve`], a plain function over a client. What calls it, for the right objects at
-//! the right moments, is there twice:
+//! The reconcile logic is [`serve`], a plain function that takes a client. Two drivers call it:
 //!
-//! - [`WebApps`] is a [`ControlLoop`](luthier_core::ControlLoop): run by Luthier's `Runner`, beside other loops that share its
-//!   caches, in a process of its own or in that of the control plane, and in a simulation;
-//! - [`plain::run`] has nothing of Luthier: it is the `Controller` that kube-rs has, and works as well.
+//! - [`WebApps`] is a [`ControlLoop`](luthier_core::ControlLoop) for Luthier's `Runner`. It shares
+//!   caches with other loops, and runs in its own process, inside the control plane or in a
+//!   simulation.
+//! - [`plain::run`] uses the `Controller` of kube-rs, and nothing from Luthier.
 //!
-//! Neither knows where it runs. `tests/in_process.rs` has both in one process with a whole cluster, without a socket and in
-//! virtual time; `src/main.rs` runs them against any cluster that a kubeconfig names:
+//! `tests/in_process.rs` runs both against an in-process cluster, in virtual time and without
+//! sockets. `src/main.rs` runs either against the cluster in the kubeconfig:
 //!
 //! ```text
 //! export KUBECONFIG=luthier-data/kubeconfig
@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::error::Error;
 
-/// What a user asks for.
+/// The desired state of a `WebApp`.
 #[derive(CustomResource, Clone, Debug, Deserialize, Serialize, JsonSchema)]
 #[kube(
     group = "example.luthier.dev",
@@ -47,49 +47,49 @@ use std::error::Error;
     printcolumn = r#"{"name": "Serving", "type": "integer", "jsonPath": ".status.serving"}"#
 )]
 pub struct WebAppSpec {
-    /// The image to run.
+    /// The container image to run.
     pub image: String,
-    /// What to run in it, if not what the image says.
+    /// The command to run. If empty, the image's default is used.
     #[serde(default)]
     pub command: Vec<String>,
-    /// How many pods.
+    /// The desired number of pods.
     pub replicas: i32,
 }
 
-/// What became of it.
+/// The observed state of a `WebApp`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 pub struct WebAppStatus {
-    /// Pods that are ready.
+    /// The number of ready pods.
     pub serving: i32,
 }
 
-/// Tells a cluster what a `WebApp` is, and waits until it knows.
+/// Applies the `WebApp` CustomResourceDefinition and waits until it is established.
 ///
 /// # Errors
-/// Those of the API, and of the wait.
+/// If the API request or the wait fails.
 pub async fn define(client: &Client) -> Result<(), Box<dyn Error + Send + Sync>> {
     let definitions = Api::<CustomResourceDefinition>::all(client.clone());
-    let (name, own) = (WebApp::crd_name(), PatchParams::apply("webapps").force());
+    let (name, params) = (WebApp::crd_name(), PatchParams::apply("webapps").force());
     let definition = Patch::Apply(WebApp::crd());
-    definitions.patch(name, &own, &definition).await?;
+    definitions.patch(name, &params, &definition).await?;
     await_condition(definitions, name, is_crd_established()).await?;
     Ok(())
 }
 
-/// Brings one `WebApp` nearer to what it asks for. It may be called at any moment and any number of times.
+/// Reconciles one `WebApp`: applies its Deployment and updates its status. It is idempotent.
 ///
-/// Nothing is to be done for a deleted one: the cluster's garbage collector follows the owner reference.
+/// A deleted `WebApp` needs no cleanup, because the garbage collector follows the owner reference.
 ///
 /// # Errors
-/// Those of the API. Call it again.
+/// If an API request fails. The caller should retry.
 pub async fn serve(client: &Client, app: &WebApp) -> Result<(), kube::Error> {
     let (name, namespace) = (app.name_any(), app.namespace().unwrap_or_default());
     let deployments = Api::<Deployment>::namespaced(client.clone(), &namespace);
-    let own = PatchParams::apply("webapps").force();
-    let wanted = Patch::Apply(deployment(app));
-    let made = deployments.patch(&name, &own, &wanted).await?;
+    let params = PatchParams::apply("webapps").force();
+    let desired = Patch::Apply(deployment(app));
+    let applied = deployments.patch(&name, &params, &desired).await?;
 
-    let serving = made.status.and_then(|s| s.ready_replicas).unwrap_or(0);
+    let serving = applied.status.and_then(|s| s.ready_replicas).unwrap_or(0);
     if app.status.as_ref().is_none_or(|s| s.serving != serving) {
         let apps = Api::<WebApp>::namespaced(client.clone(), &namespace);
         let status = Patch::Merge(json!({ "status": { "serving": serving } }));

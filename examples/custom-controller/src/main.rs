@@ -1,4 +1,4 @@
-//! Runs the controller against the cluster that the kubeconfig names, until Ctrl-C.
+//! Runs the controller against the cluster in the kubeconfig until Ctrl-C.
 
 use kube::Client;
 use luthier_core::{Options, Runner};
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         let run = runner.run(stop.clone());
         env.spawn("loops", async { drop(run.await) })
     };
-    println!("WebApps are looked after until Ctrl-C");
+    println!("reconciling WebApps; press Ctrl-C to stop");
     tokio::signal::ctrl_c().await?;
     stop.cancel();
     running.await?;

@@ -1,4 +1,4 @@
-//! The same controller with kube-rs alone.
+//! The same controller, using only kube-rs.
 
 use crate::{WebApp, serve};
 use futures::StreamExt;
@@ -9,13 +9,13 @@ use kube::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Looks after every `WebApp` until `stop` is over.
+/// Reconciles all `WebApp`s until `stop` completes.
 pub async fn run(client: Client, stop: impl Future<Output = ()> + Send + Sync + 'static) {
     let (apps, deployments) = (Api::all(client.clone()), Api::all(client.clone()));
     Controller::<WebApp>::new(apps, watcher::Config::default())
         .owns::<Deployment>(deployments, watcher::Config::default())
         .graceful_shutdown_on(stop)
-        .run(reconcile, again, Arc::new(client))
+        .run(reconcile, error_policy, Arc::new(client))
         .for_each(async |_| ())
         .await;
 }
@@ -25,6 +25,6 @@ async fn reconcile(app: Arc<WebApp>, client: Arc<Client>) -> Result<Action, kube
     Ok(Action::await_change())
 }
 
-fn again(_: Arc<WebApp>, _: &kube::Error, _: Arc<Client>) -> Action {
+fn error_policy(_: Arc<WebApp>, _: &kube::Error, _: Arc<Client>) -> Action {
     Action::requeue(Duration::from_secs(1))
 }

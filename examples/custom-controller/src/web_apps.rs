@@ -1,10 +1,12 @@
+//! The controller as a Luthier control loop.
+
 use crate::{WebApp, serve};
 use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::Deployment;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{Informers, KubeSources, ObjectKey, Objects};
 
-/// The controller as a loop of Luthier.
+/// A control loop that reconciles each `WebApp` when it or its Deployment changes.
 #[derive(Debug)]
 pub struct WebApps {
     informers: Informers,
@@ -13,7 +15,8 @@ pub struct WebApps {
 }
 
 impl WebApps {
-    /// Reads from `informers`, which other loops may share, and writes with their client.
+    /// Creates the loop. It reads from `informers`, which other loops may share, and writes with
+    /// their client.
     pub fn new(informers: &Informers) -> Self {
         Self {
             apps: informers.all(),

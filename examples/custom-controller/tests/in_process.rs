@@ -1,4 +1,4 @@
-//! Both controllers with a whole cluster in one process: no socket, virtual time, and pods that really become ready.
+//! Tests both controllers against an in-process cluster with a simulated node, in virtual time.
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
@@ -18,11 +18,11 @@ use luthier_example_controller::{WebApp, WebAppSpec, WebApps, define, plain};
 use serde_json::json;
 use std::{error::Error, time::Duration};
 
-type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
+type TestResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 #[test]
-fn the_loop_serves_what_is_asked_for() -> Outcome {
-    serves(async |env, client, stop| {
+fn control_loop_reconciles_web_app() -> TestResult {
+    check_controller(async |env, client, stop| {
         let mut runner = Runner::new(env.clone());
         runner.add(
             WebApps::new(&Informers::new(env, client)),
@@ -33,16 +33,16 @@ fn the_loop_serves_what_is_asked_for() -> Outcome {
 }
 
 #[test]
-fn so_does_a_controller_of_kube_rs() -> Outcome {
-    serves(async |_, client, stop| plain::run(client, stop.cancelled()).await)
+fn kube_rs_controller_reconciles_web_app() -> TestResult {
+    check_controller(async |_, client, stop| plain::run(client, stop.cancelled()).await)
 }
 
-/// Holds a controller to what its users expect of it.
-fn serves<F: Future<Output = ()> + Send + 'static>(
+/// Checks that a controller creates, scales and deletes the pods of a `WebApp`.
+fn check_controller<F: Future<Output = ()> + Send + 'static>(
     controller: impl FnOnce(Env, Client, Cancel) -> F + Send,
-) -> Outcome {
-    sim::run(1, async |world| {
-        let env = world.env;
+) -> TestResult {
+    sim::run(1, async |simulation| {
+        let env = simulation.env;
         let cluster = ControlPlane::builder(env.clone()).start().await?;
         let runtime = Simulated::new(env.clone());
         let node = cluster.worker("node-1", runtime).start().await?;
@@ -61,11 +61,12 @@ fn serves<F: Future<Output = ()> + Send + 'static>(
         };
         let shop = WebApp::new("shop", spec);
         apps.create(&PostParams::default(), &shop).await?;
-        until_serving(&env, &apps, 2).await?;
+        wait_until_serving(&env, &apps, 2).await?;
 
-        let more = Patch::Merge(json!({ "spec": { "replicas": 3 } }));
-        apps.patch("shop", &PatchParams::default(), &more).await?;
-        until_serving(&env, &apps, 3).await?;
+        let scale_up = Patch::Merge(json!({ "spec": { "replicas": 3 } }));
+        apps.patch("shop", &PatchParams::default(), &scale_up)
+            .await?;
+        wait_until_serving(&env, &apps, 3).await?;
 
         let pods = Api::<Pod>::namespaced(client, "default");
         let serving = pods.list(&ListParams::default()).await?;
@@ -74,7 +75,7 @@ fn serves<F: Future<Output = ()> + Send + 'static>(
         for pod in serving {
             let (name, uid) = (pod.name_any(), pod.uid().unwrap_or_default());
             let gone = await_condition(pods.clone(), &name, is_deleted(&uid));
-            env.timeout(MINUTE, gone).await??;
+            env.timeout(TIMEOUT, gone).await??;
         }
 
         stop.cancel();
@@ -85,14 +86,15 @@ fn serves<F: Future<Output = ()> + Send + 'static>(
     })
 }
 
-const MINUTE: Duration = Duration::from_secs(60); // a virtual one
+/// The virtual time allowed for each step.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn until_serving(env: &Env, apps: &Api<WebApp>, count: i32) -> Outcome {
+async fn wait_until_serving(env: &Env, apps: &Api<WebApp>, count: i32) -> TestResult {
     let serving = move |app: Option<&WebApp>| {
         let status = app.and_then(|a| a.status.as_ref());
         status.is_some_and(|s| s.serving == count)
     };
-    let done = env.timeout(MINUTE, await_condition(apps.clone(), "shop", serving));
+    let done = env.timeout(TIMEOUT, await_condition(apps.clone(), "shop", serving));
     done.await??;
     Ok(())
 }

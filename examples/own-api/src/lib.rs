@@ -1,7 +1,7 @@
-//! An API of one's own: reminders, and nothing that Kubernetes runs.
+//! A Kubernetes-style API that serves only one custom resource, `Reminder`.
 //!
-//! What one gets for the type [`ReminderSpec`] and the loop `Ringing` is what Kubernetes has for its own kinds: validation,
-//! watches, server-side apply, access rules, and clients in every language. No pod, node or namespace exists here.
+//! From the type [`ReminderSpec`] and one control loop, it gets validation, watches, server-side
+//! apply, RBAC, and support in every Kubernetes client. It has no pods, nodes or namespaces.
 //!
 //! ```text
 //! $ cargo run -p luthier-example-own-api
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{error::Error, time::Duration};
 
-/// Something to be reminded of.
+/// The desired state of a `Reminder`: a text to print after a delay.
 #[derive(CustomResource, Clone, Debug, Deserialize, Serialize, JsonSchema)]
 #[kube(
     group = "example.luthier.dev",
@@ -38,34 +38,34 @@ use std::{error::Error, time::Duration};
     printcolumn = r#"{"name": "Rung", "type": "boolean", "jsonPath": ".status.rung"}"#
 )]
 pub struct ReminderSpec {
-    /// What to say.
+    /// The text to print.
     pub text: String,
-    /// How many seconds after it was made.
+    /// The delay in seconds, counted from the reminder's creation.
     #[schemars(range(min = 1))]
     pub seconds: u32,
 }
 
-/// What became of it.
+/// The observed state of a `Reminder`.
 #[derive(Clone, Debug, Deserialize, Serialize, JsonSchema)]
 pub struct ReminderStatus {
-    /// Whether it has been said.
+    /// Whether the text has been printed.
     pub rung: bool,
 }
 
-/// Says what is due.
+/// A control loop that prints each reminder when it is due.
 #[derive(Debug)]
-struct Ringing {
+struct ReminderLoop {
     informers: Informers,
     reminders: Objects<Reminder>,
 }
 
 #[async_trait]
-impl ControlLoop for Ringing {
+impl ControlLoop for ReminderLoop {
     type Key = ObjectKey;
     type Error = kube::Error;
 
     fn name(&self) -> &'static str {
-        "ringing"
+        "reminders"
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
@@ -73,17 +73,17 @@ impl ControlLoop for Ringing {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next, kube::Error> {
-        let waiting = |r: &Reminder| r.status.is_none();
-        let Some(reminder) = self.reminders.get(key).filter(|r| waiting(r)) else {
+        let is_pending = |r: &Reminder| r.status.is_none();
+        let Some(reminder) = self.reminders.get(key).filter(|r| is_pending(r)) else {
             return Ok(Next::Done);
         };
         let now = time(cx.env.wall());
-        let made = reminder
+        let created = reminder
             .metadata
             .creation_timestamp
             .as_ref()
             .unwrap_or(&now);
-        let age = Duration::try_from(now.0.duration_since(made.0)).unwrap_or_default();
+        let age = Duration::try_from(now.0.duration_since(created.0)).unwrap_or_default();
         let due = Duration::from_secs(reminder.spec.seconds.into());
         if age < due {
             return Ok(Next::After(due - age));
@@ -97,10 +97,11 @@ impl ControlLoop for Ringing {
     }
 }
 
-/// Starts the API, with reminders as its only kind, and the loop that looks after them until `stop`.
+/// Starts an API server with the `Reminder` resource, and a control loop that runs until `stop` is
+/// cancelled.
 ///
 /// # Errors
-/// When a part of it does not start.
+/// If the control plane does not start, or the CustomResourceDefinition cannot be created.
 pub async fn start(env: &Env, stop: Cancel) -> Result<ControlPlane, Box<dyn Error + Send + Sync>> {
     let api = ControlPlane::builder(env.clone())
         .with_api(|api| api.with_groups(|group| group == "apiextensions.k8s.io"))
@@ -120,7 +121,7 @@ pub async fn start(env: &Env, stop: Cancel) -> Result<ControlPlane, Box<dyn Erro
     let reminders = informers.all();
     let mut runner = Runner::new(env.clone());
     runner.add(
-        Ringing {
+        ReminderLoop {
             informers,
             reminders,
         },

@@ -1,4 +1,4 @@
-//! Serves the API on a port of this machine, for whoever has the kubeconfig.
+//! Serves the API on a loopback port, and writes a kubeconfig for it.
 
 use luthier::{
     env::{Cancel, Env},
@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let (env, stop) = (Env::real(), Cancel::new());
     let reminders = luthier_example_own_api::start(&env, stop.clone()).await?;
 
-    // Only who has this folder gets in
+    // Clients authenticate with a certificate from the CA in this directory.
     let pki = Directory::open(env.clone(), "own-api-data")?;
     let authority = pki.authority().certificate_pem();
     let server = pki.credentials("server", &Template::server("own-api", ["127.0.0.1"]))?;
@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let url = format!("https://{}", listener.local_addr()?);
     let config = kubeconfig("own-api", &url, authority, &user);
     fs::write("own-api-data/kubeconfig", config)?;
-    println!("{url} answers: export KUBECONFIG=own-api-data/kubeconfig");
+    println!("serving at {url}; run: export KUBECONFIG=own-api-data/kubeconfig");
 
     let tls = server_config(&env, &ServerIdentity::new(&server)?, authority)?;
     reminders.api().serve(listener, Some(tls), stop).await;

@@ -1,4 +1,4 @@
-//! An hour of reminders, in virtual time.
+//! Tests of the reminder API in virtual time.
 
 use kube::{
     Api,
@@ -8,12 +8,12 @@ use luthier::{env::Cancel, sim};
 use luthier_example_own_api::{Reminder, ReminderSpec, start};
 use std::{error::Error, time::Duration};
 
-type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
+type TestResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 #[test]
-fn a_reminder_rings_when_it_is_due_and_not_before() -> Outcome {
-    sim::run(1, async |world| {
-        let (env, stop) = (world.env, Cancel::new());
+fn reminder_fires_when_due_and_not_before() -> TestResult {
+    sim::run(1, async |simulation| {
+        let (env, stop) = (simulation.env, Cancel::new());
         let api = start(&env, stop.clone()).await?;
         let reminders = Api::<Reminder>::all(api.admin());
         for (name, minutes) in [("soon", 10), ("later", 50)] {
@@ -33,19 +33,21 @@ fn a_reminder_rings_when_it_is_due_and_not_before() -> Outcome {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() -> Outcome {
-    sim::run(1, async |world| {
-        let api = start(&world.env, Cancel::new()).await?;
+fn reminder_with_zero_seconds_is_rejected() -> TestResult {
+    sim::run(1, async |simulation| {
+        let api = start(&simulation.env, Cancel::new()).await?;
         let spec = ReminderSpec {
             text: "yesterday".into(),
             seconds: 0,
         };
         let reminders = Api::<Reminder>::all(api.admin());
-        let refused = reminders
+        let result = reminders
             .create(&PostParams::default(), &Reminder::new("late", spec))
             .await;
-        let why = refused.expect_err("it cannot be").to_string();
-        assert!(why.contains("spec.seconds"), "{why}");
+        let message = result
+            .expect_err("a delay of 0 violates the schema")
+            .to_string();
+        assert!(message.contains("spec.seconds"), "{message}");
         Ok(())
     })
 }

@@ -1,7 +1,8 @@
-//! A control plane for certificates, in a program that has a table of them already.
+//! A certificate renewal controller on top of an application's own table.
 //!
-//! What Luthier needs of that table is small: put each row that changes into a [`Shared`] cache. A [`Renewal`] then sees to it that no certificate
-//! expires, however often the authority fails, and a year of that is a test of milliseconds:
+//! To use such a table with Luthier, put each changed row into a [`MemoryCache`] cache. The
+//! [`Renewal`] loop then renews each certificate before it expires, and retries when the
+//! certificate authority (CA) fails. In virtual time, a test of one year takes milliseconds:
 //!
 //! ```
 //! use luthier_core::{Options, Runner};
@@ -9,7 +10,8 @@
 //! use luthier_example_own_store::{Ledger, Renewal};
 //! use std::time::Duration;
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+//! # let mut runtime = tokio::runtime::Builder::new_current_thread();
+//! # runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
 //! let env = Env::simulated(1);
 //! let ledger = Ledger::default();
 //! ledger.order("example.org");
@@ -26,87 +28,89 @@
 //! ```
 
 use async_trait::async_trait;
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Shared, Sources};
-use luthier_env::{Mono, Rng};
+use luthier_core::{Cache, ControlLoop, Ctx, MemoryCache, Next, Sources};
+use luthier_env::{MonotonicTime, Rng};
 use std::{fmt, sync::Arc, time::Duration};
 
-/// One's own store: here a table in memory, in a real program a database with a trigger that calls [`Shared::put`].
+/// The application's table of certificates, by name.
+///
+/// Here it is in memory. A real program would call [`MemoryCache::put`] from a database trigger.
 #[derive(Clone, Debug)]
-pub struct Ledger(Arc<Shared<String, Certificate>>);
+pub struct Ledger(Arc<MemoryCache<String, Certificate>>);
 
-/// A row of it.
+/// A row of the [`Ledger`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// How often it was issued.
+    /// The number of times the certificate has been issued.
     pub serial: u32,
-    /// `None`: it was ordered and not issued yet.
-    pub expires: Option<Mono>,
+    /// The expiry time, or `None` if the certificate has not been issued yet.
+    pub expires: Option<MonotonicTime>,
 }
 
 impl Default for Ledger {
     fn default() -> Self {
-        Self(Arc::new(Shared::synced()))
+        Self(Arc::new(MemoryCache::synced()))
     }
 }
 
 impl Ledger {
-    /// Wants a certificate for `name`.
+    /// Requests a certificate for `name`.
     pub fn order(&self, name: &str) {
         self.0.put(name.to_owned(), Certificate::default());
     }
 
-    /// Wants none any more.
+    /// Removes the certificate for `name`, so that it is no longer renewed.
     pub fn cancel(&self, name: &str) {
         self.0.remove(&name.to_owned());
     }
 
-    /// Whether one is wanted for `name`.
+    /// Returns whether a certificate has been requested for `name`.
     pub fn is_ordered(&self, name: &str) -> bool {
         self.0.get(&name.to_owned()).is_some()
     }
 
-    /// Until when `name` has one.
-    pub fn expires(&self, name: &str) -> Option<Mono> {
+    /// Returns the expiry time of the certificate for `name`, if it has been issued.
+    pub fn expires(&self, name: &str) -> Option<MonotonicTime> {
         self.0.get(&name.to_owned())?.expires
     }
 }
 
-/// Certificates are good for so long.
-const GOOD_FOR: Duration = Duration::from_secs(90 * 86_400);
-/// They are renewed when only so much is left.
-const MARGIN: Duration = Duration::from_secs(30 * 86_400);
+/// The lifetime of a certificate.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 86_400);
+/// The remaining lifetime at which a certificate is renewed.
+const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
 
-/// Issues certificates that were ordered, and renews them in time.
+/// A control loop that issues requested certificates and renews them before they expire.
 #[derive(Debug)]
 pub struct Renewal {
     ledger: Ledger,
 }
 
 impl Renewal {
-    /// Over that ledger.
+    /// Creates a loop for the certificates in `ledger`.
     pub fn new(ledger: Ledger) -> Self {
         Self { ledger }
     }
 }
 
-/// The authority did not answer.
+/// The error returned when the CA is too busy to issue a certificate.
 #[derive(Debug)]
 pub struct Busy;
 
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the authority is busy")
+        f.write_str("the certificate authority is busy")
     }
 }
 
 impl std::error::Error for Busy {}
 
-/// Stands for a call over the network that fails half of the time.
-async fn ask_authority(cx: &Ctx, chance: &mut Rng) -> Result<Mono, Busy> {
+/// Simulates a request to the CA that fails half of the time. Returns the new expiry time.
+async fn request_certificate(cx: &Ctx, rng: &mut Rng) -> Result<MonotonicTime, Busy> {
     cx.env.sleep(Duration::from_secs(2)).await;
-    match chance.below(2) {
+    match rng.below(2) {
         0 => Err(Busy),
-        _ => Ok(cx.env.now() + GOOD_FOR),
+        _ => Ok(cx.env.now() + CERTIFICATE_LIFETIME),
     }
 }
 
@@ -127,17 +131,18 @@ impl ControlLoop for Renewal {
         let Some(certificate) = self.ledger.0.get(name) else {
             return Ok(Next::Done);
         };
-        let left = certificate.expires.map(|at| at - cx.env.now());
-        if let Some(rest) = left.filter(|left| *left > MARGIN) {
-            return Ok(Next::After(rest - MARGIN));
+        let remaining = certificate.expires.map(|at| at - cx.env.now());
+        if let Some(remaining) = remaining.filter(|time| *time > RENEW_BEFORE) {
+            return Ok(Next::After(remaining - RENEW_BEFORE));
         }
-        let expires = ask_authority(cx, &mut cx.rng()).await?; // an error comes back here after a while
+        // On an error, the runner retries the key with backoff.
+        let expires = request_certificate(cx, &mut cx.rng()).await?;
         let issued = Certificate {
             serial: certificate.serial + 1,
             expires: Some(expires),
         };
         self.ledger.0.put(name.clone(), issued);
-        Ok(Next::Done) // what it wrote is a change, and brings the key back
+        Ok(Next::Done) // The write above enqueues the key again, which schedules the next renewal.
     }
 }
 
@@ -148,7 +153,7 @@ mod tests {
     use luthier_env::{Cancel, Env};
 
     #[tokio::test(start_paused = true)]
-    async fn ten_years_pass_without_a_gap() {
+    async fn certificates_never_expire_in_ten_years() {
         let (env, ledger) = (Env::simulated(3), Ledger::default());
         let mut runner = Runner::new(env.clone());
         runner.add(Renewal::new(ledger.clone()), Options::default());
@@ -167,7 +172,7 @@ mod tests {
         ledger.cancel("b");
         env.sleep(Duration::from_secs(400 * 86_400)).await;
         assert_eq!(ledger.expires("b"), None);
-        // One issue every 60 days
+        // The certificate is issued every 60 days.
         let serial = ledger.0.get(&"a".to_owned()).unwrap().serial;
         assert!((60..=70).contains(&serial), "{serial}");
         stop.cancel();

@@ -1,4 +1,4 @@
-//! What every control loop must do, this one does too.
+//! The `ControlLoop` contract, run against the renewal loop.
 
 use async_trait::async_trait;
 use luthier_core::testing::{self, Fixture};
@@ -6,24 +6,24 @@ use luthier_env::Env;
 use luthier_example_own_store::{Ledger, Renewal};
 use std::sync::{Mutex, PoisonError};
 
-/// A ledger in which one certificate is ordered.
+/// A fixture whose ledger starts with one requested certificate.
 #[derive(Debug, Default)]
-struct Shop(Mutex<Ledger>);
+struct RenewalFixture(Mutex<Ledger>);
 
-impl Shop {
+impl RenewalFixture {
     fn ledger(&self) -> Ledger {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
-    fn expiries(&self) -> [Option<luthier_env::Mono>; 2] {
+    fn expiries(&self) -> [Option<luthier_env::MonotonicTime>; 2] {
         ["a", "b"].map(|name| self.ledger().expires(name))
     }
 }
 
 #[async_trait]
-impl Fixture for Shop {
+impl Fixture for RenewalFixture {
     type Loop = Renewal;
 
     async fn open(&self, _: &Env) -> Renewal {
@@ -44,14 +44,15 @@ impl Fixture for Shop {
         format!("{:?}", self.expiries())
     }
     fn nobody(&self) -> String {
-        "cancelled long ago".to_owned()
+        "unknown.example.org".to_owned()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_keeps_the_contract_of_a_loop() {
-    for outcome in testing::run(&Env::simulated(1), &Shop::default()).await {
-        assert!(outcome.result.is_ok(), "{outcome}");
-        eprintln!("CLAUSE ControlLoop | own store | yes | {}", outcome.name);
+async fn renewal_passes_the_control_loop_contract() {
+    let report = testing::verify(&RenewalFixture::default()).await;
+    report.assert_passed();
+    for (name, _) in report.results() {
+        eprintln!("CLAUSE ControlLoop | own store | yes | {name}");
     }
 }

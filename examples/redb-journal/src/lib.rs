@@ -1,8 +1,9 @@
-//! A durable store over a database of one's own.
+//! A durable store on top of a third-party database, redb.
 //!
-//! The database keeps a list of records: that is a [`Journal`]. [`journal::open`](luthier_store::journal::open) adds revisions,
-//! transactions, watches and leases, and the API server runs on the result. `tests/contract.rs` opens one and tries the whole
-//! contract of a store on it.
+//! The database only has to keep a list of records, by implementing [`Journal`].
+//! [`journal::open`](luthier_store::journal::open) adds revisions, transactions, watches and
+//! leases, and returns a store that the API server can use. `tests/contract.rs` runs the full store
+//! contract against it.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,10 +12,12 @@ use luthier_store::{Error, ErrorKind, Result, journal::Journal};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use std::{path::Path, sync::Arc};
 
-/// The records by their position.
+/// The table of records, keyed by position.
 const RECORDS: TableDefinition<u64, &[u8]> = TableDefinition::new("records");
 
-/// A [`Journal`] in one table of a redb database. Each change is one transaction, which is durable when it is committed.
+/// A [`Journal`] in one table of a redb database.
+///
+/// Each change is one redb transaction, and is durable once committed.
 #[derive(Debug)]
 pub struct RedbJournal {
     env: Env,
@@ -22,20 +25,22 @@ pub struct RedbJournal {
 }
 
 impl RedbJournal {
-    /// Opens the database in `file`, or makes one.
+    /// Opens the database in `file`, creating it if necessary.
     ///
     /// # Errors
-    /// `InUse` if it is open already, `Corrupt` if it is damaged, otherwise `Unavailable`.
+    /// `InUse` if the database is already open, `Corrupt` if it is damaged, otherwise
+    /// `Unavailable`.
     pub fn open(env: &Env, file: &Path) -> Result<Self> {
         let database = Database::create(file)
-            .map_err(|e| failed(e).with_subject(file.display().to_string()))?;
+            .map_err(|e| store_error(e).with_subject(file.display().to_string()))?;
         Ok(Self {
             env: env.clone(),
             database: Arc::new(database),
         })
     }
 
-    /// Commits on a thread that may wait for the disk.
+    /// Appends `records` on a blocking thread. With `replace`, the same transaction first deletes
+    /// all existing records.
     async fn write(&self, records: Vec<Bytes>, replace: bool) -> Result<()> {
         let database = self.database.clone();
         let commit = move || -> Result<(), redb::Error> {
@@ -51,25 +56,25 @@ impl RedbJournal {
             drop(table);
             Ok(transaction.commit()?)
         };
-        let lost = |e| Error::new(ErrorKind::Indeterminate, "commit").with_source(e);
+        let task_failed = |e| Error::new(ErrorKind::Indeterminate, "commit").with_source(e);
         self.env
             .blocking(commit)
             .await
-            .map_err(lost)?
-            .map_err(failed)
+            .map_err(task_failed)?
+            .map_err(store_error)
     }
 }
 
 #[async_trait]
 impl Journal for RedbJournal {
     async fn read(&mut self, each: &mut (dyn FnMut(Bytes) -> Result<()> + Send)) -> Result<()> {
-        let transaction = self.database.begin_read().map_err(failed)?;
+        let transaction = self.database.begin_read().map_err(store_error)?;
         let table = match transaction.open_table(RECORDS) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-            table => table.map_err(failed)?,
+            table => table.map_err(store_error)?,
         };
-        for row in table.iter().map_err(failed)? {
-            let (_, record) = row.map_err(failed)?;
+        for row in table.iter().map_err(store_error)? {
+            let (_, record) = row.map_err(store_error)?;
             each(Bytes::copy_from_slice(record.value()))?;
         }
         Ok(())
@@ -84,7 +89,8 @@ impl Journal for RedbJournal {
     }
 }
 
-fn failed(error: impl Into<redb::Error>) -> Error {
+/// Converts a redb error to a store error.
+fn store_error(error: impl Into<redb::Error>) -> Error {
     let error = error.into();
     let kind = match error {
         redb::Error::DatabaseAlreadyOpen => ErrorKind::InUse,

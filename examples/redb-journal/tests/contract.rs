@@ -1,12 +1,12 @@
-//! The store over redb keeps every level of the contract.
+//! The store contract, run against a store on the redb journal.
 
 use async_trait::async_trait;
-use luthier_env::Env;
+use luthier_env::{Env, contract::Status};
 use luthier_example_redb_journal::RedbJournal;
 use luthier_store::{
     Limits, Store,
     journal::{self, Journal},
-    testing::{self, Fixture, Verdict},
+    testing::{self, Fixture},
 };
 use std::{
     path::PathBuf,
@@ -16,15 +16,15 @@ use std::{
 use tempfile::TempDir;
 
 #[derive(Debug)]
-struct Files {
+struct RedbFixture {
     env: Env,
     dir: TempDir,
-    /// Each stays open, so that no database is closed in good order.
+    /// All stores opened so far. They stay open, so that no database is shut down cleanly.
     stores: Mutex<Vec<Arc<dyn Store>>>,
 }
 
-impl Files {
-    /// The file of the next store, or of the one so many before it.
+impl RedbFixture {
+    /// Returns the file of the next store for 0, and of the previous store for 1.
     fn file(&self, back: usize) -> PathBuf {
         let count = self.stores.lock().expect("not poisoned").len();
         self.dir.path().join((count - back).to_string())
@@ -32,11 +32,11 @@ impl Files {
 }
 
 #[async_trait]
-impl Fixture for Files {
+impl Fixture for RedbFixture {
     async fn open(&self) -> Arc<dyn Store> {
-        let records = RedbJournal::open(&self.env, &self.file(0)).expect("a database");
+        let records = RedbJournal::open(&self.env, &self.file(0)).expect("the database opens");
         let store = journal::open(&self.env, records, Limits::default()).await;
-        let store = Arc::new(store.expect("its own records"));
+        let store = Arc::new(store.expect("the journal replays"));
         self.stores
             .lock()
             .expect("not poisoned")
@@ -44,9 +44,9 @@ impl Fixture for Files {
         store
     }
 
-    /// A copy of the open file is what a killed process leaves.
+    /// Simulates a crash by copying the file while the database is open.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
-        std::fs::copy(self.file(1), self.file(0)).expect("copied");
+        std::fs::copy(self.file(1), self.file(0)).expect("the database file is copied");
         Some(self.open().await)
     }
 
@@ -56,22 +56,23 @@ impl Fixture for Files {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_store_over_redb_keeps_the_whole_contract() {
-    let files = Files {
+async fn redb_store_passes_the_full_store_contract() {
+    let fixture = RedbFixture {
         env: Env::simulated(1),
-        dir: tempfile::tempdir().expect("a directory"),
+        dir: tempfile::tempdir().expect("a temporary directory is created"),
         stores: Mutex::default(),
     };
-    for (clause, verdict) in testing::run(&files).await.verdicts {
-        assert_eq!(verdict, Verdict::Passed, "{}", clause.name);
-        eprintln!("CLAUSE Store | redb | yes | {}", clause.name);
+    let report = testing::verify(&fixture).await;
+    for (name, status) in report.results() {
+        assert_eq!(*status, Status::Passed, "{name}");
+        eprintln!("CLAUSE Store | redb | yes | {name}");
     }
 }
 
-/// No clause writes enough for the store to shorten its journal.
+/// The contract tests write too little to make the store call `replace`.
 #[tokio::test(start_paused = true)]
-async fn replaced_records_are_gone_and_later_ones_follow() -> luthier_store::Result<()> {
-    let dir = tempfile::tempdir().expect("a directory");
+async fn replace_discards_old_records_and_append_continues_after_it() -> luthier_store::Result<()> {
+    let dir = tempfile::tempdir().expect("a temporary directory is created");
     let mut journal = RedbJournal::open(&Env::simulated(1), &dir.path().join("db"))?;
     journal
         .append(&["a".into(), "b".into(), "c".into()])
