@@ -8,42 +8,68 @@ mod settings;
 
 pub use settings::{DnsSettings, Interface, NodeRanges, Route};
 
-/// Gives sandboxes their network interfaces.
+/// A plugin that connects sandboxes to a network, with the operations of CNI.
 ///
 /// # Expected flow
-/// The agent calls [`attach`](Self::attach) between making a sandbox and starting the first container in it, keeps the [`Attachment`], and hands it
-/// back to [`check`](Self::check) and [`detach`](Self::detach). After a crash it calls [`attach`](Self::attach) again with the same key, and
-/// [`gc`](Self::gc) with all keys that are still wanted.
+/// The agent calls [`attach`](Self::attach) after it creates a sandbox and before it starts the
+/// first container. It stores the [`Attachment`] and passes it to [`check`](Self::check) and
+/// [`detach`](Self::detach). After a crash it calls [`attach`](Self::attach) again with the same
+/// key, and [`gc`](Self::gc) with all keys that are still in use.
 ///
-/// # Guarantees asked of an implementation
-/// All verbs may be repeated and dropped. Two keys never share an address. An attachment survives a restart of the agent.
+/// # Requirements
+/// Every method is idempotent and cancel-safe. Two keys never share an address. An attachment
+/// survives a restart of the agent.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::*;
+/// use std::{collections::BTreeSet, sync::Arc};
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let network = Simulated::new(Arc::new(MemoryIpam::new(["10.42.0.0/24".parse().unwrap()])));
+/// let key = AttachKey::new("pods", "web", "eth0");
+/// let request = AttachRequest::new(key.clone(), AttachTarget::Simulated("web".into()));
+/// let attachment = network.attach(&request).await.unwrap();
+/// assert!(network.check(&attachment).await.is_ok());
+///
+/// // No sandbox is live, so garbage collection detaches this one.
+/// assert_eq!(network.gc(&BTreeSet::new()).await.unwrap(), [key]);
+/// assert!(network.check(&attachment).await.is_err());
+/// # });
+/// ```
 #[async_trait]
 pub trait NetworkPlugin: fmt::Debug + Send + Sync + 'static {
-    /// What it can do beyond an address. Constant.
+    /// Returns the optional features that the plugin supports. The result never changes.
     fn capabilities(&self) -> Capabilities;
 
-    /// Whether it can attach now; the node is not ready while it cannot.
+    /// Checks that the plugin can attach sandboxes (CNI `STATUS`). The node is not ready while this
+    /// fails.
     ///
     /// # Errors
-    /// [`ErrorKind::NotReady`](crate::ErrorKind::NotReady) with what is missing.
+    /// [`ErrorKind::NotReady`](crate::ErrorKind::NotReady), naming the missing prerequisite.
     async fn status(&self) -> Result<()>;
 
-    /// Plugs an interface in. With a key that is attached already it makes sure that all is there, and answers the same.
+    /// Creates an interface in a sandbox (CNI `ADD`). If the key is already attached, repairs the
+    /// attachment and returns the same result.
     ///
     /// # Errors
-    /// Whatever keeps it from doing so; what was begun is undone, or found by the next call.
+    /// If the interface cannot be set up. Partial work is rolled back, or found by the next call.
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment>;
 
-    /// Whether an attachment is still as it was made.
+    /// Checks that an attachment is unchanged since it was created (CNI `CHECK`).
     ///
     /// # Errors
-    /// [`ErrorKind::NotAttached`](crate::ErrorKind::NotAttached) when it is not.
+    /// [`ErrorKind::NotAttached`](crate::ErrorKind::NotAttached) if it is missing or has changed.
     async fn check(&self, attachment: &Attachment) -> Result<()>;
 
-    /// Takes an interface away and frees its addresses. Succeeds when there is none, when the place is gone, and when the caller remembers neither.
+    /// Removes an interface and releases its addresses (CNI `DEL`).
+    ///
+    /// Succeeds if there is no such interface, if the target no longer exists, and if the caller
+    /// passes neither target nor attachment.
     ///
     /// # Errors
-    /// When something is left over; call it again.
+    /// If the cleanup is incomplete. Retry the call.
     async fn detach(
         &self,
         key: &AttachKey,
@@ -51,45 +77,45 @@ pub trait NetworkPlugin: fmt::Debug + Send + Sync + 'static {
         attachment: Option<&Attachment>,
     ) -> Result<()>;
 
-    /// Detaches everything whose key is not in `live`, and says what that was.
+    /// Detaches every attachment whose key is not in `live`, and returns those keys (CNI `GC`).
     ///
     /// # Errors
-    /// When something is left over; call it again.
+    /// If the cleanup is incomplete. Retry the call.
     async fn gc(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>>;
 
-    /// Hands over the node's address ranges, at first and whenever they change. The default
-    /// ignores them, for plugins that have their ranges from elsewhere.
+    /// Sets the node's address ranges, at startup and whenever they change. The default ignores
+    /// them, for plugins that get their ranges elsewhere.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) for a range that the plugin
-    /// cannot serve; the other ranges are in force. After any other error, call it again.
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) for a range that the plugin cannot
+    /// serve; the other ranges are applied. After any other error, retry the call.
     async fn configure(&self, _ranges: &NodeRanges) -> Result<()> {
         Ok(())
     }
 
-    /// Removes every attachment and all else that the plugin changed on the machine. The default
+    /// Removes every attachment and reverts the plugin's other changes to the host. The default
     /// detaches everything.
     ///
     /// # Errors
-    /// When something is left over; call it again.
+    /// If the cleanup is incomplete. Retry the call.
     async fn teardown(&self) -> Result<()> {
         self.gc(&BTreeSet::new()).await.map(drop)
     }
 }
 
-/// Names one interface of one sandbox on one network.
+/// The identity of an attachment: one interface of one sandbox on one network.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttachKey {
-    /// The network's name.
+    /// The name of the network.
     pub network: String,
-    /// The sandbox's id, never used again for another.
+    /// The sandbox id (CNI's container id). It is never reused.
     pub sandbox: String,
-    /// As the workload sees it: `eth0`.
+    /// The interface name inside the sandbox, such as `eth0`.
     pub interface: String,
 }
 
 impl AttachKey {
-    /// A key.
+    /// Creates a key.
     pub fn new(
         network: impl Into<String>,
         sandbox: impl Into<String>,
@@ -109,39 +135,53 @@ impl fmt::Display for AttachKey {
     }
 }
 
-/// Where to plug in.
+/// The sandbox end of an attachment, such as a network namespace (CNI's `netns`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[serde(rename = "Place")]
 pub enum AttachTarget {
-    /// A Linux network namespace, by a path that can be opened.
+    /// The path of a Linux network namespace.
     Netns(PathBuf),
-    /// A virtual machine: make a tap device of this name on the host.
+    /// The name of a tap device to create on the host, for a virtual machine.
     Tap(String),
-    /// A name, in a simulation.
+    /// The name of a simulated sandbox.
     Simulated(String),
 }
 
-/// What is asked of [`NetworkPlugin::attach`].
+/// The arguments of [`NetworkPlugin::attach`].
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, Protocol};
+///
+/// let key = AttachKey::new("pods", "web", "eth0");
+/// let request = AttachRequest::new(key, AttachTarget::Netns("/run/netns/web".into()))
+///     .with_host_port(HostPort::new(Protocol::Tcp, 8080, 80));
+/// assert_eq!(request.key.to_string(), "pods/web/eth0");
+/// assert_eq!(request.host_ports[0].workload, 80);
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AttachRequest {
-    /// Names the attachment from now on.
+    /// The key that identifies the attachment in later calls.
     pub key: AttachKey,
-    /// Where to plug in.
+    /// The target in which the interface is created.
+    #[doc(alias("target", "netns"))]
     pub place: AttachTarget,
-    /// Addresses that the workload wants, one of a family; other families are chosen for it.
+    /// Static addresses to assign, at most one per IP family. The plugin allocates an address for
+    /// each other family.
     pub addresses: Vec<IpAddr>,
-    /// Ports of the host that lead to the workload.
+    /// The host ports to forward to the workload (CNI's `portMappings`).
     pub host_ports: Vec<HostPort>,
-    /// `None`: no limit.
+    /// The bandwidth limits, or `None` for no limit.
     pub bandwidth: Option<Bandwidth>,
-    /// What else the plugin may want to know, by names of its own.
+    /// Plugin-specific arguments, like `CNI_ARGS`.
     pub labels: std::collections::BTreeMap<String, String>,
 }
 
 impl AttachRequest {
-    /// An interface with any address.
+    /// Creates a request for an interface with dynamically allocated addresses.
     pub fn new(key: AttachKey, place: AttachTarget) -> Self {
         Self {
             key,
@@ -153,47 +193,48 @@ impl AttachRequest {
         }
     }
 
-    /// Asks for an address.
+    /// Requests a static address.
     pub fn with_address(mut self, address: IpAddr) -> Self {
         self.addresses.push(address);
         self
     }
 
-    /// Leads a port of the host to the workload.
+    /// Forwards a host port to the workload.
     pub fn with_host_port(mut self, port: HostPort) -> Self {
         self.host_ports.push(port);
         self
     }
 
-    /// Limits the rates.
+    /// Sets the bandwidth limits.
     pub fn with_bandwidth(mut self, bandwidth: Bandwidth) -> Self {
         self.bandwidth = Some(bandwidth);
         self
     }
 
-    /// Adds something for the plugin to know.
+    /// Adds a plugin-specific argument.
     pub fn with_label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.labels.insert(key.into(), value.into());
         self
     }
 }
 
-/// A port of the host that leads to one of a workload.
+/// A mapping from a host port to a workload port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostPort {
-    /// TCP, UDP or SCTP.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// On the host.
+    /// The port number on the host.
     pub host: u16,
-    /// In the workload.
+    /// The port number in the workload.
+    #[doc(alias = "container_port")]
     pub workload: u16,
-    /// `None`: on every address of the host.
+    /// The host address to listen on, or `None` for all addresses.
     pub address: Option<IpAddr>,
 }
 
 impl HostPort {
-    /// On every address of the host.
+    /// Creates a mapping on all addresses of the host.
     pub fn new(protocol: Protocol, host: u16, workload: u16) -> Self {
         Self {
             protocol,
@@ -203,81 +244,82 @@ impl HostPort {
         }
     }
 
-    /// On one address of the host.
+    /// Restricts the mapping to one address of the host.
     pub fn with_address(mut self, address: IpAddr) -> Self {
         self.address = Some(address);
         self
     }
 }
 
-/// What runs over a port.
+/// A transport protocol.
 #[derive(
     Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 #[non_exhaustive]
 pub enum Protocol {
-    /// TCP
+    /// Transmission Control Protocol.
     #[default]
     Tcp,
-    /// UDP
+    /// User Datagram Protocol.
     Udp,
-    /// SCTP
+    /// Stream Control Transmission Protocol.
     Sctp,
 }
 
-/// Limits in bits per second, as seen by the workload.
+/// The bandwidth limits of a workload, in bits per second.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Bandwidth {
-    /// Into it.
+    /// The limit on traffic to the workload.
     pub ingress: Option<u64>,
-    /// Out of it.
+    /// The limit on traffic from the workload.
     pub egress: Option<u64>,
 }
 
 impl Bandwidth {
-    /// Limits in bits per second; `None`: no limit.
+    /// Creates limits in bits per second. `None` means no limit.
     pub fn new(ingress: Option<u64>, egress: Option<u64>) -> Self {
         Self { ingress, egress }
     }
 }
 
-/// What a [`NetworkPlugin`] can do beyond an address. A request for more is refused with
-/// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+/// The optional features of a [`NetworkPlugin`]. A request for an unsupported feature is rejected
+/// with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// [`AttachRequest::host_ports`].
+    /// Whether [`AttachRequest::host_ports`] is supported.
     pub host_ports: bool,
-    /// [`AttachRequest::bandwidth`].
+    /// Whether [`AttachRequest::bandwidth`] is supported.
     pub bandwidth: bool,
 }
 
 impl Capabilities {
-    /// Whether it does host ports.
-    pub fn with_host_ports(mut self, yes: bool) -> Self {
-        self.host_ports = yes;
+    /// Sets whether host ports are supported.
+    pub fn with_host_ports(mut self, supported: bool) -> Self {
+        self.host_ports = supported;
         self
     }
 
-    /// Whether it limits rates.
-    pub fn with_bandwidth(mut self, yes: bool) -> Self {
-        self.bandwidth = yes;
+    /// Sets whether bandwidth limits are supported.
+    pub fn with_bandwidth(mut self, supported: bool) -> Self {
+        self.bandwidth = supported;
         self
     }
 }
 
-/// An interface that is there. Keep it, and hand it back.
+/// The result of [`NetworkPlugin::attach`], like a CNI result. Store it and pass it to `check` and
+/// `detach`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Attachment {
-    /// As it was asked for.
+    /// The key of the request.
     pub key: AttachKey,
-    /// The workload's own, the one to publish first, each with the length of its network's prefix.
+    /// The workload's addresses with their prefix lengths, the primary address first.
     pub addresses: Vec<IpNet>,
-    /// Bytes in a packet. `None`: the system's default.
+    /// The MTU in bytes, or `None` for the system default.
     pub mtu: Option<u32>,
-    /// The plugin's own notes, which it wants back.
+    /// Opaque state of the plugin, which the caller must pass back unchanged.
     pub notes: String,
     /// The gateways, at most one for each family.
     #[serde(default)]
@@ -294,7 +336,7 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// An interface with these addresses.
+    /// Creates an attachment with the given addresses.
     pub fn new(key: AttachKey, addresses: Vec<IpNet>) -> Self {
         Self {
             key,
@@ -332,13 +374,13 @@ impl Attachment {
         self
     }
 
-    /// Sets the bytes in a packet.
+    /// Sets the MTU in bytes.
     pub fn with_mtu(mut self, mtu: u32) -> Self {
         self.mtu = Some(mtu);
         self
     }
 
-    /// Sets what the plugin wants back.
+    /// Sets the plugin's opaque state.
     pub fn with_notes(mut self, notes: impl Into<String>) -> Self {
         self.notes = notes.into();
         self

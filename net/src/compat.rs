@@ -47,7 +47,7 @@ mod tests {
     fn old_paths_name_the_renamed_items() {
         let _: crate::AttachTarget = crate::Place::Tap("tap0".into());
         let _: crate::AllowRule = crate::Allow::all();
-        let _: Check<'_> = Box::pin(async { Err(Miss::Skipped) });
+        let _check: Check<'_> = Box::pin(async { Err(Miss::Skipped) });
         let _: fn(&crate::testing::TestResult) -> bool = Outcome::is_broken;
         let cases: &[Clause<dyn attach::Fixture>] = attach::clauses();
         assert_eq!(cases.len(), attach::test_cases().len());

@@ -1,60 +1,71 @@
 use std::sync::Arc;
 
-/// What went wrong, with what. Cheap to clone: one failure may be told to many.
+/// The error of a network operation. It is cheap to clone, so one failure can be reported to many
+/// callers.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{Error, ErrorKind};
+///
+/// let error = Error::new(ErrorKind::Exhausted, "allocate", "pods/web/eth0");
+/// assert_eq!(error.kind(), &ErrorKind::Exhausted);
+/// assert_eq!((error.op(), error.subject()), ("allocate", "pods/web/eth0"));
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{op} {subject}: {kind}")]
 pub struct Error {
-    /// By meaning.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// The verb that failed, such as `attach`.
+    /// The operation that failed, such as `attach`.
     pub op: &'static str,
-    /// What it was done to: a key, an address, a path.
+    /// The object of the operation, such as a key, an address or a path.
     pub subject: String,
-    /// What lies below.
+    /// The underlying cause, if any.
     #[source]
     pub source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
-/// What a caller must tell apart.
+/// The category of an [`Error`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Every address is taken.
-    #[error("no address left")]
+    /// The address pool is exhausted.
+    #[error("no free IP address is left in the range")]
     Exhausted,
-    /// Somebody else has the address that was asked for.
+    /// The requested address, range or port is already in use.
     #[error("{0} is taken")]
     Taken(String),
-    /// Not there, or not in the state it should be in: attach again.
+    /// The attachment is missing or has changed. Attach again.
     #[error("not attached: {0}")]
     NotAttached(String),
-    /// Cannot work yet; the text says what is missing.
+    /// The implementation is not ready. The text names the missing prerequisite.
     #[error("not ready: {0}")]
     NotReady(String),
-    /// A change came that does not follow on what the dataplane has: send the full state.
-    #[error("at generation {have}, and the change begins at {from}")]
+    /// A delta does not start at the dataplane's generation. Resync with the full state.
+    #[error("the delta starts at generation {from}, but the dataplane is at {have}")]
     Gap {
-        /// What the dataplane has.
+        /// The dataplane's current generation.
         have: u64,
-        /// What the change expects.
+        /// The generation that the delta starts at.
         from: u64,
     },
-    /// This implementation cannot do it; trying again does not help.
+    /// The implementation does not support the request. Retrying does not help.
     #[error("not supported: {0}")]
     Unsupported(String),
-    /// Saved state is damaged, or of a newer version. Nothing was changed.
+    /// The saved state is corrupt or from a newer version. Nothing was changed.
     #[error("saved state cannot be used: {0}")]
     Corrupt(String),
-    /// The system does not permit it.
+    /// The operating system denied permission.
     #[error("not permitted: {0}")]
     Denied(String),
-    /// Anything else.
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
 impl Error {
-    /// One without a source.
+    /// Creates an error without a source.
     pub fn new(kind: ErrorKind, op: &'static str, subject: impl Into<String>) -> Self {
         Self {
             kind,
@@ -64,14 +75,30 @@ impl Error {
         }
     }
 
-    /// With what lies below it.
+    /// Returns the category of the error.
+    pub fn kind(&self) -> &ErrorKind {
+        &self.kind
+    }
+
+    /// Returns the operation that failed, such as `attach`.
+    pub fn op(&self) -> &'static str {
+        self.op
+    }
+
+    /// Returns the object of the operation.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Sets the underlying cause.
     #[must_use]
     pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
 
-    /// What `source` means: [`ErrorKind::Denied`] for missing rights, else [`ErrorKind::Failed`].
+    /// Converts an I/O error: to [`ErrorKind::Denied`] if permission was denied, otherwise to
+    /// [`ErrorKind::Failed`].
     pub fn io(op: &'static str, subject: impl Into<String>, source: std::io::Error) -> Self {
         let text = source.to_string();
         let kind = match source.kind() {
@@ -82,5 +109,5 @@ impl Error {
     }
 }
 
-/// What every verb returns.
+/// The result of a network operation.
 pub type Result<T> = std::result::Result<T, Error>;

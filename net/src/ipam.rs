@@ -15,42 +15,59 @@ mod pool;
 pub use disk::DiskIpam;
 use pool::Pools;
 
-/// Hands out addresses.
+/// An IP address manager (IPAM), which leases addresses to attachments.
 ///
-/// # Guarantees asked of an implementation
-/// An address belongs to one key at a time. A key keeps its lease, whatever crashes, until it is released or not retained. Addresses come one of
-/// each family that there is, and never a network's own, its broadcast or its gateway address.
+/// # Requirements
+/// An address belongs to one key at a time. A lease survives crashes, and ends only through
+/// `release` or `retain`. It has one address for each configured IP family, and never the network,
+/// broadcast or gateway address.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{AddressRequest, AttachKey, Ipam, MemoryIpam};
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let ipam = MemoryIpam::new(["10.42.0.0/24".parse().unwrap()]);
+/// let key = AttachKey::new("pods", "web", "eth0");
+/// let lease = ipam.allocate(&key, &AddressRequest::default()).await.unwrap();
+/// assert_eq!(lease.addresses[0].to_string(), "10.42.0.2/24");
+/// ipam.release(&key).await.unwrap();
+/// # });
+/// ```
 #[async_trait]
 pub trait Ipam: fmt::Debug + Send + Sync + 'static {
-    /// Leases addresses to `key`; the same ones when it has some already. The lease is safe against a crash when this returns.
+    /// Leases addresses to `key`, or returns its existing lease. The lease is durable when this
+    /// returns.
     ///
     /// # Errors
-    /// [`ErrorKind::Exhausted`]; [`ErrorKind::Taken`] when a wanted address has another owner or is not one that can be leased.
+    /// [`ErrorKind::Exhausted`] if no address is free. [`ErrorKind::Taken`] if a requested address
+    /// is in use or cannot be leased.
     async fn allocate(&self, key: &AttachKey, wanted: &AddressRequest) -> Result<Lease>;
 
-    /// Ends the lease of `key`, if it has one.
+    /// Releases the lease of `key`, if it has one.
     ///
     /// # Errors
-    /// When that cannot be made safe against a crash; call it again.
+    /// If the release cannot be persisted. Retry the call.
     async fn release(&self, key: &AttachKey) -> Result<()>;
 
-    /// Ends every lease whose key is not in `live`, and says which.
+    /// Releases every lease whose key is not in `live`, and returns those keys.
     ///
     /// # Errors
     /// As for [`release`](Self::release).
     async fn retain(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>>;
 }
 
-/// Which addresses are wanted.
+/// The static addresses requested from [`Ipam::allocate`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AddressRequest {
-    /// At most one of a family. Empty: any.
+    /// At most one address per IP family. If empty, any free addresses are allocated.
     pub addresses: Vec<IpAddr>,
 }
 
 impl AddressRequest {
-    /// Just these.
+    /// Creates a request for the given addresses.
     pub fn of(addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         Self {
             addresses: addresses.into_iter().collect(),
@@ -58,11 +75,11 @@ impl AddressRequest {
     }
 }
 
-/// Addresses that belong to one key.
+/// The addresses allocated to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Lease {
-    /// One of each family, with the length of its network's prefix.
+    /// One address per IP family, with the prefix length of its network.
     pub addresses: Vec<IpNet>,
     /// The gateways, at most one for each family.
     #[serde(default)]
@@ -73,7 +90,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A lease of these.
+    /// Creates a lease without gateways or routes.
     pub fn new(addresses: Vec<IpNet>) -> Self {
         Self {
             addresses,
@@ -95,12 +112,13 @@ impl Lease {
     }
 }
 
-/// An [`Ipam`] that forgets everything when it is dropped.
+/// An [`Ipam`] that keeps its leases in memory only.
 #[derive(Debug)]
 pub struct MemoryIpam(Mutex<Pools>);
 
 impl MemoryIpam {
-    /// Hands out from these networks, one address of each. The first address of each is kept for the gateway.
+    /// Creates an IPAM that allocates one address from each of `networks`. The first host address
+    /// of each network is reserved for the gateway.
     pub fn new(networks: impl IntoIterator<Item = IpNet>) -> Self {
         Self(Mutex::new(Pools::new(networks)))
     }
@@ -117,7 +135,7 @@ impl Ipam for MemoryIpam {
         if let Some(lease) = pools.lease(key) {
             return Ok(lease.clone());
         }
-        let lease = pools.choose(wanted).map_err(|k| refused(k, key))?;
+        let lease = pools.choose(wanted).map_err(|k| allocate_error(k, key))?;
         pools.insert(key.clone(), lease.clone());
         Ok(lease)
     }
@@ -129,14 +147,14 @@ impl Ipam for MemoryIpam {
 
     async fn retain(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {
         let mut pools = self.pools();
-        let gone = pools.not_in(live);
-        for key in &gone {
+        let released = pools.not_in(live);
+        for key in &released {
             pools.remove(key);
         }
-        Ok(gone)
+        Ok(released)
     }
 }
 
-fn refused(kind: ErrorKind, key: &AttachKey) -> Error {
+fn allocate_error(kind: ErrorKind, key: &AttachKey) -> Error {
     Error::new(kind, "allocate", key.to_string())
 }

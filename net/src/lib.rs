@@ -1,15 +1,16 @@
-//! How workloads reach each other: five small traits, so that a network can be put together from parts or replaced whole.
+//! Pod networking as five small traits, which can be combined or replaced independently.
 //!
-//! | trait | its question | verbs |
+//! | trait | responsibility | methods |
 //! |---|---|---|
-//! | [`NetworkPlugin`] | how does a sandbox get its interface? | those of CNI: status, attach, check, detach, gc; and configure, teardown |
-//! | [`Ipam`] | which address does it get? | allocate, release, retain |
-//! | [`Overlay`] | how do packets reach pods on other nodes? | reconcile, teardown |
-//! | [`ServiceDataplane`] | where does a connection to a service go? | apply a change, resync, verify, clear |
-//! | [`PolicyDataplane`] | who may talk to whom? | apply a change, resync |
+//! | [`NetworkPlugin`] | sandbox interfaces | CNI's operations, `configure`, `teardown` |
+//! | [`Ipam`] | IP address management | `allocate`, `release`, `retain` |
+//! | [`Overlay`] | routes to pods on other nodes | `reconcile`, `teardown` |
+//! | [`ServiceDataplane`] | service load balancing | `apply`, `resync`, `verify`, `clear` |
+//! | [`PolicyDataplane`] | network policy enforcement | `apply`, `resync` |
 //!
-//! Nothing here knows Kubernetes, Linux or a container runtime: a [`AttachTarget`] to plug into may be a network namespace, a tap device or a name in a
-//! simulation. The simulated parts are complete and need no rights:
+//! The crate does not depend on Kubernetes, Linux or a container runtime: an [`AttachTarget`] can
+//! be a network namespace, a tap device or a simulated sandbox. Every trait has an in-memory
+//! implementation that needs no privileges:
 //!
 //! ```
 //! use luthier_net::*;
@@ -23,7 +24,7 @@
 //! let request = AttachRequest::new(key.clone(), AttachTarget::Simulated("sandbox-1".into()));
 //! let attachment = network.attach(&request).await?;
 //! assert_eq!(attachment.addresses[0].to_string(), "10.42.7.2/24");
-//! assert_eq!(network.attach(&request).await?, attachment); // safe to repeat after a crash
+//! assert_eq!(network.attach(&request).await?, attachment); // idempotent
 //!
 //! network.detach(&key, None, None).await?;
 //! # Ok::<_, Error>(())
@@ -31,14 +32,16 @@
 //! ```
 //!
 //! # Invariants
-//! - Every verb may be repeated, and may be dropped at any await: the caller tries again with the same key.
-//! - What takes something away succeeds when it is gone already.
-//! - Dataplanes follow generations: a change that does not follow on what a dataplane has is refused ([`ErrorKind::Gap`]), never half applied.
-//! - Addresses are lists everywhere, for both families at once.
+//! - Every method is idempotent and may be dropped at any await. The caller retries with the same
+//!   key.
+//! - Removing something that does not exist succeeds.
+//! - Dataplanes track a generation. A delta that does not start at the current generation is
+//!   rejected with [`ErrorKind::Gap`], and never partly applied.
+//! - Addresses are always lists, to support dual-stack networks.
 //!
 //! # Features
-//! - `userspace`: a service dataplane in this process, which needs no rights and no kernel support.
-//! - `testing`: contracts that any implementation can be held to.
+//! - `userspace`: a service proxy in this process, which needs no privileges or kernel support.
+//! - `testing`: contract tests for implementations of the traits, run by `testing::verify`.
 
 mod attach;
 mod compat;

@@ -8,41 +8,55 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Carries packets between the pods of different nodes.
+/// A network that carries packets between pods on different nodes.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{FlatNetwork, NodeRoute, Overlay};
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let overlay = FlatNetwork::default();
+/// let pod_cidr = "10.42.1.0/24".parse().unwrap();
+/// let peer = NodeRoute::new("node-b", vec![pod_cidr], vec![[192, 0, 2, 2].into()]);
+/// overlay.reconcile(&[peer]).await.unwrap();
+/// assert_eq!(overlay.route([10, 42, 1, 9].into()).as_deref(), Some("node-b"));
+/// # });
+/// ```
 #[async_trait]
 pub trait Overlay: fmt::Debug + Send + Sync + 'static {
-    /// How many bytes a pod may put in a packet when the nodes' own network carries `underlay`.
+    /// Returns the MTU of pods, given the MTU of the node network.
     fn mtu(&self, underlay: u32) -> u32;
 
-    /// Makes the routes to other nodes just these. May be repeated.
+    /// Replaces the routes to other nodes with `peers`. Idempotent.
     ///
     /// # Errors
-    /// When a route could not be set or taken away; call it again.
+    /// If a route cannot be added or removed. Retry the call.
     async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()>;
 
-    /// Removes all that the overlay changed on the machine. The default removes every route.
+    /// Reverts the overlay's changes to the host. The default removes every route.
     ///
     /// # Errors
-    /// When something is left over; call it again.
+    /// If the cleanup is incomplete. Retry the call.
     async fn teardown(&self) -> Result<()> {
         self.reconcile(&[]).await
     }
 }
 
-/// The way to the pods of one other node.
+/// The route to the pods of another node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeRoute {
-    /// Its name.
+    /// The name of the node.
     pub node: String,
-    /// Its pods' networks.
+    /// The node's pod CIDRs.
     pub pods: Vec<IpNet>,
-    /// Its own addresses.
+    /// The node's own addresses, used as next hops.
     pub via: Vec<IpAddr>,
 }
 
 impl NodeRoute {
-    /// `pods` are reached by way of `via`.
+    /// Creates a route to the CIDRs `pods` through the addresses `via`.
     pub fn new(node: impl Into<String>, pods: Vec<IpNet>, via: Vec<IpAddr>) -> Self {
         Self {
             node: node.into(),
@@ -52,12 +66,13 @@ impl NodeRoute {
     }
 }
 
-/// An [`Overlay`] for nodes whose network carries pod addresses as they are, and for simulations: it only remembers the routes.
+/// An [`Overlay`] that only records its routes, for simulations and for node networks that already
+/// route pod addresses.
 #[derive(Debug, Default)]
 pub struct FlatNetwork(Mutex<Vec<NodeRoute>>);
 
 impl FlatNetwork {
-    /// The node through which `pod` is reached.
+    /// Returns the name of the node whose pod CIDRs contain `pod`.
     pub fn route(&self, pod: IpAddr) -> Option<String> {
         let routes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut holding = routes

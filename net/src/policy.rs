@@ -1,72 +1,107 @@
-use crate::{ErrorKind, Protocol, Result, service::follows};
+use crate::{ErrorKind, Protocol, Result, service::check_generation};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
-/// Lets through what policies allow, and nothing else. Its two calls are those of [`ServiceDataplane`](crate::ServiceDataplane).
+/// A dataplane that enforces network policies: it admits only the traffic that they allow.
+///
+/// It is driven like a [`ServiceDataplane`](crate::ServiceDataplane).
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{MemoryPolicies, PodPolicy, PolicyDataplane, PolicyState, Protocol};
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let (db, web) = ([10, 42, 0, 2].into(), [10, 42, 0, 3].into());
+/// let deny_ingress = PodPolicy::new(Some(vec![]), None);
+/// let dataplane = MemoryPolicies::default();
+/// dataplane.resync(&PolicyState::new(1).with_pod(db, deny_ingress)).await.unwrap();
+/// assert!(!dataplane.allows(web, db, Protocol::Tcp, 5432));
+/// assert!(dataplane.allows(db, web, Protocol::Tcp, 80));
+/// # });
+/// ```
 #[async_trait]
 pub trait PolicyDataplane: fmt::Debug + Send + Sync + 'static {
-    /// Goes from one generation to the next.
+    /// Applies a delta, advancing to its generation.
     ///
     /// # Errors
-    /// [`ErrorKind::Gap`] when it is not at [`PolicyDelta::from`]; nothing is changed then.
+    /// [`ErrorKind::Gap`] if the current generation is not [`PolicyDelta::from`]. Nothing is
+    /// changed in that case.
     async fn apply(&self, delta: &PolicyDelta) -> Result<()>;
 
-    /// Makes everything as `full` says, from whatever state. Never lets through in between what neither state allows.
+    /// Replaces the current state with `full`. Traffic that neither state allows is never admitted
+    /// during the change.
     ///
     /// # Errors
-    /// When the rules could not be set; the old ones still hold.
+    /// If the rules cannot be installed. The old rules stay in force.
     async fn resync(&self, full: &PolicyState) -> Result<()>;
 }
 
-/// All policies at one generation.
+/// The network policies of a node at one generation.
 ///
-/// Peers are sets with names, since many pods allow the same ones: a pod that comes or goes changes one set and no rule.
+/// Peers are named sets, because many pods allow the same peers. Adding or removing a peer then
+/// changes one set and no rule.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{AllowRule, PodPolicy, PolicyState, PortRange, Protocol};
+///
+/// let (db, web) = ([10, 42, 0, 2].into(), [10, 42, 1, 2].into());
+/// let rule = AllowRule::peers("web").with_ports(PortRange::new(Protocol::Tcp, 5432, 5432));
+/// let state = PolicyState::new(1)
+///     .with_peers("web", vec!["10.42.1.0/24".parse().unwrap()])
+///     .with_pod(db, PodPolicy::new(Some(vec![rule]), None));
+/// assert!(state.allows(web, db, Protocol::Tcp, 5432));
+/// assert!(!state.allows(web, db, Protocol::Tcp, 22));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PolicyState {
-    /// Grows with each change.
+    /// A counter that increases with each change.
     pub generation: u64,
-    /// Sets of addresses by name.
+    /// The sets of peer addresses, by name.
     pub peers: BTreeMap<String, Vec<IpNet>>,
-    /// The pods of this node that a policy is about, by address.
+    /// The local pods that a policy selects, by address.
     pub pods: BTreeMap<IpAddr, PodPolicy>,
 }
 
-/// What one pod may receive and send. Replies are always let through.
+/// The ingress and egress rules of one pod. Reply traffic is always allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PodPolicy {
-    /// From whom it may be reached. `None`: from everyone.
+    /// The rules for incoming connections. `None` allows all.
     pub ingress: Option<Vec<AllowRule>>,
-    /// Whom it may reach. `None`: everyone.
+    /// The rules for outgoing connections. `None` allows all.
     pub egress: Option<Vec<AllowRule>>,
 }
 
 impl PodPolicy {
-    /// With a list, only what one of its entries allows; with `None`, everything.
+    /// Creates a policy. A list allows only the traffic that one of its rules matches, and `None`
+    /// allows all traffic.
     pub fn new(ingress: Option<Vec<AllowRule>>, egress: Option<Vec<AllowRule>>) -> Self {
         Self { ingress, egress }
     }
 }
 
-/// Something that is allowed.
+/// A rule that allows traffic with a set of peers on a set of ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AllowRule {
-    /// With whom: the name of a set of [`PolicyState::peers`]. `None`: with everyone.
+    /// The name of a set in [`PolicyState::peers`]. `None` matches all peers.
     pub peers: Option<String>,
-    /// On which ports of the one that is reached. Empty: on all.
+    /// The destination ports. An empty list matches all ports.
     pub ports: Vec<PortRange>,
 }
 
 impl AllowRule {
-    /// Everyone, on all ports.
+    /// Creates a rule that allows all peers on all ports.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The peers of one set, on all ports.
+    /// Creates a rule that allows the peers in `set` on all ports.
     pub fn peers(set: impl Into<String>) -> Self {
         Self {
             peers: Some(set.into()),
@@ -74,27 +109,27 @@ impl AllowRule {
         }
     }
 
-    /// Restricts it to some ports.
+    /// Adds a port range. Once the rule has one, it matches only the listed ranges.
     pub fn with_ports(mut self, ports: PortRange) -> Self {
         self.ports.push(ports);
         self
     }
 }
 
-/// Ports of one protocol.
+/// An inclusive range of ports of one protocol.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PortRange {
-    /// TCP, UDP or SCTP.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// The first.
+    /// The first port of the range.
     pub first: u16,
-    /// The last, which belongs to it.
+    /// The last port of the range, inclusive.
     pub last: u16,
 }
 
 impl PortRange {
-    /// The ports `first` to `last`.
+    /// Creates the range `first..=last`.
     pub fn new(protocol: Protocol, first: u16, last: u16) -> Self {
         Self {
             protocol,
@@ -105,7 +140,7 @@ impl PortRange {
 }
 
 impl PolicyState {
-    /// Nothing is forbidden.
+    /// Creates a state that allows all traffic.
     pub fn new(generation: u64) -> Self {
         Self {
             generation,
@@ -119,13 +154,14 @@ impl PolicyState {
         self
     }
 
-    /// Adds a pod.
+    /// Sets the policy of a pod.
     pub fn with_pod(mut self, address: IpAddr, policy: PodPolicy) -> Self {
         self.pods.insert(address, policy);
         self
     }
 
-    /// Whether `from` may open a connection to that port of `to`. What any dataplane must do, said in data.
+    /// Returns whether `from` may open a connection to `port` of `to`. This is the reference
+    /// behaviour for every dataplane.
     pub fn allows(&self, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> bool {
         let any = |rules: Option<&Vec<AllowRule>>, peer| {
             rules.is_none_or(|r| r.iter().any(|a| self.matches(a, peer, protocol, port)))
@@ -136,21 +172,22 @@ impl PolicyState {
     }
 
     fn matches(&self, allow: &AllowRule, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let known = |set: &String| {
+        let in_set = |set: &String| {
             let nets = self.peers.get(set);
             nets.is_some_and(|nets| nets.iter().any(|n| n.contains(&peer)))
         };
         let open = |r: &PortRange| r.protocol == protocol && (r.first..=r.last).contains(&port);
-        allow.peers.as_ref().is_none_or(known)
+        allow.peers.as_ref().is_none_or(in_set)
             && (allow.ports.is_empty() || allow.ports.iter().any(open))
     }
 
-    /// Takes a change over.
+    /// Applies a delta.
     ///
     /// # Errors
-    /// [`ErrorKind::Gap`] when the change does not begin here; nothing is changed then.
+    /// [`ErrorKind::Gap`] if the delta does not start at this generation. Nothing is changed in
+    /// that case.
     pub fn apply(&mut self, delta: &PolicyDelta) -> std::result::Result<(), ErrorKind> {
-        follows(self.generation, delta.from)?;
+        check_generation(self.generation, delta.from)?;
         for (name, peers) in &delta.peers {
             match peers {
                 Some(peers) => self.peers.insert(name.clone(), peers.clone()),
@@ -168,22 +205,22 @@ impl PolicyState {
     }
 }
 
-/// What changed from one generation to another.
+/// The difference between two generations of a [`PolicyState`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PolicyDelta {
-    /// The generation it follows on.
+    /// The generation that the delta applies to.
     pub from: u64,
-    /// The generation it leads to.
+    /// The generation after the delta.
     pub to: u64,
-    /// `None`: gone.
+    /// The changed peer sets. `None` removes a set.
     pub peers: BTreeMap<String, Option<Vec<IpNet>>>,
-    /// `None`: no policy is about it any more.
+    /// The changed pods. `None` means that no policy selects the pod any more.
     pub pods: BTreeMap<IpAddr, Option<PodPolicy>>,
 }
 
 impl PolicyDelta {
-    /// A change of nothing but the generation.
+    /// Creates a delta that changes only the generation.
     pub fn new(from: u64, to: u64) -> Self {
         Self {
             from,
@@ -192,13 +229,13 @@ impl PolicyDelta {
         }
     }
 
-    /// Sets a set of peers, or takes it away.
+    /// Replaces a peer set, or removes it if `peers` is `None`.
     pub fn with_peers(mut self, name: impl Into<String>, peers: Option<Vec<IpNet>>) -> Self {
         self.peers.insert(name.into(), peers);
         self
     }
 
-    /// Sets what holds for a pod, or forgets it.
+    /// Replaces the policy of a pod, or removes it if `policy` is `None`.
     pub fn with_pod(mut self, address: IpAddr, policy: Option<PodPolicy>) -> Self {
         self.pods.insert(address, policy);
         self

@@ -8,34 +8,57 @@ use std::{
     time::Duration,
 };
 
-/// Leads connections to services on to their endpoints.
+/// A load balancer that forwards service connections to endpoints, like a kube-proxy backend.
 ///
 /// # Expected flow
-/// [`resync`](Self::resync) once with everything, then [`apply`](Self::apply) for each change; after any error, `resync` again.
-/// Every few seconds, [`verify`](Self::verify) finds out whether something else has changed the rules.
+/// Call [`resync`](Self::resync) once with the full state, then [`apply`](Self::apply) for each
+/// change. After any error, call `resync` again. Call [`verify`](Self::verify) every few seconds to
+/// detect rules that another program changed.
 ///
-/// # Guarantees asked of an implementation
-/// New connections spread over the endpoints. Connections that exist go on until their own endpoint goes, whatever else changes. A change is seen
-/// whole by new connections, or not at all.
+/// # Requirements
+/// New connections are spread over the endpoints. An established connection is unaffected by any
+/// change but the removal of its own endpoint. New connections see each change atomically.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::*;
+///
+/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+/// let frontend = Frontend::node_port(Protocol::Tcp, 30080);
+/// let endpoint = "10.42.0.2:80".parse().unwrap();
+/// let client = [192, 0, 2, 9].into();
+/// let dataplane = MemoryServices::default();
+///
+/// let state = ServiceState::new(1, [(frontend, Service::new("default/web", [endpoint]))]);
+/// dataplane.resync(&state).await.unwrap();
+/// assert_eq!(dataplane.connect(client, &frontend), Some(endpoint));
+///
+/// dataplane.apply(&ServiceDelta::new(1, 2, [(frontend, None)])).await.unwrap();
+/// assert_eq!(dataplane.connect(client, &frontend), None);
+/// # });
+/// ```
 #[async_trait]
 pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
-    /// Goes from one generation to the next.
+    /// Applies a delta, advancing to its generation.
     ///
     /// # Errors
-    /// [`ErrorKind::Gap`] when it is not at [`ServiceDelta::from`]; nothing is changed then.
+    /// [`ErrorKind::Gap`] if the current generation is not [`ServiceDelta::from`]. Nothing is
+    /// changed in that case.
     async fn apply(&self, delta: &ServiceDelta) -> Result<()>;
 
-    /// Makes everything as `full` says, from whatever state.
+    /// Replaces the current state with `full`.
     ///
     /// # Errors
-    /// When something cannot be had, such as a port that another program has. The rest is in place all the same.
+    /// If part of the state cannot be installed, such as a port that another program uses. The rest
+    /// is still installed.
     async fn resync(&self, full: &ServiceState) -> Result<()>;
 
     /// Checks that the last state is still in force. It must be cheap when nothing was lost.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`], the default, if the dataplane cannot tell; the caller then
-    /// resyncs on a slow timer. Any other error asks for a resync now.
+    /// [`ErrorKind::Unsupported`], the default, if the dataplane cannot read its state back; the
+    /// caller then resyncs on a slow timer. Any other error requests an immediate resync.
     async fn verify(&self) -> Result<()> {
         let kind = ErrorKind::Unsupported("this dataplane cannot read its state back".into());
         Err(Error::new(kind, "verify", "services"))
@@ -55,9 +78,9 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
 /// An IP address family.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum IpFamily {
-    /// IPv4
+    /// IP version 4.
     V4,
-    /// IPv6
+    /// IP version 6.
     V6,
 }
 
@@ -71,15 +94,15 @@ impl IpFamily {
     }
 }
 
-/// Where clients connect to.
+/// The address, protocol and port at which clients reach a service.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct Frontend {
-    /// A service's own address, or `None` for a port on the addresses of the node itself.
+    /// The service address, or `None` for a node port.
     pub address: Option<IpAddr>,
-    /// TCP, UDP or SCTP.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// From 1.
+    /// The port number, at least 1.
     pub port: u16,
     /// Limits a node port to the node's addresses of one family. On those addresses it takes
     /// precedence over the same node port without a family.
@@ -87,7 +110,7 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// A port on an address that belongs to the service.
+    /// Creates a frontend on a service address.
     pub fn address(address: IpAddr, protocol: Protocol, port: u16) -> Self {
         Self {
             address: Some(address),
@@ -97,7 +120,7 @@ impl Frontend {
         }
     }
 
-    /// A port on every address of the node.
+    /// Creates a node port on every address of the node.
     pub fn node_port(protocol: Protocol, port: u16) -> Self {
         Self {
             address: None,
@@ -107,7 +130,7 @@ impl Frontend {
         }
     }
 
-    /// A port on the node's addresses of one family.
+    /// Creates a node port on the node's addresses of one IP family.
     pub fn node_port_of(family: IpFamily, protocol: Protocol, port: u16) -> Self {
         Self {
             family: Some(family),
@@ -127,8 +150,8 @@ impl fmt::Display for Frontend {
     }
 }
 
-/// The role of a frontend, which decides about masquerading. Where two services claim one
-/// frontend, the kind that sorts first wins.
+/// The role of a frontend, which determines masquerading. If two services claim one frontend, the
+/// kind that sorts first wins.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum FrontendKind {
@@ -143,17 +166,18 @@ pub enum FrontendKind {
     ExternalIp,
 }
 
-/// Where a frontend leads.
+/// The endpoints and load-balancing settings behind a [`Frontend`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Service {
-    /// For people: `default/web:http`.
+    /// A name for logs and errors, such as `default/web:http`.
     pub name: String,
-    /// Those that may take new connections, in order. None: connections are refused.
+    /// The endpoints for new connections, in order. If there are none, connections are refused.
     pub endpoints: Vec<Endpoint>,
-    /// Keeps a client, told by its address, at one endpoint until it was silent for so long.
+    /// The session affinity timeout. A client address keeps its endpoint until it has been idle for
+    /// this long.
     pub affinity: Option<Duration>,
-    /// The endpoint must see the client's own address. Those that cannot do that ignore it.
+    /// Whether to preserve the client's source address. A dataplane that cannot do so ignores this.
     pub keep_client_address: bool,
     /// The role of the frontend.
     pub kind: FrontendKind,
@@ -169,7 +193,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service with these endpoints.
+    /// Creates a service with the given endpoints.
     pub fn new(name: impl Into<String>, endpoints: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self {
             name: name.into(),
@@ -178,13 +202,13 @@ impl Service {
         }
     }
 
-    /// Keeps clients at their endpoint.
-    pub fn with_affinity(mut self, silent_for: Duration) -> Self {
-        self.affinity = Some(silent_for);
+    /// Enables session affinity by client address, with the idle timeout `idle_timeout`.
+    pub fn with_affinity(mut self, idle_timeout: Duration) -> Self {
+        self.affinity = Some(idle_timeout);
         self
     }
 
-    /// The endpoint must see the client's own address.
+    /// Preserves the client's source address.
     pub fn with_client_address(mut self) -> Self {
         self.keep_client_address = true;
         self
@@ -208,7 +232,8 @@ impl Service {
         ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)))
     }
 
-    /// Iterates over every endpoint that an existing flow may keep. One may come up twice.
+    /// Iterates over every endpoint that an existing flow may keep. The result may contain
+    /// duplicates.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         let internal = self.internal_endpoints.iter().flatten();
         let all = self.endpoints.iter().chain(internal);
@@ -216,11 +241,11 @@ impl Service {
     }
 }
 
-/// One that serves.
+/// A backend of a service.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Endpoint {
-    /// Where it listens.
+    /// The address and port that the endpoint listens on.
     pub address: SocketAddr,
     /// Whether it is on this node. A local endpoint can reach itself through its service.
     pub local: bool,
@@ -229,7 +254,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// One that listens there.
+    /// Creates an endpoint that is neither local nor terminating.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -252,17 +277,32 @@ impl Endpoint {
 }
 
 /// All services at one generation.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net::{Frontend, Protocol, Service, ServiceState};
+///
+/// let frontend = Frontend::address([10, 43, 0, 5].into(), Protocol::Tcp, 80);
+/// let service = Service::new("default/web", ["10.42.0.2:8080".parse().unwrap()]);
+/// let (mut state, next) = (ServiceState::default(), ServiceState::new(1, [(frontend, service)]));
+///
+/// let delta = state.delta(&next);
+/// state.apply(&delta).unwrap();
+/// assert_eq!(state, next);
+/// assert!(state.apply(&delta).is_err()); // The delta starts at generation 0.
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServiceState {
-    /// Grows with each change; means something only to whoever feeds the dataplane.
+    /// A counter that increases with each change. The caller chooses its values.
     pub generation: u64,
-    /// By frontend.
+    /// The services, by frontend.
     pub services: BTreeMap<Frontend, Service>,
 }
 
 impl ServiceState {
-    /// These services, at that generation.
+    /// Creates the state of `services` at `generation`.
     pub fn new(generation: u64, services: impl IntoIterator<Item = (Frontend, Service)>) -> Self {
         Self {
             generation,
@@ -270,13 +310,13 @@ impl ServiceState {
         }
     }
 
-    /// What leads from this state to `next`.
+    /// Returns the delta from this state to `next`.
     pub fn delta(&self, next: &Self) -> ServiceDelta {
         let changed = next
             .services
             .iter()
             .filter(|(f, s)| self.services.get(f) != Some(s));
-        let gone = self
+        let removed = self
             .services
             .keys()
             .filter(|f| !next.services.contains_key(f));
@@ -285,17 +325,18 @@ impl ServiceState {
             to: next.generation,
             set: changed
                 .map(|(f, s)| (*f, Some(s.clone())))
-                .chain(gone.map(|f| (*f, None)))
+                .chain(removed.map(|f| (*f, None)))
                 .collect(),
         }
     }
 
-    /// Takes a change over.
+    /// Applies a delta.
     ///
     /// # Errors
-    /// [`ErrorKind::Gap`] when the change does not begin here; nothing is changed then.
+    /// [`ErrorKind::Gap`] if the delta does not start at this generation. Nothing is changed in
+    /// that case.
     pub fn apply(&mut self, delta: &ServiceDelta) -> std::result::Result<(), ErrorKind> {
-        follows(self.generation, delta.from)?;
+        check_generation(self.generation, delta.from)?;
         for (frontend, service) in &delta.set {
             match service {
                 Some(service) => self.services.insert(*frontend, service.clone()),
@@ -307,7 +348,7 @@ impl ServiceState {
     }
 }
 
-pub(crate) fn follows(have: u64, from: u64) -> std::result::Result<(), ErrorKind> {
+pub(crate) fn check_generation(have: u64, from: u64) -> std::result::Result<(), ErrorKind> {
     if have == from {
         Ok(())
     } else {
@@ -315,20 +356,20 @@ pub(crate) fn follows(have: u64, from: u64) -> std::result::Result<(), ErrorKind
     }
 }
 
-/// What changed from one generation to another.
+/// The difference between two generations of a [`ServiceState`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServiceDelta {
-    /// The generation it follows on.
+    /// The generation that the delta applies to.
     pub from: u64,
-    /// The generation it leads to.
+    /// The generation after the delta.
     pub to: u64,
-    /// `None`: gone.
+    /// The changed frontends. `None` removes a frontend.
     pub set: BTreeMap<Frontend, Option<Service>>,
 }
 
 impl ServiceDelta {
-    /// A change.
+    /// Creates a delta from generation `from` to generation `to`.
     pub fn new(
         from: u64,
         to: u64,

@@ -14,7 +14,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A network whose interfaces are entries in a table. It needs no rights and leaves nothing behind.
+/// A [`NetworkPlugin`] whose interfaces exist only in memory. It needs no privileges and does not
+/// change the host.
 #[derive(Debug)]
 pub struct Simulated {
     ipam: Arc<dyn Ipam>,
@@ -22,7 +23,7 @@ pub struct Simulated {
 }
 
 impl Simulated {
-    /// Takes its addresses from `ipam`.
+    /// Creates a network that allocates its addresses from `ipam`.
     pub fn new(ipam: Arc<dyn Ipam>) -> Self {
         Self {
             ipam,
@@ -45,7 +46,8 @@ impl NetworkPlugin for Simulated {
 
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {
         if !matches!(request.place, AttachTarget::Simulated(_)) {
-            let kind = ErrorKind::Unsupported("only simulated places".into());
+            let kind =
+                ErrorKind::Unsupported("the simulated network needs a simulated target".into());
             return Err(Error::new(kind, "attach", request.key.to_string()));
         }
         let wanted = AddressRequest::of(request.addresses.iter().copied());
@@ -81,16 +83,17 @@ impl NetworkPlugin for Simulated {
     }
 }
 
-/// A [`ServiceDataplane`] that carries nothing, and says where a connection would go.
+/// An in-memory [`ServiceDataplane`] that forwards no traffic, and reports which endpoint a
+/// connection would reach.
 #[derive(Debug, Default)]
 pub struct MemoryServices(Mutex<(ServiceState, u64)>);
 
 impl MemoryServices {
-    /// The endpoint that a new connection from `client` gets; each call is a connection.
+    /// Simulates a new connection from `client`, and returns the endpoint that it reaches.
     pub fn connect(&self, client: IpAddr, to: &Frontend) -> Option<SocketAddr> {
         let (state, connections) = &mut *lock(&self.0);
         let service = state.services.get(to).filter(|s| s.admits(client))?;
-        let turn = match (service.affinity, client) {
+        let index = match (service.affinity, client) {
             (Some(_), IpAddr::V4(a)) => u64::from(u32::from(a)),
             (Some(_), IpAddr::V6(a)) => u128::from(a) as u64,
             (None, _) => {
@@ -99,11 +102,11 @@ impl MemoryServices {
             }
         };
         let count = service.endpoints.len() as u64;
-        let chosen = turn.checked_rem(count)?;
+        let chosen = index.checked_rem(count)?;
         Some(service.endpoints[chosen as usize].address)
     }
 
-    /// What it was told last.
+    /// Returns the current state.
     pub fn state(&self) -> ServiceState {
         lock(&self.0).0.clone()
     }
@@ -122,12 +125,13 @@ impl ServiceDataplane for MemoryServices {
     }
 }
 
-/// A [`PolicyDataplane`] that stops nothing, and says what would pass.
+/// An in-memory [`PolicyDataplane`] that filters no traffic, and reports which connections would be
+/// allowed.
 #[derive(Debug, Default)]
 pub struct MemoryPolicies(Mutex<PolicyState>);
 
 impl MemoryPolicies {
-    /// Whether `from` may open a connection to that port of `to`.
+    /// Returns whether `from` may open a connection to `port` of `to`.
     pub fn allows(&self, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> bool {
         lock(&self.0).allows(from, to, protocol, port)
     }

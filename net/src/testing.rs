@@ -1,6 +1,7 @@
-//! What every implementation of this crate's traits must do, as functions that any of them can be run through.
+//! Contract tests for implementations of this crate's traits.
 //!
-//! Each trait has a module with its `Fixture`, which makes what is tested, and its `test_cases()`.
+//! Each trait has a module with a `Fixture`, which creates the implementation under test, and a
+//! `test_cases()` function. Pass both to [`verify`].
 //!
 //! ```
 //! use luthier_net::{Ipam, MemoryIpam, testing::{self, ipam}};
@@ -16,10 +17,7 @@
 //! }
 //!
 //! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-//! for outcome in testing::run(ipam::test_cases(), &Memory).await {
-//!     println!("{outcome}");
-//!     assert!(!outcome.is_broken(), "{outcome}");
-//! }
+//! testing::verify(ipam::test_cases(), &Memory).await.assert_passed();
 //! # });
 //! ```
 
@@ -30,10 +28,11 @@ pub mod policy;
 pub mod service;
 
 #[cfg(test)]
-mod liars;
+mod tests;
 
 #[allow(deprecated)]
 pub use crate::compat::testing::{Check, Clause, Miss, Outcome};
+use luthier_env::contract::{Report, Status};
 
 use std::{
     fmt,
@@ -43,28 +42,28 @@ use std::{
     task::Poll,
 };
 
-/// What a clause returns: whether it holds.
+/// The future that runs one test case.
 pub type TestFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>>;
 
-/// How much of a trait an implementation has.
+/// The category of a test case.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Level {
-    /// What everyone relies on.
+    /// Behaviour that every caller relies on.
     Basic,
-    /// What holds after a crash.
+    /// Behaviour after a crash.
     Durable,
-    /// What an implementation may leave out, if it says so.
+    /// Behaviour that an implementation may omit, if it documents that.
     Optional,
 }
 
-/// One thing that must hold, of something that the fixture `F` makes.
+/// One contract test, which runs against a fixture of type `F`.
 pub struct TestCase<F: ?Sized> {
-    /// What must hold, in words.
+    /// A short statement of the required behaviour.
     pub name: &'static str,
-    /// What kind of demand it is.
+    /// The category of the test.
     pub level: Level,
-    /// Tries it.
+    /// The function that runs the test.
     pub check: for<'a> fn(&'a F) -> TestFuture<'a>,
 }
 
@@ -84,12 +83,13 @@ impl<F: ?Sized> fmt::Debug for TestCase<F> {
     }
 }
 
-/// Why a clause was not seen to hold.
+/// The reason why a test case did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It does not hold.
+    /// The implementation violated the contract, as the message describes.
+    #[doc(alias = "Failed")]
     Broken(String),
-    /// The fixture cannot try it.
+    /// The fixture does not support the test.
     Skipped,
 }
 
@@ -99,20 +99,20 @@ impl<E: std::error::Error> From<E> for Failure {
     }
 }
 
-/// How one clause went.
+/// The result of one test case.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TestResult {
-    /// What must hold.
+    /// The name of the test case.
     pub name: &'static str,
-    /// What kind of demand it is.
+    /// The category of the test case.
     pub level: Level,
-    /// Whether it does.
+    /// `Ok` if the test passed.
     pub result: Result<(), Failure>,
 }
 
 impl TestResult {
-    /// Whether it was tried and does not hold.
+    /// Returns whether the test ran and failed.
     pub fn is_broken(&self) -> bool {
         matches!(self.result, Err(Failure::Broken(_)))
     }
@@ -121,35 +121,48 @@ impl TestResult {
 impl fmt::Display for TestResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
-            Ok(()) => write!(f, "holds: {}", self.name),
-            Err(Failure::Skipped) => write!(f, "not tried: {}", self.name),
-            Err(Failure::Broken(why)) => write!(f, "BROKEN: {}: {why}", self.name),
+            Ok(()) => write!(f, "passed: {}", self.name),
+            Err(Failure::Skipped) => write!(f, "skipped: {}", self.name),
+            Err(Failure::Broken(why)) => write!(f, "FAILED: {}: {why}", self.name),
         }
     }
 }
 
-/// Runs `test_cases` one after another on what `fixture` makes.
+/// Runs `cases` in order against `fixture`, and returns their report. A panic fails its test.
+pub async fn verify<F: ?Sized>(cases: &[TestCase<F>], fixture: &F) -> Report {
+    let status = |result| match result {
+        Ok(()) => Status::Passed,
+        Err(Failure::Skipped) => Status::Skipped("not supported by the fixture".into()),
+        Err(Failure::Broken(message)) => Status::Failed(message),
+    };
+    let results = run(cases, fixture).await.into_iter();
+    results
+        .map(|test| (test.name, status(test.result)))
+        .collect()
+}
+
+/// Runs the test cases like [`verify`], and returns each result with its [`Level`].
 pub async fn run<F: ?Sized>(test_cases: &[TestCase<F>], fixture: &F) -> Vec<TestResult> {
-    let mut outcomes = vec![];
-    for clause in test_cases {
-        let mut check = (clause.check)(fixture);
+    let mut results = vec![];
+    for case in test_cases {
+        let mut check = (case.check)(fixture);
         let result = poll_fn(|cx| {
             let polled = catch_unwind(AssertUnwindSafe(|| check.as_mut().poll(cx)));
-            polled.unwrap_or_else(|_| Poll::Ready(Err(Failure::Broken("it panicked".into()))))
+            polled.unwrap_or_else(|_| Poll::Ready(Err(Failure::Broken("the test panicked".into()))))
         });
-        outcomes.push(TestResult {
-            name: clause.name,
-            level: clause.level,
+        results.push(TestResult {
+            name: case.name,
+            level: case.level,
             result: result.await,
         });
     }
-    outcomes
+    results
 }
 
-fn must(holds: bool, what: impl FnOnce() -> String) -> Result<(), Failure> {
-    if holds {
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Failure> {
+    if condition {
         Ok(())
     } else {
-        Err(Failure::Broken(what()))
+        Err(Failure::Broken(message()))
     }
 }

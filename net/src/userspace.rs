@@ -3,6 +3,7 @@ use crate::{
     ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
+use balancer::Balancer;
 use ipnet::IpNet;
 use luthier_env::{Env, Task};
 use std::{
@@ -11,33 +12,35 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
-use target::Target;
 
-mod target;
+mod balancer;
 mod tcp;
 mod udp;
 
-/// A [`ServiceDataplane`] in this process: it listens, and carries bytes to and fro.
+/// A [`ServiceDataplane`] that listens on the frontends and proxies their traffic in this process.
 ///
-/// It needs no rights and nothing of the kernel, and so it works anywhere; it costs a copy, and endpoints see this machine's address in place of the
-/// client's. It serves node ports, and those services' own addresses that this machine has; others need the kernel and are passed over.
+/// It needs no privileges or kernel support. It copies all traffic, and endpoints see this
+/// machine's address instead of the client's. It serves node ports and the service addresses that
+/// are local to this machine, and skips all other frontends.
 ///
 /// # Guarantees
-/// New connections go to the endpoints in turn, or stay with their client's where the service says so; one that does not answer is passed over. A TCP
-/// connection lasts until one of its ends closes it, whatever changes; a UDP exchange until its endpoint leaves or both are silent for two minutes.
-/// A port without endpoints is closed, so that clients are refused at once.
+/// New connections go to the endpoints round-robin, or by session affinity if the service has it.
+/// An unreachable endpoint is skipped. A TCP connection is unaffected by changes and lasts until
+/// one side closes it. A UDP flow lasts until its endpoint is removed or it is idle for two
+/// minutes. A port without endpoints is closed, so that clients are refused immediately.
 ///
-/// The proxy never connects to one of its own listeners. Where an endpoint has the very address and
-/// port of its frontend, the port is left to that endpoint. Source ranges are enforced.
+/// The proxy never connects to one of its own listeners. If an endpoint has the address and port of
+/// its frontend, the port is left to that endpoint. Source ranges are enforced.
 ///
 /// # Bounds
-/// 16,384 TCP connections (further ones wait in the kernel's queue), and 4,096 UDP exchanges a port (the longest silent one makes room).
+/// - 16,384 TCP connections. Further ones wait in the kernel's accept queue.
+/// - 4,096 UDP flows per port. A new flow evicts the one that has been idle longest.
 #[derive(Debug)]
 pub struct UserspaceProxy {
     env: Env,
     addresses: Vec<IpAddr>,
     local_ranges: Vec<IpNet>,
-    /// One change at a time; new connections do not wait for it.
+    /// Serializes changes. New connections do not take this lock.
     inner: tokio::sync::Mutex<Inner>,
     connections: Arc<tokio::sync::Semaphore>,
 }
@@ -48,15 +51,15 @@ struct Inner {
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
 }
 
-/// A port that is served. It closes when this is dropped; connections go on.
+/// A listening port. Dropping it closes the listener but not the established TCP connections.
 struct Port {
-    target: Arc<Target>,
+    balancer: Arc<Balancer>,
     task: Task<()>,
 }
 
 impl fmt::Debug for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.target)
+        write!(f, "{:?}", self.balancer)
     }
 }
 
@@ -67,7 +70,8 @@ impl Drop for Port {
 }
 
 impl UserspaceProxy {
-    /// Serves node ports on `addresses` of this machine: its own, and loopback if programs here shall reach them too.
+    /// Creates a proxy that serves node ports on the local `addresses`. Include loopback to make
+    /// them reachable there too.
     pub fn new(env: &Env, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         Self {
             env: env.clone(),
@@ -80,8 +84,8 @@ impl UserspaceProxy {
 
     /// Also serves the service addresses in `ranges`, by listening on them.
     ///
-    /// The machine must treat the ranges as its own, as after `ip route add local RANGE dev lo`. A
-    /// program that listens on every address takes its port away from these services.
+    /// The ranges must be local to the machine, as after `ip route add local RANGE dev lo`. A
+    /// program that listens on the wildcard address makes its port unavailable to these services.
     pub fn with_local_ranges(mut self, ranges: impl IntoIterator<Item = IpNet>) -> Self {
         self.local_ranges = ranges.into_iter().collect();
         self
@@ -127,40 +131,40 @@ impl UserspaceProxy {
         wanted
     }
 
-    /// Opens and closes ports until they are what `inner.state` says, and tells what could not be had.
-    async fn settle(&self, inner: &mut Inner, op: &'static str) -> Result<()> {
+    /// Opens and closes ports to match `inner.state`, and reports those that cannot be opened.
+    async fn sync_ports(&self, inner: &mut Inner, op: &'static str) -> Result<()> {
         let wanted = self.wanted(&inner.state);
         let closing = inner
             .ports
-            .extract_if(.., |place, _| !wanted.contains_key(place));
+            .extract_if(.., |socket, _| !wanted.contains_key(socket));
         for (_, mut port) in closing.collect::<Vec<_>>() {
             port.task.abort();
-            let _ = (&mut port.task).await; // its socket is closed then, and can be had by others
+            let _ = (&mut port.task).await; // Waits until the socket is closed.
         }
-        let mut refused = vec![];
+        let mut failures = vec![];
         for ((protocol, address), service) in wanted {
             if let Some(port) = inner.ports.get(&(protocol, address)) {
-                port.target.set(&service);
+                port.balancer.set(&service);
                 continue;
             }
-            let target = Arc::new(Target::new(&self.env, &service));
-            match self.open(protocol, address, &target) {
+            let balancer = Arc::new(Balancer::new(&self.env, &service));
+            match self.open(protocol, address, &balancer) {
                 Ok(task) => {
-                    let port = Port { target, task };
+                    let port = Port { balancer, task };
                     inner.ports.insert((protocol, address), port);
                 }
-                Err(e) => refused.push((format!("{} at {address}", service.name), e)),
+                Err(e) => failures.push((format!("{} at {address}", service.name), e)),
             }
         }
-        match refused.len() {
+        match failures.len() {
             0 => Ok(()),
             1 => {
-                let (what, why) = refused.remove(0);
-                Err(Error::io(op, what, why))
+                let (subject, error) = failures.remove(0);
+                Err(Error::io(op, subject, error))
             }
             n => {
-                let (what, why) = refused.remove(0);
-                let text = format!("{n} ports could not be had, the first of them {what}: {why}");
+                let (subject, error) = failures.remove(0);
+                let text = format!("cannot open {n} ports, the first being {subject}: {error}");
                 Err(Error::new(ErrorKind::Failed(text), op, "services"))
             }
         }
@@ -170,19 +174,20 @@ impl UserspaceProxy {
         &self,
         protocol: Protocol,
         address: SocketAddr,
-        target: &Arc<Target>,
+        balancer: &Arc<Balancer>,
     ) -> std::io::Result<Task<()>> {
         let name = format!("{protocol:?} {address}");
-        let (env, target) = (self.env.clone(), target.clone());
+        let (env, balancer) = (self.env.clone(), balancer.clone());
         Ok(match protocol {
             Protocol::Tcp => {
-                let (listener, most) = (tcp::listen(address)?, self.connections.clone());
+                let (listener, connection_limit) =
+                    (tcp::listen(address)?, self.connections.clone());
                 self.env
-                    .spawn(name, tcp::serve(env, listener, target, most))
+                    .spawn(name, tcp::serve(env, listener, balancer, connection_limit))
             }
             Protocol::Udp => {
                 let socket = udp::bind(address)?;
-                self.env.spawn(name, udp::serve(env, socket, target))
+                self.env.spawn(name, udp::serve(env, socket, balancer))
             }
             Protocol::Sctp => return Err(std::io::ErrorKind::Unsupported.into()),
         })
@@ -205,16 +210,16 @@ impl ServiceDataplane for UserspaceProxy {
         let mut inner = self.inner.lock().await;
         let applied = inner.state.apply(delta);
         applied.map_err(|kind| Error::new(kind, "apply", "services"))?;
-        self.settle(&mut inner, "apply").await
+        self.sync_ports(&mut inner, "apply").await
     }
 
     async fn resync(&self, full: &ServiceState) -> Result<()> {
         let mut inner = self.inner.lock().await;
         inner.state = full.clone();
-        self.settle(&mut inner, "resync").await
+        self.sync_ports(&mut inner, "resync").await
     }
 
-    /// Nothing outside this process can take its listeners away.
+    /// Always succeeds: no other process can remove the listeners.
     async fn verify(&self) -> Result<()> {
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 pub struct Route {
     /// The destination network; `0.0.0.0/0` or `::/0` for the default route.
     pub destination: IpNet,
-    /// The next hop. `None`: the destination is on the link.
+    /// The next hop, or `None` if the destination is on-link.
     pub gateway: Option<IpAddr>,
 }
 
@@ -70,7 +70,7 @@ pub struct DnsSettings {
     pub servers: Vec<IpAddr>,
     /// Search domains.
     pub searches: Vec<String>,
-    /// Options as resolv.conf has them, such as `ndots:5`.
+    /// Options in resolv.conf syntax, such as `ndots:5`.
     pub options: Vec<String>,
 }
 
@@ -100,9 +100,9 @@ impl DnsSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeRanges {
-    /// The ranges of this node's sandboxes, at most one for each family. Empty: none is assigned.
+    /// The node's pod CIDRs, at most one per IP family. Empty if none is assigned.
     pub pods: Vec<IpNet>,
-    /// The ranges of service addresses, the primary one first. Empty: unknown.
+    /// The service CIDRs, the primary one first. Empty if they are unknown.
     pub services: Vec<IpNet>,
     /// The other nodes.
     pub peers: Vec<NodeRoute>,
@@ -117,7 +117,7 @@ impl NodeRanges {
         }
     }
 
-    /// Sets the ranges of service addresses.
+    /// Sets the service CIDRs.
     pub fn with_services(mut self, services: Vec<IpNet>) -> Self {
         self.services = services;
         self

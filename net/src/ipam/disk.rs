@@ -1,4 +1,4 @@
-use super::{AddressRequest, Ipam, Lease, Pools, refused};
+use super::{AddressRequest, Ipam, Lease, Pools, allocate_error};
 use crate::{AttachKey, Error, ErrorKind, Result};
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -12,13 +12,37 @@ use tokio::sync::OwnedMutexGuard;
 
 mod format;
 
-/// An [`Ipam`] whose leases outlive a crash of the process and of the machine.
+/// An [`Ipam`] whose leases survive a crash of the process or the machine.
 ///
-/// It keeps all leases in one small file, which is replaced whole; calls that come while it is being written share the next writing.
+/// All leases are in one small file, which is replaced atomically. Calls that arrive during a write
+/// share the next write.
 ///
-/// # What a restart does
-/// Leases are as they were when a call returned. After a reboot of the machine no sandbox is left, so there are no leases either. A damaged file, or
-/// one of a newer version, is refused ([`ErrorKind::Corrupt`]) and left as it is: to hand out addresses that others use is worse than none.
+/// # Restarts
+/// Every change whose call returned is preserved. No sandbox survives a reboot, so a new boot id
+/// discards all leases. A corrupt file, or one from a newer version, is rejected with
+/// [`ErrorKind::Corrupt`] and left untouched, because allocating addresses that are in use is worse
+/// than allocating none.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_env::{Env, MemoryDisk};
+/// use luthier_net::{AddressRequest, AttachKey, DiskIpam, Ipam};
+/// use std::sync::Arc;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+/// let (env, disk) = (Env::simulated(1), Arc::new(MemoryDisk::new()));
+/// let networks = ["10.42.0.0/24".parse().unwrap()];
+/// let key = AttachKey::new("pods", "web", "eth0");
+///
+/// let ipam = DiskIpam::open(&env, disk.clone(), networks, "boot-1").unwrap();
+/// let lease = ipam.allocate(&key, &AddressRequest::default()).await.unwrap();
+/// drop(ipam);
+///
+/// let reopened = DiskIpam::open(&env, disk, networks, "boot-1").unwrap();
+/// assert_eq!(reopened.lease(&key), Some(lease));
+/// # });
+/// ```
 #[derive(Debug)]
 pub struct DiskIpam {
     env: Env,
@@ -34,7 +58,8 @@ struct Shared {
     _lock: DiskLock,
 }
 
-/// Memory goes first and the disk follows; a call returns once what it saw or did is on the disk.
+/// The in-memory leases. A call changes them first, and returns once everything that it read or
+/// changed is on disk.
 #[derive(Debug)]
 struct State {
     pools: Pools,
@@ -42,16 +67,19 @@ struct State {
     on_disk: u64,
 }
 
-const FILE: &str = "leases";
-const NEXT: &str = "leases.next";
+const LEASE_FILE: &str = "leases";
+const TEMP_FILE: &str = "leases.next";
 
 impl DiskIpam {
-    /// Hands out from `networks`, one address of each, and keeps its file in `disk`, which it has for itself.
+    /// Opens the lease file in `disk`, which it locks exclusively. Each new lease gets one address
+    /// from each of `networks`.
     ///
-    /// `boot` tells one run of the machine from another: on Linux what `/proc/sys/kernel/random/boot_id` says.
+    /// `boot` identifies the current boot of the machine. On Linux, pass the content of
+    /// `/proc/sys/kernel/random/boot_id`.
     ///
     /// # Errors
-    /// [`ErrorKind::Corrupt`]; [`ErrorKind::NotReady`] when another process has the directory; those of the disk.
+    /// [`ErrorKind::Corrupt`] if the file cannot be decoded, [`ErrorKind::NotReady`] if another
+    /// process has locked the directory, or an I/O error.
     pub fn open(
         env: &Env,
         disk: Arc<dyn Disk>,
@@ -59,22 +87,22 @@ impl DiskIpam {
         boot: impl Into<String>,
     ) -> Result<Self> {
         let boot = boot.into();
-        let failed = |e: io::Error| Error::io("open", FILE, e);
+        let failed = |e: io::Error| Error::io("open", LEASE_FILE, e);
         let lock = disk.lock().map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock => {
-                let kind = ErrorKind::NotReady("another process has it".into());
-                Error::new(kind, "open", FILE)
+                let kind = ErrorKind::NotReady("another process has locked the directory".into());
+                Error::new(kind, "open", LEASE_FILE)
             }
             _ => failed(e),
         })?;
         let mut pools = Pools::new(networks);
         let names = disk.list().map_err(failed)?;
-        if names.iter().any(|name| name == FILE) {
-            let file = disk.open(FILE).map_err(failed)?;
+        if names.iter().any(|name| name == LEASE_FILE) {
+            let file = disk.open(LEASE_FILE).map_err(failed)?;
             let mut bytes = vec![0; file.len().map_err(failed)? as usize];
             file.read(0, &mut bytes).map_err(failed)?;
             let saved = format::read(&bytes)
-                .map_err(|why| Error::new(ErrorKind::Corrupt(why), "open", FILE))?;
+                .map_err(|why| Error::new(ErrorKind::Corrupt(why), "open", LEASE_FILE))?;
             if saved.boot == boot {
                 for (key, lease) in saved.leases {
                     pools.insert(key, lease);
@@ -116,18 +144,18 @@ impl DiskIpam {
         leases.map(|(k, l)| (k.clone(), l.clone())).collect()
     }
 
-    /// Waits until everything up to now is on the disk.
+    /// Waits until all changes so far are on disk.
     async fn commit(&self, op: &'static str, subject: impl ToString) -> Result<()> {
         let needed = self.shared.lock().changes;
-        // Held by the writing itself: it goes on when this call is dropped
-        let turn = self.writer.clone().lock_owned().await;
+        // The blocking write owns the guard, because it continues if this call is dropped.
+        let write_guard = self.writer.clone().lock_owned().await;
         if self.shared.lock().on_disk >= needed {
             return Ok(());
         }
         let shared = self.shared.clone();
-        let written = self.env.blocking(move || shared.write(turn)).await;
+        let written = self.env.blocking(move || shared.write(write_guard)).await;
         written
-            .unwrap_or_else(|_| Err(io::Error::other("the writing was cut off")))
+            .unwrap_or_else(|_| Err(io::Error::other("the write of the lease file was aborted")))
             .map_err(|e| Error::io(op, subject.to_string(), e))
     }
 }
@@ -137,7 +165,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self, _turn: OwnedMutexGuard<()>) -> io::Result<()> {
+    fn write(&self, _write_guard: OwnedMutexGuard<()>) -> io::Result<()> {
         let (bytes, changes) = {
             let state = self.lock();
             (
@@ -145,10 +173,10 @@ impl Shared {
                 state.changes,
             )
         };
-        let mut file = self.disk.create(NEXT)?;
+        let mut file = self.disk.create(TEMP_FILE)?;
         file.write(0, &bytes)?;
         file.sync()?;
-        self.disk.rename(NEXT, FILE)?;
+        self.disk.rename(TEMP_FILE, LEASE_FILE)?;
         self.disk.sync()?;
         self.lock().on_disk = changes;
         Ok(())
@@ -163,7 +191,10 @@ impl Ipam for DiskIpam {
             match state.pools.lease(key) {
                 Some(lease) => lease.clone(),
                 None => {
-                    let lease = state.pools.choose(wanted).map_err(|k| refused(k, key))?;
+                    let lease = state
+                        .pools
+                        .choose(wanted)
+                        .map_err(|k| allocate_error(k, key))?;
                     state.pools.insert(key.clone(), lease.clone());
                     state.changes += 1;
                     lease
@@ -185,17 +216,17 @@ impl Ipam for DiskIpam {
     }
 
     async fn retain(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {
-        let gone = {
+        let released = {
             let mut state = self.shared.lock();
-            let gone = state.pools.not_in(live);
-            for key in &gone {
+            let released = state.pools.not_in(live);
+            for key in &released {
                 state.pools.remove(key);
             }
-            state.changes += u64::from(!gone.is_empty());
-            gone
+            state.changes += u64::from(!released.is_empty());
+            released
         };
         self.commit("retain", "leases").await?;
-        Ok(gone)
+        Ok(released)
     }
 }
 

@@ -6,10 +6,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// Which address belongs to whom. No disk, no clock.
+/// The address pools and their leases. It does no I/O.
 ///
-/// Each network hands out its addresses in turn and begins again at the end, so that one which was just given back rests as long as possible:
-/// somebody may still be talking to it.
+/// Each pool allocates round-robin, so a released address stays unused for as long as possible:
+/// peers may still be sending to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Pools {
     pools: Vec<Pool>,
@@ -19,7 +19,7 @@ pub(crate) struct Pools {
 #[derive(Clone, Debug)]
 struct Pool {
     network: IpNet,
-    /// First and last that may be leased.
+    /// The first and last allocatable address.
     range: (u128, u128),
     next: u128,
     taken: BTreeSet<u128>,
@@ -56,11 +56,11 @@ impl Pools {
     }
 
     pub(crate) fn not_in(&self, live: &BTreeSet<AttachKey>) -> Vec<AttachKey> {
-        let gone = self.leases.keys().filter(|k| !live.contains(k));
-        gone.cloned().collect()
+        let released = self.leases.keys().filter(|k| !live.contains(k));
+        released.cloned().collect()
     }
 
-    /// A lease that could be given now. Nothing is taken yet.
+    /// Returns a lease that is available now, without reserving its addresses.
     pub(crate) fn choose(&self, wanted: &AddressRequest) -> Result<Lease, ErrorKind> {
         for address in &wanted.addresses {
             if !self.pools.iter().any(|p| p.network.contains(address)) {
@@ -68,9 +68,9 @@ impl Pools {
             }
         }
         let each = self.pools.iter().map(|pool| {
-            let asked = wanted.addresses.iter().find(|a| pool.network.contains(*a));
-            let address = match asked {
-                Some(address) if pool.is_free(number(*address)) => number(*address),
+            let requested = wanted.addresses.iter().find(|a| pool.network.contains(*a));
+            let address = match requested {
+                Some(address) if pool.is_free(to_u128(*address)) => to_u128(*address),
                 Some(address) => return Err(ErrorKind::Taken(address.to_string())),
                 None => pool.next_free().ok_or(ErrorKind::Exhausted)?,
             };
@@ -80,7 +80,7 @@ impl Pools {
     }
 
     pub(crate) fn insert(&mut self, key: AttachKey, lease: Lease) {
-        for (pool, address) in self.owners(&lease) {
+        for (pool, address) in self.pool_slots(&lease) {
             self.pools[pool].taken.insert(address);
             self.pools[pool].next = address + 1;
         }
@@ -89,19 +89,19 @@ impl Pools {
 
     pub(crate) fn remove(&mut self, key: &AttachKey) -> Option<Lease> {
         let lease = self.leases.remove(key)?;
-        for (pool, address) in self.owners(&lease) {
+        for (pool, address) in self.pool_slots(&lease) {
             self.pools[pool].taken.remove(&address);
         }
         Some(lease)
     }
 
-    fn owners(&self, lease: &Lease) -> Vec<(usize, u128)> {
+    fn pool_slots(&self, lease: &Lease) -> Vec<(usize, u128)> {
         let each = lease.addresses.iter().filter_map(|a| {
             let pool = self
                 .pools
                 .iter()
                 .position(|p| p.network.contains(&a.addr()))?;
-            Some((pool, number(a.addr())))
+            Some((pool, to_u128(a.addr())))
         });
         each.collect()
     }
@@ -110,9 +110,10 @@ impl Pools {
 impl Pool {
     fn new(network: IpNet) -> Self {
         let network = network.trunc();
-        let first = number(network.network());
-        let last = number(network.broadcast());
-        // The network's own address, the gateway, and with IPv4 the broadcast address stay out; a network of one or two addresses has neither
+        let first = to_u128(network.network());
+        let last = to_u128(network.broadcast());
+        // Excludes the network address, the gateway and the IPv4 broadcast address. A network of
+        // one or two addresses has none of them.
         let range = match last - first {
             0 | 1 => (first, last),
             _ if network.addr().is_ipv4() => (first + 2, last - 1),
@@ -137,11 +138,12 @@ impl Pool {
         }
         let start = self.next.clamp(first, last);
         let start = if self.next > last { first } else { start };
-        self.gap(start, last).or_else(|| self.gap(first, start))
+        self.first_free(start, last)
+            .or_else(|| self.first_free(first, start))
     }
 
-    /// The lowest address from `from` to `to` that is not taken.
-    fn gap(&self, from: u128, to: u128) -> Option<u128> {
+    /// Returns the lowest free address in `from..=to`.
+    fn first_free(&self, from: u128, to: u128) -> Option<u128> {
         let mut address = from;
         for taken in self.taken.range(from..=to) {
             if *taken != address {
@@ -157,7 +159,8 @@ impl Pool {
             IpNet::V4(_) => Ipv4Addr::from(address as u32).into(),
             IpNet::V6(_) => Ipv6Addr::from(address).into(),
         };
-        IpNet::new(address, self.network.prefix_len()).expect("a prefix of the same family")
+        IpNet::new(address, self.network.prefix_len())
+            .expect("the address has the family of its network")
     }
 }
 
@@ -179,7 +182,7 @@ pub(super) fn routed_lease(addresses: Vec<IpNet>) -> Lease {
         .with_routes(routes)
 }
 
-fn number(address: IpAddr) -> u128 {
+fn to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(a) => u128::from(u32::from(a)),
         IpAddr::V6(a) => u128::from(a),
@@ -206,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_gives_all_but_its_special_addresses() {
+    fn pool_skips_network_gateway_and_broadcast_addresses() {
         let mut p = pools("10.1.2.0/29");
         let all: Vec<_> = std::iter::from_fn({
             let mut n = 0;
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_given_back_rests_until_its_turn() {
+    fn released_address_is_reused_only_after_wraparound() {
         let mut p = pools("10.1.2.0/29");
         assert_eq!(take(&mut p, 1).unwrap(), "10.1.2.2");
         p.remove(&key(1));
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn tiny_and_huge_networks_work() {
+    fn pool_allocates_from_a_slash_32_and_a_slash_64() {
         assert_eq!(take(&mut pools("10.0.0.9/32"), 1).unwrap(), "10.0.0.9");
         assert_eq!(take(&mut pools("fd00:1::/64"), 1).unwrap(), "fd00:1::2");
     }

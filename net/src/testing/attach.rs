@@ -1,20 +1,23 @@
 //! The contract of [`NetworkPlugin`].
 
-use super::{Failure, Level, TestCase, TestFuture, must};
+use super::{Failure, Level, TestCase, TestFuture, ensure};
 use crate::{AttachKey, AttachRequest, AttachTarget, ErrorKind, NetworkPlugin};
 use async_trait::async_trait;
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-/// Makes what is tested.
+/// A factory for the plugin under test.
 #[async_trait]
 pub trait Fixture: fmt::Debug + Send + Sync {
-    /// A new one, with room for at least ten sandboxes.
+    /// Creates a plugin with addresses for at least ten sandboxes.
     async fn open(&self) -> Arc<dyn NetworkPlugin>;
 
-    /// A place that nothing is plugged into, of a kind that the plugin knows; another one for each `sandbox`.
+    /// Returns an unattached target of a kind that the plugin supports, distinct for each
+    /// `sandbox`.
+    #[doc(alias = "target")]
     async fn place(&self, sandbox: &str) -> AttachTarget;
 
-    /// The one that was opened last, as it comes back after the agent was killed. `None`: it does not come back.
+    /// Reopens the last opened plugin, as after the agent was killed. Returns `None` if the plugin
+    /// does not survive that.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
         None
     }
@@ -25,28 +28,26 @@ pub use crate::compat::testing::attach::clauses;
 
 type Contract = TestCase<dyn Fixture>;
 
-/// Everything that must hold.
+/// Returns the test cases of the contract.
 pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            TestCase::new("attaching twice is attaching once", Level::Basic, |f| {
-                repeated(f)
+            TestCase::new("attach is idempotent", Level::Basic, |f| attach_twice(f)),
+            TestCase::new("sandboxes get distinct addresses", Level::Basic, |f| {
+                distinct_addresses(f)
             }),
-            TestCase::new("sandboxes have addresses of their own", Level::Basic, |f| {
-                own(f)
+            TestCase::new("check fails after detach", Level::Basic, |f| {
+                check_after_detach(f)
             }),
-            TestCase::new("a check sees what is gone", Level::Basic, |f| checked(f)),
-            TestCase::new("what is gone can be detached", Level::Basic, |f| {
-                detached(f)
+            TestCase::new("detach is idempotent", Level::Basic, |f| detach_twice(f)),
+            TestCase::new("gc keeps only the live keys", Level::Basic, |f| {
+                gc_keeps_live_keys(f)
             }),
-            TestCase::new("collection takes all but the living", Level::Basic, |f| {
-                collected(f)
-            }),
-            TestCase::new("an attachment outlives the agent", Level::Durable, |f| {
-                durable(f)
+            TestCase::new("an attachment survives a crash", Level::Durable, |f| {
+                survives_crash(f)
             }),
             TestCase::new("teardown removes every attachment", Level::Basic, |f| {
-                torn_down(f)
+                teardown_detaches_all(f)
             }),
         ]
     }
@@ -57,27 +58,29 @@ async fn request(f: &dyn Fixture, sandbox: &str) -> AttachRequest {
     AttachRequest::new(key, f.place(sandbox).await)
 }
 
-fn repeated(f: &dyn Fixture) -> TestFuture<'_> {
+fn attach_twice(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         network.status().await?;
         let r = request(f, "a").await;
         let (first, again) = (network.attach(&r).await?, network.attach(&r).await?);
-        must(first == again, || format!("{first:?}, then {again:?}"))?;
-        must(!first.addresses.is_empty(), || "no address".into())?;
+        ensure(first == again, || format!("{first:?}, then {again:?}"))?;
+        ensure(!first.addresses.is_empty(), || {
+            "the attachment has no address".into()
+        })?;
         network.detach(&r.key, Some(&r.place), Some(&first)).await?;
         Ok(())
     })
 }
 
-fn own(f: &dyn Fixture) -> TestFuture<'_> {
+fn distinct_addresses(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let mut seen = BTreeSet::new();
         for name in ["a", "b", "c"] {
             for address in network.attach(&request(f, name).await).await?.addresses {
                 let new = seen.insert(address.addr());
-                must(new, || format!("{address} was given twice"))?;
+                ensure(new, || format!("{address} was allocated twice"))?;
             }
         }
         network.gc(&BTreeSet::new()).await?;
@@ -85,7 +88,7 @@ fn own(f: &dyn Fixture) -> TestFuture<'_> {
     })
 }
 
-fn checked(f: &dyn Fixture) -> TestFuture<'_> {
+fn check_after_detach(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
@@ -95,12 +98,14 @@ fn checked(f: &dyn Fixture) -> TestFuture<'_> {
             .detach(&r.key, Some(&r.place), Some(&attachment))
             .await?;
         let seen = network.check(&attachment).await;
-        let told = matches!(&seen, Err(e) if matches!(e.kind, ErrorKind::NotAttached(_)));
-        must(told, || format!("detached, and the check said {seen:?}"))
+        let rejected = matches!(&seen, Err(e) if matches!(e.kind, ErrorKind::NotAttached(_)));
+        ensure(rejected, || {
+            format!("after detach, check returned {seen:?}")
+        })
     })
 }
 
-fn detached(f: &dyn Fixture) -> TestFuture<'_> {
+fn detach_twice(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
@@ -109,25 +114,27 @@ fn detached(f: &dyn Fixture) -> TestFuture<'_> {
         network.detach(&r.key, None, None).await?;
         network.detach(&r.key, Some(&r.place), None).await?;
         let left = network.gc(&BTreeSet::new()).await?;
-        must(left.is_empty(), || format!("left over: {left:?}"))
+        ensure(left.is_empty(), || {
+            format!("after detach, gc still found {left:?}")
+        })
     })
 }
 
-fn collected(f: &dyn Fixture) -> TestFuture<'_> {
+fn gc_keeps_live_keys(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let (a, b) = (request(f, "a").await, request(f, "b").await);
         network.attach(&a).await?;
         let kept = network.attach(&b).await?;
         let gone = network.gc(&[b.key.clone()].into()).await?;
-        must(gone == [a.key], || format!("collected {gone:?}"))?;
+        ensure(gone == [a.key], || format!("gc removed {gone:?}"))?;
         network.check(&kept).await?;
         network.gc(&BTreeSet::new()).await?;
         Ok(())
     })
 }
 
-fn torn_down(f: &dyn Fixture) -> TestFuture<'_> {
+fn teardown_detaches_all(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let attachment = network.attach(&request(f, "a").await).await?;
@@ -135,11 +142,11 @@ fn torn_down(f: &dyn Fixture) -> TestFuture<'_> {
         network.teardown().await?;
         let seen = network.check(&attachment).await;
         let gone = matches!(&seen, Err(e) if matches!(e.kind, ErrorKind::NotAttached(_)));
-        must(gone, || format!("after teardown, check returned {seen:?}"))
+        ensure(gone, || format!("after teardown, check returned {seen:?}"))
     })
 }
 
-fn durable(f: &dyn Fixture) -> TestFuture<'_> {
+fn survives_crash(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let network = f.open().await;
         let r = request(f, "a").await;
@@ -148,7 +155,7 @@ fn durable(f: &dyn Fixture) -> TestFuture<'_> {
         let network = f.crash_and_reopen().await.ok_or(Failure::Skipped)?;
         network.check(&first).await?;
         let again = network.attach(&r).await?;
-        must(first == again, || format!("{first:?}, then {again:?}"))?;
+        ensure(first == again, || format!("{first:?}, then {again:?}"))?;
         network.gc(&BTreeSet::new()).await?;
         Ok(())
     })

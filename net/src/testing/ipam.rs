@@ -1,20 +1,20 @@
 //! The contract of [`Ipam`].
 
-use super::{Failure, Level, TestCase, TestFuture, must};
+use super::{Failure, Level, TestCase, TestFuture, ensure};
 use crate::{AddressRequest, AttachKey, ErrorKind, Ipam};
 use async_trait::async_trait;
 use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Arc};
 
-/// The network that a [`Fixture`] hands out from: five addresses.
+/// The network that a [`Fixture`] allocates from. It has five allocatable addresses.
 pub const NETWORK: &str = "10.99.0.0/29";
 
-/// Makes what is tested.
+/// A factory for the IPAM under test.
 #[async_trait]
 pub trait Fixture: fmt::Debug + Send + Sync {
-    /// A new one with no leases, over [`NETWORK`].
+    /// Creates an IPAM for [`NETWORK`], without leases.
     async fn open(&self) -> Arc<dyn Ipam>;
 
-    /// The one that was opened last, as it comes back after a power cut. `None`: it does not come back.
+    /// Reopens the last opened IPAM, as after a power failure. Returns `None` if it is not durable.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Ipam>> {
         None
     }
@@ -25,24 +25,28 @@ pub use crate::compat::testing::ipam::clauses;
 
 type Contract = TestCase<dyn Fixture>;
 
-/// Everything that must hold.
+/// Returns the test cases of the contract.
 pub fn test_cases() -> &'static [Contract] {
     const {
         &[
-            TestCase::new("a key keeps its lease", Level::Basic, |f| same(f)),
-            TestCase::new("no address has two owners", Level::Basic, |f| distinct(f)),
-            TestCase::new("a released address can be had again", Level::Basic, |f| {
-                reused(f)
+            TestCase::new("allocate is idempotent", Level::Basic, |f| {
+                allocate_twice(f)
             }),
-            TestCase::new(
-                "a wanted address is given, but not twice",
-                Level::Basic,
-                |f| wanted(f),
-            ),
-            TestCase::new("leases that are not retained end", Level::Basic, |f| {
-                retained(f)
+            TestCase::new("no address has two owners", Level::Basic, |f| {
+                distinct_addresses(f)
             }),
-            TestCase::new("a lease outlives a crash", Level::Durable, |f| durable(f)),
+            TestCase::new("a released address is reused", Level::Basic, |f| {
+                reuse_after_release(f)
+            }),
+            TestCase::new("a static address is leased only once", Level::Basic, |f| {
+                static_address(f)
+            }),
+            TestCase::new("retain releases all other leases", Level::Basic, |f| {
+                retain_releases_others(f)
+            }),
+            TestCase::new("a lease survives a crash", Level::Durable, |f| {
+                survives_crash(f)
+            }),
         ]
     }
 }
@@ -55,36 +59,36 @@ fn any() -> AddressRequest {
     AddressRequest::default()
 }
 
-fn same(f: &dyn Fixture) -> TestFuture<'_> {
+fn allocate_twice(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let first = ipam.allocate(&key(1), &any()).await?;
         ipam.allocate(&key(2), &any()).await?;
         let again = ipam.allocate(&key(1), &any()).await?;
-        must(first == again, || format!("{first:?}, then {again:?}"))
+        ensure(first == again, || format!("{first:?}, then {again:?}"))
     })
 }
 
-fn distinct(f: &dyn Fixture) -> TestFuture<'_> {
+fn distinct_addresses(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let mut seen = BTreeSet::new();
         for n in 0..5 {
             for address in ipam.allocate(&key(n), &any()).await?.addresses {
-                must(seen.insert(address), || {
-                    format!("{address} was given twice")
+                ensure(seen.insert(address), || {
+                    format!("{address} was allocated twice")
                 })?;
             }
         }
         let sixth = ipam.allocate(&key(5), &any()).await;
         let exhausted = matches!(&sixth, Err(e) if e.kind == ErrorKind::Exhausted);
-        must(exhausted, || {
-            format!("five addresses, and the sixth key got {sixth:?}")
+        ensure(exhausted, || {
+            format!("expected Exhausted for the sixth key, got {sixth:?}")
         })
     })
 }
 
-fn reused(f: &dyn Fixture) -> TestFuture<'_> {
+fn reuse_after_release(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         for n in 0..20 {
@@ -96,23 +100,23 @@ fn reused(f: &dyn Fixture) -> TestFuture<'_> {
     })
 }
 
-fn wanted(f: &dyn Fixture) -> TestFuture<'_> {
+fn static_address(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let four = IpAddr::from([10, 99, 0, 4]);
         let request = AddressRequest::of([four]);
         let lease = ipam.allocate(&key(1), &request).await?;
         let given = lease.addresses.iter().any(|a| a.addr() == four);
-        must(given, || format!("asked for {four}, got {lease:?}"))?;
+        ensure(given, || format!("requested {four}, got {lease:?}"))?;
         let second = ipam.allocate(&key(2), &request).await;
-        must(second.is_err(), || format!("{four} was given to two"))?;
+        ensure(second.is_err(), || format!("{four} was leased to two keys"))?;
         let broadcast = AddressRequest::of([IpAddr::from([10, 99, 0, 7])]);
         let got = ipam.allocate(&key(3), &broadcast).await;
-        must(got.is_err(), || "the broadcast address was leased".into())
+        ensure(got.is_err(), || "the broadcast address was leased".into())
     })
 }
 
-fn retained(f: &dyn Fixture) -> TestFuture<'_> {
+fn retain_releases_others(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         for n in 0..5 {
@@ -121,9 +125,11 @@ fn retained(f: &dyn Fixture) -> TestFuture<'_> {
         let kept = ipam.allocate(&key(3), &any()).await?;
         let gone = ipam.retain(&[key(3), key(9)].into()).await?;
         let want = [key(0), key(1), key(2), key(4)];
-        must(gone.iter().eq(&want), || format!("ended {gone:?}"))?;
+        ensure(gone.iter().eq(&want), || {
+            format!("retain released {gone:?}")
+        })?;
         let still = ipam.allocate(&key(3), &any()).await?;
-        must(still == kept, || format!("{kept:?} became {still:?}"))?;
+        ensure(still == kept, || format!("{kept:?} became {still:?}"))?;
         for n in 10..14 {
             ipam.allocate(&key(n), &any()).await?;
         }
@@ -131,7 +137,7 @@ fn retained(f: &dyn Fixture) -> TestFuture<'_> {
     })
 }
 
-fn durable(f: &dyn Fixture) -> TestFuture<'_> {
+fn survives_crash(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let ipam = f.open().await;
         let first = ipam.allocate(&key(1), &any()).await?;
@@ -141,14 +147,14 @@ fn durable(f: &dyn Fixture) -> TestFuture<'_> {
         let ipam = f.crash_and_reopen().await.ok_or(Failure::Skipped)?;
         for n in 3..7 {
             let lease = ipam.allocate(&key(n), &any()).await?;
-            must(lease != first, || {
-                format!("{first:?} was given away after a crash")
+            ensure(lease != first, || {
+                format!("{first:?} was leased to another key after a crash")
             })?;
         }
         let again = ipam.allocate(&key(1), &any()).await?;
-        must(again == first, || format!("{first:?} became {again:?}"))?;
+        ensure(again == first, || format!("{first:?} became {again:?}"))?;
         let gone = ipam.retain(&BTreeSet::new()).await?;
-        must(!gone.contains(&key(2)), || {
+        ensure(!gone.contains(&key(2)), || {
             format!("{second:?} came back after its release")
         })
     })

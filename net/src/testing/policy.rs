@@ -1,22 +1,22 @@
 //! The contract of [`PolicyDataplane`].
 
-use super::{Failure, Level, TestCase, TestFuture, must};
+use super::{Failure, Level, TestCase, TestFuture, ensure};
 use crate::{
     AllowRule, ErrorKind, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange, Protocol,
 };
 use async_trait::async_trait;
 use std::{fmt, net::IpAddr, sync::Arc};
 
-/// Makes what is tested, and tries connections through it.
+/// A factory for the dataplane under test, and a client that connects through it.
 #[async_trait]
 pub trait Fixture: fmt::Debug + Send + Sync {
-    /// A new one, without policies.
+    /// Creates a dataplane without policies.
     async fn open(&self) -> Arc<dyn PolicyDataplane>;
 
-    /// Three pods that listen for TCP on ports 80 and 81.
+    /// Returns the addresses of three pods that listen on TCP ports 80 and 81.
     fn pods(&self) -> [IpAddr; 3];
 
-    /// Whether a connection passes the one that was opened last.
+    /// Returns whether the last opened dataplane allows the connection.
     async fn connects(&self, from: IpAddr, to: IpAddr, port: u16) -> bool;
 }
 
@@ -25,12 +25,12 @@ pub use crate::compat::testing::policy::clauses;
 
 type Contract = TestCase<dyn Fixture>;
 
-/// Everything that must hold.
+/// Returns the test cases of the contract.
 pub fn test_cases() -> &'static [Contract] {
     const {
         &[
             TestCase::new("without a policy everything passes", Level::Basic, |f| {
-                open(f)
+                no_policy(f)
             }),
             TestCase::new("only allowed peers reach a pod", Level::Basic, |f| {
                 ingress(f)
@@ -39,15 +39,15 @@ pub fn test_cases() -> &'static [Contract] {
                 egress(f)
             }),
             TestCase::new(
-                "a change that does not follow changes nothing",
+                "a delta with a generation gap is rejected",
                 Level::Basic,
-                |f| gap(f),
+                |f| generation_gap(f),
             ),
         ]
     }
 }
 
-async fn table(
+async fn check_connectivity(
     f: &dyn Fixture,
     want: impl Fn(usize, usize, u16) -> bool + Send,
 ) -> Result<(), Failure> {
@@ -57,64 +57,64 @@ async fn table(
             for port in [80, 81] {
                 let got = f.connects(*from, *to, port).await;
                 let as_wanted = got == want(i, j, port);
-                must(as_wanted, || format!("pod {i} to {j}, port {port}: {got}"))?;
+                ensure(as_wanted, || format!("pod {i} to {j}, port {port}: {got}"))?;
             }
         }
     }
     Ok(())
 }
 
-fn open(f: &dyn Fixture) -> TestFuture<'_> {
+fn no_policy(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         f.open().await.resync(&PolicyState::new(1)).await?;
-        table(f, |_, _, _| true).await
+        check_connectivity(f, |_, _, _| true).await
     })
 }
 
-fn only(peer: IpAddr, port: u16) -> (String, Vec<ipnet::IpNet>, Vec<AllowRule>) {
+fn allow_only(peer: IpAddr, port: u16) -> (String, Vec<ipnet::IpNet>, Vec<AllowRule>) {
     let allow = AllowRule::peers("friends").with_ports(PortRange::new(Protocol::Tcp, port, port));
     ("friends".into(), vec![peer.into()], vec![allow])
 }
 
 fn ingress(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, pods) = (f.open().await, f.pods());
-        let (set, peers, allow) = only(pods[1], 80);
+        let (dataplane, pods) = (f.open().await, f.pods());
+        let (set, peers, allow) = allow_only(pods[1], 80);
         let state = PolicyState::new(1)
             .with_peers(set, peers)
             .with_pod(pods[0], PodPolicy::new(Some(allow), None));
-        plane.resync(&state).await?;
-        table(f, |from, to, port| to != 0 || (from, port) == (1, 80)).await?;
-        // The friends change, and no rule does
+        dataplane.resync(&state).await?;
+        check_connectivity(f, |from, to, port| to != 0 || (from, port) == (1, 80)).await?;
+        // Changes the peer set without changing a rule.
         let delta = PolicyDelta::new(1, 2).with_peers("friends", Some(vec![pods[2].into()]));
-        plane.apply(&delta).await?;
-        table(f, |from, to, port| to != 0 || (from, port) == (2, 80)).await
+        dataplane.apply(&delta).await?;
+        check_connectivity(f, |from, to, port| to != 0 || (from, port) == (2, 80)).await
     })
 }
 
 fn egress(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, pods) = (f.open().await, f.pods());
-        let (set, peers, allow) = only(pods[1], 81);
+        let (dataplane, pods) = (f.open().await, f.pods());
+        let (set, peers, allow) = allow_only(pods[1], 81);
         let state = PolicyState::new(1)
             .with_peers(set, peers)
             .with_pod(pods[0], PodPolicy::new(None, Some(allow)));
-        plane.resync(&state).await?;
-        table(f, |from, to, port| from != 0 || (to, port) == (1, 81)).await
+        dataplane.resync(&state).await?;
+        check_connectivity(f, |from, to, port| from != 0 || (to, port) == (1, 81)).await
     })
 }
 
-fn gap(f: &dyn Fixture) -> TestFuture<'_> {
+fn generation_gap(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, pods) = (f.open().await, f.pods());
+        let (dataplane, pods) = (f.open().await, f.pods());
         let closed = PodPolicy::new(Some(vec![]), None);
         let state = PolicyState::new(4).with_pod(pods[0], closed);
-        plane.resync(&state).await?;
-        let late = plane
+        dataplane.resync(&state).await?;
+        let late = dataplane
             .apply(&PolicyDelta::new(5, 6).with_pod(pods[0], None))
             .await;
-        let told = matches!(&late, Err(e) if e.kind == ErrorKind::Gap { have: 4, from: 5 });
-        must(told, || format!("at 4, and a change from 5 gave {late:?}"))?;
-        table(f, |_, to, _| to != 0).await
+        let rejected = matches!(&late, Err(e) if e.kind == ErrorKind::Gap { have: 4, from: 5 });
+        ensure(rejected, || format!("expected Gap, got {late:?}"))?;
+        check_connectivity(f, |_, to, _| to != 0).await
     })
 }

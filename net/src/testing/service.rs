@@ -1,6 +1,6 @@
 //! The contract of [`ServiceDataplane`].
 
-use super::{Failure, Level, TestCase, TestFuture, must};
+use super::{Failure, Level, TestCase, TestFuture, ensure};
 use crate::{ErrorKind, Frontend, Service, ServiceDataplane, ServiceDelta, ServiceState};
 use async_trait::async_trait;
 use std::{
@@ -11,19 +11,20 @@ use std::{
     time::Duration,
 };
 
-/// Makes what is tested, and tries connections through it.
+/// A factory for the dataplane under test, and a client that connects through it.
 #[async_trait]
 pub trait Fixture: fmt::Debug + Send + Sync {
-    /// A new one, without services.
+    /// Creates a dataplane without services.
     async fn open(&self) -> Arc<dyn ServiceDataplane>;
 
-    /// Two frontends that the dataplane can serve.
+    /// Returns two frontends that the dataplane can serve.
     fn frontends(&self) -> [Frontend; 2];
 
-    /// Three endpoints that answer.
+    /// Returns three endpoints that accept connections.
     fn endpoints(&self) -> [SocketAddr; 3];
 
-    /// The endpoint that a new connection through the one opened last gets; `None` when it is refused.
+    /// Connects through the last opened dataplane. Returns the endpoint that was reached, or `None`
+    /// if the connection was refused.
     async fn connect(&self, client: IpAddr, to: &Frontend) -> Option<SocketAddr>;
 }
 
@@ -32,32 +33,34 @@ pub use crate::compat::testing::service::clauses;
 
 type Contract = TestCase<dyn Fixture>;
 
-/// Everything that must hold.
+/// Returns the test cases of the contract.
 pub fn test_cases() -> &'static [Contract] {
     const {
         &[
             TestCase::new("connections spread over all endpoints", Level::Basic, |f| {
                 spread(f)
             }),
-            TestCase::new("an endpoint that left gets no more", Level::Basic, |f| {
-                left(f)
+            TestCase::new("a removed endpoint is not used", Level::Basic, |f| {
+                removed_endpoint(f)
             }),
             TestCase::new(
                 "without endpoints connections are refused",
                 Level::Basic,
-                |f| empty(f),
+                |f| no_endpoints(f),
             ),
             TestCase::new(
-                "a change that does not follow changes nothing",
+                "a delta with a generation gap is rejected",
                 Level::Basic,
-                |f| gap(f),
+                |f| generation_gap(f),
             ),
-            TestCase::new("a full state replaces everything", Level::Basic, |f| {
-                full(f)
+            TestCase::new("resync replaces every service", Level::Basic, |f| {
+                resync_replaces_all(f)
             }),
-            TestCase::new("a client stays where it was", Level::Optional, |f| {
-                affinity(f)
-            }),
+            TestCase::new(
+                "session affinity keeps the endpoint",
+                Level::Optional,
+                |f| affinity(f),
+            ),
             TestCase::new("clear removes every service", Level::Basic, |f| clear(f)),
         ]
     }
@@ -79,92 +82,96 @@ fn some(endpoints: &[SocketAddr]) -> BTreeSet<Option<SocketAddr>> {
 
 fn spread(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
-        plane.resync(&state).await?;
+        dataplane.resync(&state).await?;
         let seen = reached(f, &web).await;
-        must(seen == some(&all), || {
+        ensure(seen == some(&all), || {
             format!("60 connections reached {seen:?}")
         })
     })
 }
 
-fn left(f: &dyn Fixture) -> TestFuture<'_> {
+fn removed_endpoint(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
-        plane.resync(&state).await?;
+        dataplane.resync(&state).await?;
         let rest = Service::new("web", all[1..].iter().copied());
-        plane
+        dataplane
             .apply(&ServiceDelta::new(1, 2, [(web, Some(rest))]))
             .await?;
         let seen = reached(f, &web).await;
-        must(seen == some(&all[1..]), || {
+        ensure(seen == some(&all[1..]), || {
             format!("60 connections reached {seen:?}")
         })
     })
 }
 
-fn empty(f: &dyn Fixture) -> TestFuture<'_> {
+fn no_endpoints(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, other]) = (f.open().await, f.frontends());
+        let (dataplane, [web, other]) = (f.open().await, f.frontends());
         let state = ServiceState::new(1, [(web, Service::new("web", []))]);
-        plane.resync(&state).await?;
+        dataplane.resync(&state).await?;
         for frontend in [web, other] {
             let got = f.connect(CLIENT, &frontend).await;
-            must(got.is_none(), || format!("{frontend} led to {got:?}"))?;
+            ensure(got.is_none(), || format!("{frontend} led to {got:?}"))?;
         }
         Ok(())
     })
 }
 
-fn gap(f: &dyn Fixture) -> TestFuture<'_> {
+fn generation_gap(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(4, [(web, Service::new("web", [all[0]]))]);
-        plane.resync(&state).await?;
-        let late = plane.apply(&ServiceDelta::new(5, 6, [(web, None)])).await;
-        let told = matches!(&late, Err(e) if e.kind == ErrorKind::Gap { have: 4, from: 5 });
-        must(told, || format!("at 4, and a change from 5 gave {late:?}"))?;
+        dataplane.resync(&state).await?;
+        let late = dataplane
+            .apply(&ServiceDelta::new(5, 6, [(web, None)]))
+            .await;
+        let rejected = matches!(&late, Err(e) if e.kind == ErrorKind::Gap { have: 4, from: 5 });
+        ensure(rejected, || format!("expected Gap, got {late:?}"))?;
         let seen = reached(f, &web).await;
-        must(seen == some(&all[..1]), || format!("and then {seen:?}"))
+        ensure(seen == some(&all[..1]), || {
+            format!("the rejected delta left {seen:?}")
+        })
     })
 }
 
-fn full(f: &dyn Fixture) -> TestFuture<'_> {
+fn resync_replaces_all(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, api], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, api], all) = (f.open().await, f.frontends(), f.endpoints());
         let first = ServiceState::new(1, [(web, Service::new("web", [all[0]]))]);
         let second = ServiceState::new(9, [(api, Service::new("api", [all[1]]))]);
-        plane.resync(&first).await?;
-        plane.resync(&second).await?;
+        dataplane.resync(&first).await?;
+        dataplane.resync(&second).await?;
         let got = (f.connect(CLIENT, &web).await, f.connect(CLIENT, &api).await);
-        must(got == (None, Some(all[1])), || format!("got {got:?}"))
+        ensure(got == (None, Some(all[1])), || format!("got {got:?}"))
     })
 }
 
 fn clear(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let state = ServiceState::new(1, [(web, Service::new("web", all))]);
-        plane.resync(&state).await?;
-        plane.clear().await?;
+        dataplane.resync(&state).await?;
+        dataplane.clear().await?;
         let got = f.connect(CLIENT, &web).await;
-        must(got.is_none(), || format!("{web} led to {got:?}"))
+        ensure(got.is_none(), || format!("{web} led to {got:?}"))
     })
 }
 
 fn affinity(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
-        let (plane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
+        let (dataplane, [web, _], all) = (f.open().await, f.frontends(), f.endpoints());
         let service = Service::new("web", all).with_affinity(Duration::from_secs(3600));
-        plane
+        dataplane
             .resync(&ServiceState::new(1, [(web, service)]))
             .await?;
         let seen = reached(f, &web).await;
         if seen.is_empty() {
             return Err(Failure::Skipped);
         }
-        must(seen.len() == 1, || format!("one client reached {seen:?}"))
+        ensure(seen.len() == 1, || format!("one client reached {seen:?}"))
     })
 }

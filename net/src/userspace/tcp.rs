@@ -1,4 +1,4 @@
-use super::Target;
+use super::Balancer;
 use luthier_env::Env;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
@@ -7,17 +7,17 @@ use tokio::{
     sync::Semaphore,
 };
 
-/// In each direction. Eight times tokio's own doubles the rate.
-const BUFFER: usize = 64 << 10;
-/// An endpoint that does not answer for so long is passed over.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Size of the copy buffer in each direction. Eight times tokio's default doubles the throughput.
+const COPY_BUFFER_BYTES: usize = 64 << 10;
+/// An endpoint that does not accept a connection within this time is skipped.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // Connections that are just closing do not keep the port
+    // Allows binding while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(1024)
@@ -26,46 +26,54 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 pub(super) async fn serve(
     env: Env,
     listener: TcpListener,
-    target: Arc<Target>,
-    most: Arc<Semaphore>,
+    balancer: Arc<Balancer>,
+    connection_limit: Arc<Semaphore>,
 ) {
     loop {
-        let Ok(place) = most.clone().acquire_owned().await else {
+        let Ok(permit) = connection_limit.clone().acquire_owned().await else {
             return;
         };
         match listener.accept().await {
             Ok((client, from)) => {
-                let (own, target) = (env.clone(), target.clone());
+                let (task_env, balancer) = (env.clone(), balancer.clone());
                 let name = format!("connection of {from}");
-                let carried = async move {
-                    let _place = place;
-                    carry(&own, client, from, &target).await;
+                let connection = async move {
+                    let _permit = permit;
+                    proxy_connection(&task_env, client, from, &balancer).await;
                 };
-                env.spawn(name, carried).detach();
+                env.spawn(name, connection).detach();
             }
-            // Out of file descriptors, most likely: others must close first
+            // Most likely out of file descriptors, so wait for other connections to close.
             Err(e) => {
-                tracing::warn!("a connection could not be taken: {e}");
+                tracing::warn!("cannot accept a connection: {e}");
                 env.sleep(Duration::from_millis(100)).await;
             }
         }
     }
 }
 
-async fn carry(env: &Env, mut client: TcpStream, from: SocketAddr, target: &Target) {
-    for endpoint in target.choose(from.ip(), env.now()) {
-        let connected = env.timeout(PATIENCE, TcpStream::connect(endpoint)).await;
+async fn proxy_connection(env: &Env, mut client: TcpStream, from: SocketAddr, balancer: &Balancer) {
+    for endpoint in balancer.choose(from.ip(), env.now()) {
+        let connected = env
+            .timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint))
+            .await;
         let Ok(Ok(mut server)) = connected else {
-            tracing::debug!(%endpoint, "does not answer");
+            tracing::debug!(%endpoint, "cannot connect to the endpoint");
             continue;
         };
-        target.chosen(from.ip(), endpoint, env.now());
+        balancer.record_affinity(from.ip(), endpoint, env.now());
         let _ = client.set_nodelay(true);
         let _ = server.set_nodelay(true);
-        // An end that breaks off is nothing to report: the other end is told by the closing
-        let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await;
+        // An error needs no report: closing the other connection signals it to the peer.
+        let _ = copy_bidirectional_with_sizes(
+            &mut client,
+            &mut server,
+            COPY_BUFFER_BYTES,
+            COPY_BUFFER_BYTES,
+        )
+        .await;
         return;
     }
-    // Nobody answers: refused, and not closed as if all had been said
+    // No endpoint was reached. Reset the connection, because a FIN would look like a normal close.
     let _ = client.set_zero_linger();
 }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::testing::{self, service};
+use luthier_env::contract::Status;
 use std::sync::{
     Mutex,
     atomic::{AtomicU8, Ordering::Relaxed},
@@ -9,7 +10,7 @@ use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
 };
 
-/// An address of the loopback network that no other test and no other run has, so that fixed ports are free on it.
+/// Returns a loopback address unique to this test and process, so that fixed ports are free on it.
 fn own_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let run = std::process::id();
@@ -17,7 +18,7 @@ fn own_address() -> IpAddr {
     [127, a, b, NEXT.fetch_add(1, Relaxed)].into()
 }
 
-/// Answers every connection with its own address, then echoes.
+/// Starts a server that sends its own address on each connection, and then echoes.
 async fn server(env: &Env) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -36,7 +37,7 @@ async fn server(env: &Env) -> SocketAddr {
     address
 }
 
-async fn line(stream: &mut TcpStream) -> Option<String> {
+async fn read_line(stream: &mut TcpStream) -> Option<String> {
     let mut text = vec![];
     loop {
         match stream.read_u8().await {
@@ -48,14 +49,14 @@ async fn line(stream: &mut TcpStream) -> Option<String> {
 }
 
 #[derive(Debug)]
-struct Sockets {
+struct SocketFixture {
     env: Env,
     address: IpAddr,
     endpoints: [SocketAddr; 3],
     opened: Mutex<Option<Arc<UserspaceProxy>>>,
 }
 
-impl Sockets {
+impl SocketFixture {
     async fn new() -> Self {
         let env = Env::real();
         let endpoints = [server(&env).await, server(&env).await, server(&env).await];
@@ -69,11 +70,11 @@ impl Sockets {
 }
 
 #[async_trait]
-impl service::Fixture for Sockets {
+impl service::Fixture for SocketFixture {
     async fn open(&self) -> Arc<dyn ServiceDataplane> {
         let before = self.opened.lock().unwrap().take();
         if let Some(before) = before {
-            before.resync(&ServiceState::default()).await.unwrap(); // gives its ports back
+            before.resync(&ServiceState::default()).await.unwrap(); // Frees its ports.
         }
         let proxy = Arc::new(UserspaceProxy::new(&self.env, [self.address]));
         *self.opened.lock().unwrap() = Some(proxy.clone());
@@ -87,79 +88,91 @@ impl service::Fixture for Sockets {
     }
     async fn connect(&self, _: IpAddr, to: &Frontend) -> Option<SocketAddr> {
         let mut stream = TcpStream::connect((self.address, to.port)).await.ok()?;
-        line(&mut stream).await?.parse().ok()
+        read_line(&mut stream).await?.parse().ok()
     }
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract() {
-    for outcome in testing::run(service::test_cases(), &Sockets::new().await).await {
-        assert!(outcome.result.is_ok(), "{outcome}");
-        let name = outcome.name;
+async fn userspace_proxy_passes_the_contract() {
+    let report = testing::verify(service::test_cases(), &SocketFixture::new().await).await;
+    for (name, status) in report.results() {
+        assert_eq!(*status, Status::Passed, "{name}");
         eprintln!("CLAUSE ServiceDataplane | userspace | yes | {name}");
     }
 }
 
-fn one(frontend: Frontend, endpoints: &[SocketAddr], generation: u64) -> ServiceState {
+fn single_service(frontend: Frontend, endpoints: &[SocketAddr], generation: u64) -> ServiceState {
     let service = Service::new("test", endpoints.iter().copied());
     ServiceState::new(generation, [(frontend, service)])
 }
 
 #[tokio::test]
-async fn a_long_connection_outlives_every_change() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+async fn tcp_connection_survives_removal_of_its_endpoint_and_service() {
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
     let web = Frontend::node_port(Protocol::Tcp, 30080);
-    proxy.resync(&one(web, &s.endpoints[..1], 1)).await.unwrap();
-    let mut stream = TcpStream::connect((s.address, 30080)).await.unwrap();
-    let first = line(&mut stream).await.unwrap();
-    let others = Service::new("test", s.endpoints[1..].iter().copied());
+    proxy
+        .resync(&single_service(web, &fixture.endpoints[..1], 1))
+        .await
+        .unwrap();
+    let mut stream = TcpStream::connect((fixture.address, 30080)).await.unwrap();
+    let first = read_line(&mut stream).await.unwrap();
+    let others = Service::new("test", fixture.endpoints[1..].iter().copied());
     for change in [Some(others), None] {
         let from = if change.is_some() { 1 } else { 2 };
         let delta = ServiceDelta::new(from, from + 1, [(web, change)]);
         proxy.apply(&delta).await.unwrap();
         stream.write_all(b"still there\n").await.unwrap();
-        assert_eq!(line(&mut stream).await.unwrap(), "still there");
+        assert_eq!(read_line(&mut stream).await.unwrap(), "still there");
     }
-    assert_eq!(first, s.endpoints[0].to_string());
-    let closed = TcpStream::connect((s.address, 30080)).await;
-    assert!(closed.is_err(), "the service is gone");
+    assert_eq!(first, fixture.endpoints[0].to_string());
+    let closed = TcpStream::connect((fixture.address, 30080)).await;
+    assert!(
+        closed.is_err(),
+        "the port of a removed service is still open"
+    );
 }
 
 #[tokio::test]
-async fn an_endpoint_that_does_not_answer_is_passed_over() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+async fn unreachable_endpoint_is_skipped() {
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
     let web = Frontend::node_port(Protocol::Tcp, 30080);
     let dead = SocketAddr::new(own_address(), 9);
     proxy
-        .resync(&one(web, &[dead, s.endpoints[0]], 1))
+        .resync(&single_service(web, &[dead, fixture.endpoints[0]], 1))
         .await
         .unwrap();
     for _ in 0..4 {
-        let mut stream = TcpStream::connect((s.address, 30080)).await.unwrap();
-        let reached = line(&mut stream).await.unwrap();
-        assert_eq!(reached, s.endpoints[0].to_string());
+        let mut stream = TcpStream::connect((fixture.address, 30080)).await.unwrap();
+        let reached = read_line(&mut stream).await.unwrap();
+        assert_eq!(reached, fixture.endpoints[0].to_string());
     }
 }
 
 #[tokio::test]
-async fn a_taken_port_is_told_and_the_others_work() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
-    let taken = TcpListener::bind((s.address, 30080)).await.unwrap();
-    let mut state = one(Frontend::node_port(Protocol::Tcp, 30080), &s.endpoints, 1);
+async fn port_in_use_is_reported_and_other_ports_are_served() {
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
+    let taken = TcpListener::bind((fixture.address, 30080)).await.unwrap();
+    let mut state = single_service(
+        Frontend::node_port(Protocol::Tcp, 30080),
+        &fixture.endpoints,
+        1,
+    );
     let free = Frontend::node_port(Protocol::Tcp, 30081);
-    state.services.extend(one(free, &s.endpoints, 1).services);
+    state
+        .services
+        .extend(single_service(free, &fixture.endpoints, 1).services);
     let error = proxy.resync(&state).await.unwrap_err().to_string();
     assert!(error.contains("30080"), "{error}");
-    assert!(TcpStream::connect((s.address, 30081)).await.is_ok());
+    assert!(TcpStream::connect((fixture.address, 30081)).await.is_ok());
     drop(taken);
     proxy.resync(&state).await.unwrap();
 }
 
 #[tokio::test]
-async fn datagrams_go_to_one_endpoint_until_it_leaves() {
+async fn udp_flow_keeps_its_endpoint_until_it_is_removed() {
     let env = Env::real();
     let address = own_address();
     let names = ["first", "second"];
@@ -177,7 +190,10 @@ async fn datagrams_go_to_one_endpoint_until_it_leaves() {
     }
     let proxy = UserspaceProxy::new(&env, [address]);
     let dns = Frontend::node_port(Protocol::Udp, 30053);
-    proxy.resync(&one(dns, &endpoints, 1)).await.unwrap();
+    proxy
+        .resync(&single_service(dns, &endpoints, 1))
+        .await
+        .unwrap();
     let client = UdpSocket::bind((address, 0)).await.unwrap();
     client.connect((address, 30053)).await.unwrap();
     let ask = || async {
@@ -201,58 +217,65 @@ async fn datagrams_go_to_one_endpoint_until_it_leaves() {
 
 #[tokio::test]
 async fn port_is_left_to_an_endpoint_with_the_address_of_its_frontend() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
-    let own = SocketAddr::new(s.address, 30080);
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
+    let own = SocketAddr::new(fixture.address, 30080);
     let web = Frontend::node_port(Protocol::Tcp, 30080);
-    let state = one(web, &[own, s.endpoints[0]], 1);
+    let state = single_service(web, &[own, fixture.endpoints[0]], 1);
     proxy.resync(&state).await.unwrap();
     TcpListener::bind(own).await.unwrap();
 }
 
 #[tokio::test]
-async fn endpoints_that_are_listeners_of_other_services_are_passed_over() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
-    let [a, b] = [30080, 30081].map(|port| SocketAddr::new(s.address, port));
+async fn endpoints_that_are_listeners_of_other_services_are_skipped() {
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
+    let [a, b] = [30080, 30081].map(|port| SocketAddr::new(fixture.address, port));
     let node_port = |address: SocketAddr| Frontend::node_port(Protocol::Tcp, address.port());
-    let mut state = one(node_port(a), &[b, s.endpoints[0]], 1);
-    let second = one(node_port(b), &[a, s.endpoints[1]], 1);
+    let mut state = single_service(node_port(a), &[b, fixture.endpoints[0]], 1);
+    let second = single_service(node_port(b), &[a, fixture.endpoints[1]], 1);
     state.services.extend(second.services);
     proxy.resync(&state).await.unwrap();
     for _ in 0..4 {
         let mut stream = TcpStream::connect(a).await.unwrap();
-        assert_eq!(line(&mut stream).await, Some(s.endpoints[0].to_string()));
+        assert_eq!(
+            read_line(&mut stream).await,
+            Some(fixture.endpoints[0].to_string())
+        );
     }
 }
 
 #[tokio::test]
 async fn cluster_ip_is_served_only_in_a_local_range() {
-    let s = Sockets::new().await;
+    let fixture = SocketFixture::new().await;
     let cluster_ip = own_address();
     let web = Frontend::address(cluster_ip, Protocol::Tcp, 30080);
-    let state = one(web, &s.endpoints[..1], 1);
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    let state = single_service(web, &fixture.endpoints[..1], 1);
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
     proxy.resync(&state).await.unwrap();
     assert!(TcpStream::connect((cluster_ip, 30080)).await.is_err());
 
     let proxy = proxy.with_local_ranges([cluster_ip.into()]);
     proxy.resync(&state).await.unwrap();
     let mut stream = TcpStream::connect((cluster_ip, 30080)).await.unwrap();
-    assert_eq!(line(&mut stream).await, Some(s.endpoints[0].to_string()));
+    assert_eq!(
+        read_line(&mut stream).await,
+        Some(fixture.endpoints[0].to_string())
+    );
 }
 
 #[tokio::test]
 async fn client_outside_the_source_ranges_is_reset() {
-    let s = Sockets::new().await;
-    let proxy = UserspaceProxy::new(&s.env, [s.address]);
+    let fixture = SocketFixture::new().await;
+    let proxy = UserspaceProxy::new(&fixture.env, [fixture.address]);
     let web = Frontend::node_port(Protocol::Tcp, 30080);
     for (range, admitted) in [("127.0.0.0/8", true), ("192.0.2.0/24", false)] {
-        let service = Service::new("web", s.endpoints).with_source_ranges([range.parse().unwrap()]);
+        let service =
+            Service::new("web", fixture.endpoints).with_source_ranges([range.parse().unwrap()]);
         let state = ServiceState::new(1, [(web, service)]);
         proxy.resync(&state).await.unwrap();
-        let answer = match TcpStream::connect((s.address, 30080)).await {
-            Ok(mut stream) => line(&mut stream).await,
+        let answer = match TcpStream::connect((fixture.address, 30080)).await {
+            Ok(mut stream) => read_line(&mut stream).await,
             Err(_) => None,
         };
         assert_eq!(answer.is_some(), admitted, "{range}");

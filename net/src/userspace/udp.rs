@@ -1,4 +1,4 @@
-use super::Target;
+use super::Balancer;
 use luthier_env::{Env, Mono, Task};
 use std::{
     collections::BTreeMap,
@@ -12,11 +12,12 @@ use std::{
 };
 use tokio::net::UdpSocket;
 
-/// After so long without a word from either side an exchange is over.
-const SILENCE: Duration = Duration::from_secs(120);
-const MOST: usize = 4096;
-/// No datagram is longer.
-const LONGEST: usize = 65_535;
+/// A flow ends after this long without a datagram in either direction.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of flows per port.
+const MAX_FLOWS: usize = 4096;
+/// Maximum size of a UDP datagram.
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 
 pub(super) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;
@@ -24,41 +25,41 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// One client and the endpoint that answers it. Dropped, it is over.
-struct Exchange {
+/// The UDP flow between a client and its endpoint. Dropping it stops the replies.
+struct Flow {
     endpoint: SocketAddr,
     server: Arc<UdpSocket>,
     last: Arc<AtomicU64>,
     replies: Task<()>,
 }
 
-impl Drop for Exchange {
+impl Drop for Flow {
     fn drop(&mut self) {
         self.replies.abort();
     }
 }
 
-type Exchanges = Arc<Mutex<BTreeMap<SocketAddr, Exchange>>>;
+type Flows = Arc<Mutex<BTreeMap<SocketAddr, Flow>>>;
 
-pub(super) async fn serve(env: Env, socket: UdpSocket, target: Arc<Target>) {
+pub(super) async fn serve(env: Env, socket: UdpSocket, balancer: Arc<Balancer>) {
     let socket = Arc::new(socket);
-    let exchanges = Exchanges::default();
-    let mut datagram = vec![0; LONGEST];
+    let flows = Flows::default();
+    let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         let (len, client) = match socket.recv_from(&mut datagram).await {
             Ok(got) => got,
             Err(e) => {
-                // A client that left: told here by the kernel, and nobody else's trouble
-                tracing::trace!("nothing received: {e}");
+                // The kernel reports an unreachable client here. Other flows are unaffected.
+                tracing::trace!("cannot receive a datagram: {e}");
                 env.sleep(Duration::from_millis(1)).await;
                 continue;
             }
         };
         let known = {
-            let mut all = exchanges.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
             if all
                 .get(&client)
-                .is_some_and(|x| !target.keeps(client.ip(), x.endpoint))
+                .is_some_and(|x| !balancer.keeps(client.ip(), x.endpoint))
             {
                 all.remove(&client);
             }
@@ -69,27 +70,27 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, target: Arc<Target>) {
                 last.store(millis(env.now()), Relaxed);
                 server
             }
-            None => match begin(&env, &socket, client, &target, &exchanges).await {
+            None => match open_flow(&env, &socket, client, &balancer, &flows).await {
                 Ok(server) => server,
                 Err(e) => {
-                    tracing::debug!(%client, "no endpoint: {e}");
+                    tracing::debug!(%client, "cannot open a flow to an endpoint: {e}");
                     continue;
                 }
             },
         };
-        let _ = server.send(&datagram[..len]).await; // lost, as datagrams may be
+        let _ = server.send(&datagram[..len]).await; // UDP permits loss.
     }
 }
 
-async fn begin(
+async fn open_flow(
     env: &Env,
     socket: &Arc<UdpSocket>,
     client: SocketAddr,
-    target: &Target,
-    exchanges: &Exchanges,
+    balancer: &Balancer,
+    flows: &Flows,
 ) -> io::Result<Arc<UdpSocket>> {
     let now = env.now();
-    let first = target.choose(client.ip(), now).first().copied();
+    let first = balancer.choose(client.ip(), now).first().copied();
     let endpoint = first.ok_or(io::ErrorKind::NotFound)?;
     let any = match endpoint {
         SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -97,7 +98,7 @@ async fn begin(
     };
     let server = Arc::new(UdpSocket::bind((any, 0)).await?);
     server.connect(endpoint).await?;
-    target.chosen(client.ip(), endpoint, now);
+    balancer.record_affinity(client.ip(), endpoint, now);
     let last = Arc::new(AtomicU64::new(millis(now)));
     let replies = env.spawn(
         format!("datagrams for {client}"),
@@ -107,51 +108,51 @@ async fn begin(
             socket.clone(),
             client,
             last.clone(),
-            exchanges.clone(),
+            flows.clone(),
         ),
     );
-    let mut all = exchanges.lock().unwrap_or_else(PoisonError::into_inner);
-    if all.len() >= MOST {
-        let silent = all.iter().min_by_key(|(_, x)| x.last.load(Relaxed));
-        if let Some(longest) = silent.map(|(client, _)| *client) {
+    let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
+    if all.len() >= MAX_FLOWS {
+        let idlest = all.iter().min_by_key(|(_, x)| x.last.load(Relaxed));
+        if let Some(longest) = idlest.map(|(client, _)| *client) {
             all.remove(&longest);
         }
     }
-    let exchange = Exchange {
+    let flow = Flow {
         endpoint,
         server: server.clone(),
         last,
         replies,
     };
-    all.insert(client, exchange);
+    all.insert(client, flow);
     Ok(server)
 }
 
-/// Carries answers back until both sides are silent, then forgets the exchange.
+/// Forwards replies to the client until the flow is idle or fails, and then removes the flow.
 async fn reply(
     env: Env,
     server: Arc<UdpSocket>,
     socket: Arc<UdpSocket>,
     client: SocketAddr,
     last: Arc<AtomicU64>,
-    exchanges: Exchanges,
+    flows: Flows,
 ) {
-    let mut datagram = vec![0; LONGEST];
+    let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
-        match env.timeout(SILENCE, server.recv(&mut datagram)).await {
+        match env.timeout(IDLE_TIMEOUT, server.recv(&mut datagram)).await {
             Ok(Ok(len)) => {
                 last.store(millis(env.now()), Relaxed);
                 let _ = socket.send_to(&datagram[..len], client).await;
             }
             Ok(Err(e)) => {
-                tracing::debug!(%client, "the endpoint is gone: {e}");
+                tracing::debug!(%client, "cannot receive from the endpoint: {e}");
                 break;
             }
-            Err(_) if millis(env.now()) - last.load(Relaxed) < SILENCE.as_millis() as u64 => {}
+            Err(_) if millis(env.now()) - last.load(Relaxed) < IDLE_TIMEOUT.as_millis() as u64 => {}
             Err(_) => break,
         }
     }
-    let mut all = exchanges.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = flows.lock().unwrap_or_else(PoisonError::into_inner);
     if all
         .get(&client)
         .is_some_and(|x| Arc::ptr_eq(&x.server, &server))

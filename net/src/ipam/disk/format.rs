@@ -1,15 +1,15 @@
-//! The file of leases: magic, version, the features that a reader must know, a checksum, and the records.
+//! The lease file format: magic, version, required features, checksum and records.
 //!
-//! Whole numbers are little-endian; a text is its length in two bytes and its UTF-8.
+//! Integers are little-endian. A string is a two-byte length followed by UTF-8.
 
 use super::Lease;
 use crate::{AttachKey, ipam::pool::routed_lease};
 
 const MAGIC: &[u8; 8] = b"LUTHIPAM";
 const VERSION: u16 = 1;
-/// None so far. A reader that finds one it does not know must not touch the file.
+/// The known feature flags. None is defined. A reader must not modify a file with an unknown flag.
 const FEATURES: u32 = 0;
-const HEADER: usize = 8 + 2 + 4 + 4;
+const HEADER_BYTES: usize = 8 + 2 + 4 + 4;
 
 pub(super) struct Saved {
     pub(super) boot: String,
@@ -34,7 +34,7 @@ pub(super) fn write<'a>(
         let addresses: Vec<_> = lease.addresses.iter().map(ToString::to_string).collect();
         text(&addresses.join(" "));
     }
-    let mut file = Vec::with_capacity(HEADER + body.len());
+    let mut file = Vec::with_capacity(HEADER_BYTES + body.len());
     file.extend_from_slice(MAGIC);
     file.extend_from_slice(&VERSION.to_le_bytes());
     file.extend_from_slice(&FEATURES.to_le_bytes());
@@ -44,21 +44,21 @@ pub(super) fn write<'a>(
 }
 
 pub(super) fn read(file: &[u8]) -> Result<Saved, String> {
-    let Some((header, mut body)) = file.split_at_checked(HEADER) else {
-        return Err("it is too short".into());
+    let Some((header, mut body)) = file.split_at_checked(HEADER_BYTES) else {
+        return Err("the header is truncated".into());
     };
     let number = |at: usize, len: usize| {
         let bytes = header[at..at + len].iter().rev();
         bytes.fold(0_u32, |n, b| n << 8 | u32::from(*b))
     };
     if header[..8] != *MAGIC {
-        return Err("it is no file of leases".into());
+        return Err("not a lease file: wrong magic number".into());
     }
     if number(8, 2) > VERSION.into() || number(10, 4) & !FEATURES != 0 {
-        return Err("a newer version wrote it".into());
+        return Err("the file was written by a newer version".into());
     }
     if number(14, 4) != crc32fast::hash(body) {
-        return Err("its checksum is wrong".into());
+        return Err("checksum mismatch".into());
     }
     let mut text = || {
         let (len, rest) = body.split_first_chunk::<2>()?;
@@ -66,10 +66,10 @@ pub(super) fn read(file: &[u8]) -> Result<Saved, String> {
         body = rest;
         String::from_utf8(text.to_vec()).ok()
     };
-    let boot = text().ok_or("it is cut short")?;
+    let boot = text().ok_or("the boot id is truncated")?;
     let mut leases = vec![];
     while let Some(network) = text() {
-        let mut rest = || text().ok_or("a lease is cut short");
+        let mut rest = || text().ok_or("a lease record is truncated");
         let key = AttachKey::new(network, rest()?, rest()?);
         let addresses = rest()?;
         let addresses: Result<_, _> = addresses.split_whitespace().map(str::parse).collect();

@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing::{self, ipam};
-use luthier_env::{MemoryDisk, Rng};
+use luthier_env::{MemoryDisk, Rng, contract::Status};
 use std::collections::BTreeMap;
 
 fn open(disk: &Arc<MemoryDisk>, boot: &str) -> Result<DiskIpam> {
@@ -16,10 +16,10 @@ fn key(n: u64) -> AttachKey {
 }
 
 #[derive(Debug, Default)]
-struct OnDisk(Mutex<Arc<MemoryDisk>>);
+struct DiskFixture(Mutex<Arc<MemoryDisk>>);
 
 #[async_trait]
-impl ipam::Fixture for OnDisk {
+impl ipam::Fixture for DiskFixture {
     async fn open(&self) -> Arc<dyn Ipam> {
         let disk = Arc::new(MemoryDisk::new());
         *self.0.lock().unwrap() = disk.clone();
@@ -36,17 +36,18 @@ impl ipam::Fixture for OnDisk {
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract() {
-    for outcome in testing::run(ipam::test_cases(), &OnDisk::default()).await {
-        assert!(outcome.result.is_ok(), "{outcome}");
-        eprintln!("CLAUSE Ipam | disk | yes | {}", outcome.name);
+async fn disk_ipam_passes_the_contract() {
+    let report = testing::verify(ipam::test_cases(), &DiskFixture::default()).await;
+    for (name, status) in report.results() {
+        assert_eq!(*status, Status::Passed, "{name}");
+        eprintln!("CLAUSE Ipam | disk | yes | {name}");
     }
 }
 
 #[tokio::test]
-async fn whatever_a_crash_cuts_off_returned_calls_hold() {
+async fn acknowledged_leases_survive_a_crash() {
     for seed in 0..200 {
-        let mut chance = Rng::new(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = Arc::new(MemoryDisk::new());
         let mut held = BTreeMap::new();
         for _ in 0..4 {
@@ -58,9 +59,9 @@ async fn whatever_a_crash_cuts_off_returned_calls_hold() {
                     .unwrap();
                 assert_eq!(again, *lease, "seed {seed}");
             }
-            for _ in 0..chance.below(12) {
-                let key = key(chance.below(20));
-                if chance.below(3) == 0 {
+            for _ in 0..rng.below(12) {
+                let key = key(rng.below(20));
+                if rng.below(3) == 0 {
                     ipam.release(&key).await.unwrap();
                     held.remove(&key);
                 } else {
@@ -71,15 +72,15 @@ async fn whatever_a_crash_cuts_off_returned_calls_hold() {
                     held.insert(key, lease);
                 }
             }
-            // One more that nobody heard the end of
+            // One more allocation, which is never acknowledged.
             disk.fail(Some(io::ErrorKind::StorageFull));
-            let unheard = key(99);
+            let unacknowledged = key(99);
             assert!(
-                ipam.allocate(&unheard, &AddressRequest::default())
+                ipam.allocate(&unacknowledged, &AddressRequest::default())
                     .await
                     .is_err()
             );
-            disk = Arc::new(disk.after_crash(&mut chance));
+            disk = Arc::new(disk.after_crash(&mut rng));
         }
         let addresses = held
             .values()
@@ -90,7 +91,7 @@ async fn whatever_a_crash_cuts_off_returned_calls_hold() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_told_and_the_same_call_works_later() {
+async fn allocate_fails_on_a_full_disk_and_succeeds_on_retry() {
     let disk = Arc::new(MemoryDisk::new());
     let ipam = open(&disk, "b").unwrap();
     disk.fail(Some(io::ErrorKind::StorageFull));
@@ -118,7 +119,7 @@ async fn a_full_disk_is_told_and_the_same_call_works_later() {
 }
 
 #[tokio::test]
-async fn a_reboot_ends_all_leases() {
+async fn new_boot_id_discards_all_leases() {
     let disk = Arc::new(MemoryDisk::new());
     let ipam = open(&disk, "monday").unwrap();
     ipam.allocate(&key(1), &AddressRequest::default())
@@ -130,7 +131,7 @@ async fn a_reboot_ends_all_leases() {
 }
 
 #[tokio::test]
-async fn what_is_damaged_or_newer_is_refused_and_left_alone() {
+async fn corrupt_or_newer_lease_file_is_rejected_and_left_untouched() {
     let disk = Arc::new(MemoryDisk::new());
     let ipam = open(&disk, "b").unwrap();
     ipam.allocate(&key(1), &AddressRequest::default())
@@ -138,24 +139,24 @@ async fn what_is_damaged_or_newer_is_refused_and_left_alone() {
         .unwrap();
     drop(ipam);
     for at in [0, 8, 10, 14, 20, 30] {
-        disk.damage(FILE, |bytes| bytes[at] ^= 0x40).unwrap();
-        let refused = open(&disk, "b").unwrap_err();
+        disk.damage(LEASE_FILE, |bytes| bytes[at] ^= 0x40).unwrap();
+        let error = open(&disk, "b").unwrap_err();
         assert!(
-            matches!(refused.kind, ErrorKind::Corrupt(_)),
-            "byte {at}: {refused}"
+            matches!(error.kind, ErrorKind::Corrupt(_)),
+            "byte {at}: {error}"
         );
-        disk.damage(FILE, |bytes| bytes[at] ^= 0x40).unwrap();
+        disk.damage(LEASE_FILE, |bytes| bytes[at] ^= 0x40).unwrap();
     }
-    disk.damage(FILE, |bytes| bytes.truncate(40)).unwrap();
+    disk.damage(LEASE_FILE, |bytes| bytes.truncate(40)).unwrap();
     assert!(open(&disk, "b").is_err());
 }
 
 #[tokio::test]
-async fn two_processes_cannot_have_the_same_leases() {
+async fn second_open_fails_while_the_directory_is_locked() {
     let disk = Arc::new(MemoryDisk::new());
     let first = open(&disk, "b").unwrap();
-    let refused = open(&disk, "b").unwrap_err();
-    assert!(matches!(refused.kind, ErrorKind::NotReady(_)), "{refused}");
+    let error = open(&disk, "b").unwrap_err();
+    assert!(matches!(error.kind, ErrorKind::NotReady(_)), "{error}");
     drop(first);
     open(&disk, "b").unwrap();
 }

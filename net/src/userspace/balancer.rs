@@ -6,28 +6,28 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// Where new connections of one port go. Replaced whole at each change.
+/// The load balancer of one port. Each change replaces its whole service.
 #[derive(Debug)]
-pub(super) struct Target(Mutex<State>);
+pub(super) struct Balancer(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
     service: Service,
-    turn: usize,
-    /// Clients that stay where they were: since when they are silent.
+    next_index: usize,
+    /// The session affinity table: each client's endpoint and the time of its last use.
     clients: BTreeMap<IpAddr, (SocketAddr, Mono)>,
 }
 
-/// Beyond it, clients that are told apart by address begin anew.
-const MOST_CLIENTS: usize = 65_536;
+/// Maximum size of the affinity table. If expiry frees no entry, the table is cleared.
+const MAX_AFFINITY_CLIENTS: usize = 65_536;
 
-impl Target {
+impl Balancer {
     pub(super) fn new(env: &Env, service: &Service) -> Self {
-        // Not every port begins with the same endpoint
-        let turn = env.rng(&service.name).below(1 << 16) as usize;
+        // A random offset keeps all ports from starting with the same endpoint.
+        let next_index = env.rng(&service.name).below(1 << 16) as usize;
         Self(Mutex::new(State {
             service: service.clone(),
-            turn,
+            next_index,
             clients: BTreeMap::new(),
         }))
     }
@@ -43,7 +43,7 @@ impl Target {
         }
     }
 
-    /// The endpoints to try for a new connection, in this order.
+    /// Returns the endpoints to try for a new connection, in order.
     pub(super) fn choose(&self, client: IpAddr, now: Mono) -> Vec<SocketAddr> {
         let state = &mut *self.lock();
         let all = &state.service.endpoints;
@@ -51,12 +51,12 @@ impl Target {
         if order.is_empty() || !state.service.admits(client) {
             return vec![];
         }
-        let first = state.turn % order.len();
-        state.turn = state.turn.wrapping_add(1);
+        let first = state.next_index % order.len();
+        state.next_index = state.next_index.wrapping_add(1);
         order.rotate_left(first);
-        if let Some(silence) = state.service.affinity {
+        if let Some(timeout) = state.service.affinity {
             let known = state.clients.get(&client);
-            let known = known.filter(|(_, last)| now - *last < silence);
+            let known = known.filter(|(_, last)| now - *last < timeout);
             if let Some(at) = known.and_then(|(e, _)| order.iter().position(|o| o == e)) {
                 order.swap(0, at);
             }
@@ -64,16 +64,16 @@ impl Target {
         order
     }
 
-    /// A client talks to an endpoint.
-    pub(super) fn chosen(&self, client: IpAddr, endpoint: SocketAddr, now: Mono) {
+    /// Records the client's endpoint for session affinity.
+    pub(super) fn record_affinity(&self, client: IpAddr, endpoint: SocketAddr, now: Mono) {
         let state = &mut *self.lock();
-        let Some(silence) = state.service.affinity else {
+        let Some(timeout) = state.service.affinity else {
             return;
         };
-        if state.clients.len() >= MOST_CLIENTS {
-            state.clients.retain(|_, (_, last)| now - *last < silence);
+        if state.clients.len() >= MAX_AFFINITY_CLIENTS {
+            state.clients.retain(|_, (_, last)| now - *last < timeout);
         }
-        if state.clients.len() >= MOST_CLIENTS {
+        if state.clients.len() >= MAX_AFFINITY_CLIENTS {
             state.clients.clear();
         }
         state.clients.insert(client, (endpoint, now));

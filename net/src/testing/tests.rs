@@ -1,6 +1,7 @@
-//! The simulated parts keep every clause, and for each clause there is one that breaks it, so that no clause is for show.
+//! Checks that the in-memory implementations pass every test case, and that each test case fails on
+//! an implementation with a matching injected fault.
 //!
-//! Lines that begin with `CLAUSE` are what `cargo xtask contract --table` is made of.
+//! `cargo xtask contract --table` is built from the output lines that begin with `CLAUSE`.
 
 use super::*;
 use crate::{
@@ -16,58 +17,74 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// `Some(n)`: breaks clause `n`.
-type Lie = Option<usize>;
+/// The index of the test case to violate, or `None` for a correct implementation.
+type Fault = Option<usize>;
 
-/// The contracts speak of `dyn Fixture`; this runs them for one of them.
+/// Defines a test that runs one trait's contract, first without a fault and then with each fault.
 macro_rules! contract {
     ($name:ident, $trait:literal, $module:ident, $fixture:expr) => {
         #[tokio::test]
         async fn $name() {
-            let make: fn(Lie) -> Box<dyn $module::Fixture> = |lie| Box::new($fixture(lie));
-            for outcome in run($module::test_cases(), &*make(None)).await {
-                assert!(outcome.result.is_ok(), "{outcome}");
-                eprintln!("CLAUSE {} | simulated | yes | {}", $trait, outcome.name);
+            let make: fn(Fault) -> Box<dyn $module::Fixture> = |fault| Box::new($fixture(fault));
+            let report = verify($module::test_cases(), &*make(None)).await;
+            for (name, status) in report.results() {
+                assert_eq!(*status, Status::Passed, "{name}");
+                eprintln!("CLAUSE {} | simulated | yes | {name}", $trait);
             }
-            for (n, clause) in $module::test_cases().iter().enumerate() {
-                let outcome = &run(std::slice::from_ref(clause), &*make(Some(n))).await[0];
-                assert!(outcome.is_broken(), "a liar passed: {outcome}");
+            for (n, case) in $module::test_cases().iter().enumerate() {
+                let outcome = &run(std::slice::from_ref(case), &*make(Some(n))).await[0];
+                assert!(outcome.is_broken(), "undetected fault: {outcome}");
                 eprintln!("CLAUSE {} | liar | caught | {}", $trait, outcome.name);
             }
         }
     };
 }
 
-contract!(contract_of_ipam, "Ipam", ipam, Addresses::new);
-contract!(contract_of_plugins, "NetworkPlugin", attach, Network::new);
-contract!(contract_of_overlays, "Overlay", overlay, Routes::new);
 contract!(
-    contract_of_services,
-    "ServiceDataplane",
-    service,
-    Services::new
+    ipam_contract_detects_each_fault,
+    "Ipam",
+    ipam,
+    IpamFixture::new
 );
 contract!(
-    contract_of_policies,
+    plugin_contract_detects_each_fault,
+    "NetworkPlugin",
+    attach,
+    NetworkFixture::new
+);
+contract!(
+    overlay_contract_detects_each_fault,
+    "Overlay",
+    overlay,
+    OverlayFixture::new
+);
+contract!(
+    service_contract_detects_each_fault,
+    "ServiceDataplane",
+    service,
+    ServiceFixture::new
+);
+contract!(
+    policy_contract_detects_each_fault,
     "PolicyDataplane",
     policy,
-    Policies::new
+    PolicyFixture::new
 );
 
 #[derive(Debug)]
-struct Addresses(Lie, Mutex<Option<Arc<dyn Ipam>>>);
+struct IpamFixture(Fault, Mutex<Option<Arc<dyn Ipam>>>);
 
-impl Addresses {
-    fn new(lie: Lie) -> Self {
-        Self(lie, Mutex::default())
+impl IpamFixture {
+    fn new(fault: Fault) -> Self {
+        Self(fault, Mutex::default())
     }
 }
 
 #[async_trait]
-impl ipam::Fixture for Addresses {
+impl ipam::Fixture for IpamFixture {
     async fn open(&self) -> Arc<dyn Ipam> {
-        let honest = MemoryIpam::new([ipam::NETWORK.parse().unwrap()]);
-        let opened = Arc::new(LyingIpam(self.0, honest));
+        let inner = MemoryIpam::new([ipam::NETWORK.parse().unwrap()]);
+        let opened = Arc::new(FaultyIpam(self.0, inner));
         *self.1.lock().unwrap() = Some(opened.clone());
         opened
     }
@@ -80,10 +97,10 @@ impl ipam::Fixture for Addresses {
 }
 
 #[derive(Debug)]
-struct LyingIpam(Lie, MemoryIpam);
+struct FaultyIpam(Fault, MemoryIpam);
 
 #[async_trait]
-impl Ipam for LyingIpam {
+impl Ipam for FaultyIpam {
     async fn allocate(&self, key: &AttachKey, wanted: &AddressRequest) -> Result<Lease> {
         let one = || Lease::new(vec!["10.99.0.2/29".parse().unwrap()]);
         match self.0 {
@@ -111,19 +128,19 @@ impl Ipam for LyingIpam {
 }
 
 #[derive(Debug)]
-struct Network(Lie, Mutex<Option<Arc<dyn NetworkPlugin>>>);
+struct NetworkFixture(Fault, Mutex<Option<Arc<dyn NetworkPlugin>>>);
 
-impl Network {
-    fn new(lie: Lie) -> Self {
-        Self(lie, Mutex::default())
+impl NetworkFixture {
+    fn new(fault: Fault) -> Self {
+        Self(fault, Mutex::default())
     }
 }
 
 #[async_trait]
-impl attach::Fixture for Network {
+impl attach::Fixture for NetworkFixture {
     async fn open(&self) -> Arc<dyn NetworkPlugin> {
         let ipam = MemoryIpam::new(["10.9.0.0/24".parse().unwrap()]);
-        let opened = Arc::new(LyingNetwork(self.0, Simulated::new(Arc::new(ipam))));
+        let opened = Arc::new(FaultyNetwork(self.0, Simulated::new(Arc::new(ipam))));
         *self.1.lock().unwrap() = Some(opened.clone());
         opened
     }
@@ -139,10 +156,10 @@ impl attach::Fixture for Network {
 }
 
 #[derive(Debug)]
-struct LyingNetwork(Lie, Simulated);
+struct FaultyNetwork(Fault, Simulated);
 
 #[async_trait]
-impl NetworkPlugin for LyingNetwork {
+impl NetworkPlugin for FaultyNetwork {
     fn capabilities(&self) -> Capabilities {
         self.1.capabilities()
     }
@@ -175,7 +192,7 @@ impl NetworkPlugin for LyingNetwork {
         attachment: Option<&Attachment>,
     ) -> Result<()> {
         if self.0 == Some(3) && attachment.is_none() {
-            let kind = ErrorKind::NotAttached("what was it?".into());
+            let kind = ErrorKind::NotAttached("no attachment was passed".into());
             return Err(Error::new(kind, "detach", key.to_string()));
         }
         self.1.detach(key, place, attachment).await
@@ -195,18 +212,18 @@ impl NetworkPlugin for LyingNetwork {
 }
 
 #[derive(Debug)]
-struct Routes(Lie, Mutex<Arc<LyingOverlay>>);
+struct OverlayFixture(Fault, Mutex<Arc<FaultyOverlay>>);
 
-impl Routes {
-    fn new(lie: Lie) -> Self {
-        Self(lie, Mutex::default())
+impl OverlayFixture {
+    fn new(fault: Fault) -> Self {
+        Self(fault, Mutex::default())
     }
 }
 
 #[async_trait]
-impl overlay::Fixture for Routes {
+impl overlay::Fixture for OverlayFixture {
     async fn open(&self) -> Arc<dyn Overlay> {
-        let opened = Arc::new(LyingOverlay(self.0, FlatNetwork::default()));
+        let opened = Arc::new(FaultyOverlay(self.0, FlatNetwork::default()));
         *self.1.lock().unwrap() = opened.clone();
         opened
     }
@@ -216,10 +233,10 @@ impl overlay::Fixture for Routes {
 }
 
 #[derive(Debug, Default)]
-struct LyingOverlay(Lie, FlatNetwork);
+struct FaultyOverlay(Fault, FlatNetwork);
 
 #[async_trait]
-impl Overlay for LyingOverlay {
+impl Overlay for FaultyOverlay {
     fn mtu(&self, underlay: u32) -> u32 {
         if self.0 == Some(2) { 9000 } else { underlay }
     }
@@ -233,18 +250,18 @@ impl Overlay for LyingOverlay {
 }
 
 #[derive(Debug)]
-struct Services(Lie, Mutex<Arc<LyingServices>>);
+struct ServiceFixture(Fault, Mutex<Arc<FaultyServices>>);
 
-impl Services {
-    fn new(lie: Lie) -> Self {
-        Self(lie, Mutex::default())
+impl ServiceFixture {
+    fn new(fault: Fault) -> Self {
+        Self(fault, Mutex::default())
     }
 }
 
 #[async_trait]
-impl service::Fixture for Services {
+impl service::Fixture for ServiceFixture {
     async fn open(&self) -> Arc<dyn ServiceDataplane> {
-        let opened = Arc::new(LyingServices(self.0, MemoryServices::default()));
+        let opened = Arc::new(FaultyServices(self.0, MemoryServices::default()));
         *self.1.lock().unwrap() = opened.clone();
         opened
     }
@@ -255,20 +272,23 @@ impl service::Fixture for Services {
         [1, 2, 3].map(|n| SocketAddr::from(([10, 9, 0, n], 80)))
     }
     async fn connect(&self, client: IpAddr, to: &Frontend) -> Option<SocketAddr> {
-        let plane = self.1.lock().unwrap().clone();
+        let dataplane = self.1.lock().unwrap().clone();
         match self.0 {
             Some(0 | 1) => Some(self.endpoints()[0]),
-            Some(2) => plane.1.connect(client, to).or(Some(self.endpoints()[0])),
-            _ => plane.1.connect(client, to),
+            Some(2) => dataplane
+                .1
+                .connect(client, to)
+                .or(Some(self.endpoints()[0])),
+            _ => dataplane.1.connect(client, to),
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct LyingServices(Lie, MemoryServices);
+struct FaultyServices(Fault, MemoryServices);
 
 #[async_trait]
-impl ServiceDataplane for LyingServices {
+impl ServiceDataplane for FaultyServices {
     async fn apply(&self, delta: &ServiceDelta) -> Result<()> {
         if self.0 == Some(3) {
             let mut forced = delta.clone();
@@ -290,18 +310,18 @@ impl ServiceDataplane for LyingServices {
 }
 
 #[derive(Debug)]
-struct Policies(Lie, Mutex<Arc<LyingPolicies>>);
+struct PolicyFixture(Fault, Mutex<Arc<FaultyPolicies>>);
 
-impl Policies {
-    fn new(lie: Lie) -> Self {
-        Self(lie, Mutex::default())
+impl PolicyFixture {
+    fn new(fault: Fault) -> Self {
+        Self(fault, Mutex::default())
     }
 }
 
 #[async_trait]
-impl policy::Fixture for Policies {
+impl policy::Fixture for PolicyFixture {
     async fn open(&self) -> Arc<dyn PolicyDataplane> {
-        let opened = Arc::new(LyingPolicies(self.0, MemoryPolicies::default()));
+        let opened = Arc::new(FaultyPolicies(self.0, MemoryPolicies::default()));
         *self.1.lock().unwrap() = opened.clone();
         opened
     }
@@ -309,16 +329,16 @@ impl policy::Fixture for Policies {
         [1, 2, 3].map(|n| IpAddr::from([10, 9, 0, n]))
     }
     async fn connects(&self, from: IpAddr, to: IpAddr, port: u16) -> bool {
-        let plane = self.1.lock().unwrap().clone();
-        self.0 != Some(0) && plane.1.allows(from, to, Protocol::Tcp, port)
+        let dataplane = self.1.lock().unwrap().clone();
+        self.0 != Some(0) && dataplane.1.allows(from, to, Protocol::Tcp, port)
     }
 }
 
 #[derive(Debug, Default)]
-struct LyingPolicies(Lie, MemoryPolicies);
+struct FaultyPolicies(Fault, MemoryPolicies);
 
 #[async_trait]
-impl PolicyDataplane for LyingPolicies {
+impl PolicyDataplane for FaultyPolicies {
     async fn apply(&self, delta: &PolicyDelta) -> Result<()> {
         if self.0 == Some(3) {
             return Ok(());
