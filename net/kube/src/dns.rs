@@ -18,8 +18,8 @@ const TOLERATE_UNREADY: &str = "service.alpha.kubernetes.io/tolerate-unready-end
 
 /// A control loop that keeps a [`Zone`] equal to the cluster's Services and EndpointSlices.
 ///
-/// A change rebuilds the records of the one Service that it concerns. The zone is declared synced
-/// once both kinds have been read completely. While the API is away, the zone keeps its records.
+/// A change rebuilds only the records of the affected Service. The zone is marked as synced once
+/// both caches have synced. While the API server is unreachable, the zone keeps its records.
 #[derive(Debug)]
 pub struct DnsRecords {
     services: Objects<Service>,
@@ -31,7 +31,7 @@ pub struct DnsRecords {
 }
 
 impl DnsRecords {
-    /// Feeds `zone` from the API. The client must be allowed to list and watch both kinds.
+    /// Creates a loop that fills `zone`. The client must be allowed to list and watch both kinds.
     pub fn new(informers: &Informers, zone: Zone) -> Self {
         Self {
             _informers: Some(informers.clone()),
@@ -39,7 +39,7 @@ impl DnsRecords {
         }
     }
 
-    /// Feeds `zone` from caches that the caller fills.
+    /// Creates the loop over caches that the caller fills.
     fn over(services: Objects<Service>, slices: Objects<EndpointSlice>, zone: Zone) -> Self {
         Self {
             services,
@@ -99,7 +99,7 @@ impl ControlLoop for DnsRecords {
 #[derive(Debug, Default)]
 struct Index {
     services: BTreeMap<ObjectKey, Arc<Service>>,
-    /// By Service and the slice's name.
+    /// Keyed by Service and slice name.
     slices: BTreeMap<(ObjectKey, String), Arc<EndpointSlice>>,
     changed: BTreeSet<ObjectKey>,
     services_synced: bool,
@@ -141,7 +141,8 @@ impl Index {
         }
     }
 
-    /// Returns `None` until both kinds are complete, so that no partial answer is ever served.
+    /// Takes the changed Services. Returns `None` until both caches have synced, so that partial
+    /// records are never served.
     fn take_changed(&mut self) -> Option<BTreeSet<ObjectKey>> {
         (self.services_synced && self.slices_synced).then(|| std::mem::take(&mut self.changed))
     }
@@ -159,7 +160,7 @@ fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
     Some((ObjectKey::new(key.namespace, service), key.name))
 }
 
-/// Returns what the zone needs to know of a Service, or `None` if it has no name in DNS.
+/// Returns the DNS description of a Service, or `None` if it has no DNS name.
 fn records<'a>(
     service: &Service,
     slices: impl Iterator<Item = &'a EndpointSlice>,

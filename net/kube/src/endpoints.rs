@@ -18,16 +18,16 @@ const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 
 /// The identity of this node, which decides whether an endpoint is local.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Here {
+pub(crate) struct LocalNode {
     pub(crate) node: Option<String>,
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// Returns the frontends of a service and where each leads.
+/// Returns the frontends of a Service, each with its endpoints and settings.
 pub(crate) fn frontends<'a>(
     service: &Service,
     slices: impl Iterator<Item = &'a Arc<EndpointSlice>> + Clone,
-    here: &Here,
+    local_node: &LocalNode,
 ) -> BTreeMap<Frontend, Target> {
     let mut all = BTreeMap::new();
     let (Some(spec), meta) = (&service.spec, &service.metadata) else {
@@ -54,7 +54,7 @@ pub(crate) fn frontends<'a>(
                 "" => format!("{namespace}/{name}"),
                 port => format!("{namespace}/{name}:{port}"),
             };
-            let candidates = candidates(port, slices.clone(), family, here);
+            let candidates = candidates(port, slices.clone(), family, local_node);
             let target = |kind| target(&name, spec, kind, &candidates);
             let protocol = protocol(port.protocol.as_deref());
             if let Some(number) = port_number(port.port) {
@@ -74,7 +74,8 @@ pub(crate) fn frontends<'a>(
     all
 }
 
-/// Load balancer addresses come last: an equal externalIP must not lift their source ranges.
+/// Returns the externalIPs and then the load balancer addresses. In this order, an equal externalIP
+/// cannot override a load balancer's source ranges.
 fn external_addresses(service: &Service, spec: &ServiceSpec) -> Vec<(IpAddr, FrontendKind)> {
     let external = spec.external_ips.iter().flatten();
     let external = external.map(|ip| (ip, FrontendKind::ExternalIp));
@@ -131,7 +132,8 @@ fn affinity(spec: &ServiceSpec) -> Option<Duration> {
     })
 }
 
-/// A range that does not parse admits nobody. Validation allows spaces around a range.
+/// Parses `loadBalancerSourceRanges`. An invalid range matches no client. API validation allows
+/// spaces around a range.
 fn source_ranges(spec: &ServiceSpec) -> Option<Vec<IpNet>> {
     let ranges = spec.load_balancer_source_ranges.as_ref()?;
     let parsed = ranges.iter().filter_map(|range| range.trim().parse().ok());
@@ -150,7 +152,7 @@ fn candidates<'a>(
     port: &ServicePort,
     slices: impl Iterator<Item = &'a Arc<EndpointSlice>>,
     family: IpFamily,
-    here: &Here,
+    local_node: &LocalNode,
 ) -> Vec<Candidate> {
     let address_type = match family {
         IpFamily::V4 => "IPv4",
@@ -167,7 +169,7 @@ fn candidates<'a>(
             continue;
         };
         let endpoints = slice.endpoints.iter().flatten();
-        for new in endpoints.filter_map(|endpoint| candidate(endpoint, number, here)) {
+        for new in endpoints.filter_map(|endpoint| candidate(endpoint, number, local_node)) {
             // While it moves between slices an endpoint is in both; the ready copy wins.
             let known = all.entry(new.endpoint.address).or_insert(new);
             *known = new.max(*known);
@@ -176,12 +178,12 @@ fn candidates<'a>(
     all.into_values().collect()
 }
 
-fn candidate(endpoint: &v1::Endpoint, port: u16, here: &Here) -> Option<Candidate> {
-    // All addresses of an endpoint lead to the same place.
+fn candidate(endpoint: &v1::Endpoint, port: u16, local_node: &LocalNode) -> Option<Candidate> {
+    // The addresses of an endpoint are interchangeable.
     let address: IpAddr = endpoint.addresses.first()?.parse().ok()?;
-    let local = match (&here.node, &endpoint.node_name) {
+    let local = match (&local_node.node, &endpoint.node_name) {
         (Some(own), Some(node)) => own == node,
-        _ => here.addresses.contains(&address),
+        _ => local_node.addresses.contains(&address),
     };
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     let ready = conditions.ready != Some(false);

@@ -1,10 +1,13 @@
-//! What Kubernetes says about the network, in the terms of `luthier-net`.
+//! Control loops that configure the traits of `luthier-net` from the Kubernetes API.
 //!
-//! [`Services`] is a control loop that tells any [`luthier_net::ServiceDataplane`] where Services lead, from the Services and EndpointSlices of the API.
-//! [`DnsRecords`] fills a [`luthier_net_dns::Zone`] from the same objects.
+//! - [`Services`] syncs Services and EndpointSlices to a [`luthier_net::ServiceDataplane`], like
+//!   kube-proxy.
+//! - [`DnsRecords`] fills a [`luthier_net_dns::Zone`] from the same objects.
+//! - [`Ranges`] passes the node's podCIDRs and the service CIDRs to a
+//!   [`luthier_net::NetworkPlugin`].
+//! - [`Routes`] passes the other nodes to a [`luthier_net::Overlay`].
 //!
-//! [`Ranges`] hands a [`luthier_net::NetworkPlugin`] the node's podCIDRs and the service ranges, and
-//! [`Routes`] hands a [`luthier_net::Overlay`] the other nodes.
+//! The following program proxies node ports in userspace:
 //!
 //! ```no_run
 //! use luthier_core::{Options, Runner};
@@ -25,15 +28,16 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # What a restart does
-//! Nothing is kept: once everything has been read, the dataplane is told all of it, and from then on what changes.
+//! # Restarts
+//! The loops persist nothing. Once the caches have synced, the dataplane receives the full state,
+//! and from then on deltas.
 
 mod compat;
 mod dns;
 mod endpoints;
 mod nodes;
 mod services;
-mod table;
+mod tracker;
 
 #[allow(deprecated)]
 pub use compat::Feed;

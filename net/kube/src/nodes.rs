@@ -1,4 +1,4 @@
-//! The loops that feed a node's network from Nodes and ServiceCIDRs.
+//! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use async_trait::async_trait;
 use futures::{
@@ -21,10 +21,10 @@ const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A control loop that hands a [`NetworkPlugin`] its ranges: the node's podCIDRs, the service
-/// ranges, and the podCIDRs and addresses of the other nodes.
+/// A control loop that configures a [`NetworkPlugin`] with the node's podCIDRs, the service CIDRs,
+/// and the podCIDRs and addresses of the other nodes.
 ///
-/// It hands over nothing while the node's own Node object is missing.
+/// It does nothing while the node's own Node object is missing.
 #[derive(Debug)]
 pub struct Ranges {
     node: String,
@@ -32,8 +32,8 @@ pub struct Ranges {
     service_cidrs: Objects<ServiceCIDR>,
     plugin: Arc<dyn NetworkPlugin>,
     consumers: Vec<Consumer>,
-    /// The last refusal that was logged.
-    refused: Mutex<Option<String>>,
+    /// The last `Unsupported` error that was logged, to avoid repeating it.
+    last_warning: Mutex<Option<String>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
 }
@@ -72,12 +72,12 @@ impl Ranges {
             service_cidrs,
             plugin,
             consumers: vec![],
-            refused: Mutex::default(),
+            last_warning: Mutex::default(),
             _informers: None,
         }
     }
 
-    /// Hands the ranges to `consumer` too, such as a service dataplane. It gets them before the
+    /// Also passes the ranges to `consumer`, such as a service dataplane. It is called before the
     /// plugin, which may make the node ready, and again after any error.
     pub fn with_consumer<F>(
         mut self,
@@ -92,6 +92,19 @@ impl Ranges {
     }
 
     /// Returns the ranges of these ServiceCIDRs, those of the default one first.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRSpec};
+    /// use luthier_net_kube::Ranges;
+    ///
+    /// let cidr = ServiceCIDR {
+    ///     spec: Some(ServiceCIDRSpec { cidrs: Some(vec!["10.43.0.0/16".into()]) }),
+    ///     ..Default::default()
+    /// };
+    /// assert_eq!(Ranges::of_services(&[cidr.into()])[0].to_string(), "10.43.0.0/16");
+    /// ```
     pub fn of_services(service_cidrs: &[Arc<ServiceCIDR>]) -> Vec<IpNet> {
         let mut sorted = Vec::from_iter(service_cidrs);
         sorted.sort_by_key(|cidr| cidr.metadata.name.as_deref() != Some(DEFAULT_SERVICE_CIDR));
@@ -127,16 +140,19 @@ impl ControlLoop for Ranges {
         for Consumer(consumer) in &self.consumers {
             consumed = consumer(ranges.clone()).await.and(consumed);
         }
-        let refusal = match self.plugin.configure(&ranges).await {
+        let warning = match self.plugin.configure(&ranges).await {
             Ok(()) => None,
             Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => Some(e.to_string()),
             Err(e) => return Err(e),
         };
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(refusal) = refusal.as_ref().filter(|_| refusal != *refused) {
-            tracing::warn!("{refusal}");
+        let mut last_warning = self
+            .last_warning
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(warning) = warning.as_ref().filter(|_| warning != *last_warning) {
+            tracing::warn!("{warning}");
         }
-        *refused = refusal;
+        *last_warning = warning;
         consumed
     }
 
@@ -145,8 +161,8 @@ impl ControlLoop for Ranges {
     }
 }
 
-/// A control loop that hands an [`Overlay`] the podCIDRs and internal addresses of the other
-/// nodes: at each change, and every 10 seconds so that it can repair its routes.
+/// A control loop that passes the podCIDRs and internal addresses of the other nodes to an
+/// [`Overlay`], on each change and every 10 seconds to repair its routes.
 #[derive(Debug)]
 pub struct Routes {
     node: String,

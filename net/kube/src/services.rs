@@ -1,4 +1,4 @@
-use crate::{endpoints::Here, table::Table};
+use crate::{endpoints::LocalNode, tracker::ChangeTracker};
 use async_trait::async_trait;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
@@ -13,44 +13,62 @@ use std::{
 };
 
 const VERIFY_PERIOD: Duration = Duration::from_secs(3);
-/// For a dataplane that cannot verify its state.
-const BLIND_RESYNC_PERIOD: Duration = Duration::from_secs(30);
+/// The resync interval for a dataplane that cannot verify its state.
+const FALLBACK_RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
-/// The one key of [`Services`]: tell the dataplane what is new.
+/// The single work queue key of [`Services`]. Reconciling it syncs all pending changes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SyncKey;
 
-/// Tells a dataplane where Services lead: cluster, external and load balancer addresses, and node ports.
+/// A control loop that syncs Services to a [`ServiceDataplane`], like kube-proxy. It covers
+/// ClusterIPs, externalIPs, load balancer addresses and node ports.
 ///
-/// Traffic policies `Local` and session affinity are obeyed. Services that are labelled for another proxy are left to it.
+/// It honours the `Local` traffic policies and session affinity. It ignores Services with the label
+/// `service.kubernetes.io/service-proxy-name`.
 ///
 /// # Guarantees
-/// A change costs work for the Service that changed alone. Every 3 seconds the dataplane is asked to
-/// [verify](ServiceDataplane::verify) its state, and gets a resync if something is lost; one that
-/// cannot verify gets a resync every 30 seconds.
+/// A change recomputes only the affected Service. Every 3 seconds the loop calls
+/// [`verify`](ServiceDataplane::verify), and resyncs the dataplane if that fails. A dataplane that
+/// cannot verify its state is resynced every 30 seconds.
 ///
 /// Of several claims to one frontend, a ClusterIP wins, then a load balancer address, then an
 /// externalIP; among equals, the first Service by namespace and name.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_core::{ControlLoop, Shared};
+/// use luthier_kube::ObjectKey;
+/// use luthier_net::MemoryServices;
+/// use luthier_net_kube::Services;
+/// use std::sync::Arc;
+///
+/// let services = Arc::new(Shared::<ObjectKey, _>::synced());
+/// let slices = Arc::new(Shared::<ObjectKey, _>::synced());
+/// let dataplane = Arc::new(MemoryServices::default());
+/// let control_loop = Services::over(services, slices, dataplane, [[192, 0, 2, 7].into()]);
+/// assert_eq!(control_loop.name(), "services");
+/// ```
 #[derive(Debug)]
 pub struct Services {
     services: Objects<Service>,
     slices: Objects<EndpointSlice>,
     dataplane: Arc<dyn ServiceDataplane>,
-    table: Arc<Mutex<Table>>,
+    tracker: Arc<Mutex<ChangeTracker>>,
     /// `None` until the dataplane is known to have the table's state.
-    in_step: Mutex<Option<InStep>>,
+    sync_times: Mutex<Option<SyncTimes>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
 }
 
 #[derive(Copy, Clone, Debug)]
-struct InStep {
+struct SyncTimes {
     resynced_at: Mono,
     verify_at: Mono,
 }
 
 impl Services {
-    /// Feeds `dataplane` on the node that has `addresses`: endpoints there are the local ones.
+    /// Creates a loop that syncs `dataplane`. Endpoints on the node's `addresses` count as local.
     pub fn new(
         informers: &Informers,
         dataplane: Arc<dyn ServiceDataplane>,
@@ -62,14 +80,14 @@ impl Services {
         }
     }
 
-    /// The same over caches that one fills oneself.
+    /// Creates the loop over caches that the caller fills.
     pub fn over(
         services: Objects<Service>,
         slices: Objects<EndpointSlice>,
         dataplane: Arc<dyn ServiceDataplane>,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) -> Self {
-        let here = Here {
+        let local_node = LocalNode {
             node: None,
             addresses: addresses.into_iter().collect(),
         };
@@ -77,23 +95,24 @@ impl Services {
             services,
             slices,
             dataplane,
-            table: Arc::new(Mutex::new(Table::new(here))),
-            in_step: Mutex::default(),
+            tracker: Arc::new(Mutex::new(ChangeTracker::new(local_node))),
+            sync_times: Mutex::default(),
             _informers: None,
         }
     }
 
-    /// Knows local endpoints by their node's name, as it must where pods have addresses of their own.
+    /// Identifies local endpoints by node name, which is required if pods have their own addresses.
+    /// Endpoints without a node name are matched against `addresses`.
     pub fn on_node(
         self,
         name: impl Into<String>,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) -> Self {
-        let here = Here {
+        let local_node = LocalNode {
             node: Some(name.into()),
             addresses: addresses.into_iter().collect(),
         };
-        lock(&self.table).here = here;
+        lock(&self.tracker).local_node = local_node;
         self
     }
 }
@@ -108,51 +127,51 @@ impl ControlLoop for Services {
     }
 
     fn sources(&self, sources: &mut Sources<SyncKey>) {
-        let table = self.table.clone();
+        let tracker = self.tracker.clone();
         sources.stream(self.services.subscribe().map(move |delta| {
-            lock(&table).service(delta);
+            lock(&tracker).service(delta);
             vec![SyncKey]
         }));
-        let table = self.table.clone();
+        let tracker = self.tracker.clone();
         sources.stream(self.slices.subscribe().map(move |delta| {
-            lock(&table).slice(delta);
+            lock(&tracker).slice(delta);
             vec![SyncKey]
         }));
     }
 
     async fn reconcile(&self, cx: &Ctx, _: &SyncKey) -> Result<Next, Error> {
-        let delta = lock(&self.table).news();
-        // Taken, because it is unknown what the dataplane has if this call is dropped.
-        let mut in_step = lock(&self.in_step).take();
-        if let (Some(delta), Some(_)) = (delta, in_step)
+        let delta = lock(&self.tracker).take_delta();
+        // Taken, because the dataplane's state is unknown if this call is dropped.
+        let mut sync_times = lock(&self.sync_times).take();
+        if let (Some(delta), Some(_)) = (delta, sync_times)
             && let Err(error) = self.dataplane.apply(&delta).await
         {
             tracing::warn!("resyncing Services after a failed change: {error}");
-            in_step = None;
+            sync_times = None;
         }
         let now = cx.env.now();
-        if let Some(step) = in_step.filter(|step| now >= step.verify_at) {
-            in_step = self.verify(step, now).await;
+        if let Some(times) = sync_times.filter(|times| now >= times.verify_at) {
+            sync_times = self.verify(times, now).await;
         }
-        let step = match in_step {
-            Some(step) => step,
+        let times = match sync_times {
+            Some(times) => times,
             None => {
-                let full = lock(&self.table).full();
+                let full = lock(&self.tracker).full();
                 if full.generation == 0 {
                     return Ok(Next::Done); // The caches are still filling.
                 }
                 self.dataplane.resync(&full).await?;
-                InStep {
+                SyncTimes {
                     resynced_at: now,
                     verify_at: now + VERIFY_PERIOD,
                 }
             }
         };
-        *lock(&self.in_step) = Some(step);
-        Ok(Next::After(step.verify_at - now))
+        *lock(&self.sync_times) = Some(times);
+        Ok(Next::After(times.verify_at - now))
     }
 
-    /// A port that another program has must not hold up the other services.
+    /// Retries at a fixed interval, so that a port in use does not delay the other Services.
     fn on_error(&self, _: &SyncKey, _: &Error) -> Retry {
         Retry::After(Duration::from_secs(5))
     }
@@ -160,20 +179,20 @@ impl ControlLoop for Services {
 
 impl Services {
     /// Returns `None` if the dataplane needs a resync.
-    async fn verify(&self, step: InStep, now: Mono) -> Option<InStep> {
+    async fn verify(&self, times: SyncTimes, now: Mono) -> Option<SyncTimes> {
         let intact = match self.dataplane.verify().await {
             Ok(()) => true,
             Err(error) if matches!(error.kind, ErrorKind::Unsupported(_)) => {
-                now - step.resynced_at < BLIND_RESYNC_PERIOD
+                now - times.resynced_at < FALLBACK_RESYNC_PERIOD
             }
             Err(error) => {
                 tracing::warn!("resyncing Services: {error}");
                 false
             }
         };
-        intact.then_some(InStep {
+        intact.then_some(SyncTimes {
             verify_at: now + VERIFY_PERIOD,
-            ..step
+            ..times
         })
     }
 }

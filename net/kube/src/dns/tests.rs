@@ -81,8 +81,8 @@ async fn answers_follow_services_and_slices() {
     let (services, slices) = (Arc::new(Shared::synced()), Arc::new(Shared::new()));
     let zone = Zone::new("cluster.local").unwrap();
     let mut runner = Runner::new(env.clone());
-    let feeder = DnsRecords::over(services.clone(), slices.clone(), zone.clone());
-    runner.add(feeder, Options::default());
+    let control_loop = DnsRecords::over(services.clone(), slices.clone(), zone.clone());
+    runner.add(control_loop, Options::default());
     env.spawn("loops", runner.run(Cancel::new())).detach();
     let options = dns::Options::new(([127, 0, 0, 1], 0).into());
     let server = dns::Server::start(&env, zone, options).await.unwrap();

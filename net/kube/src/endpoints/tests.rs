@@ -28,12 +28,12 @@ fn translate(changes: Value, endpoints: &[Value]) -> BTreeMap<Frontend, Target> 
         Arc::new(serde_json::from_value(slice).unwrap())
     });
     let slices: Vec<_> = slices.collect();
-    let here = Here {
+    let local_node = LocalNode {
         node: Some("here".into()),
-        ..Here::default()
+        ..LocalNode::default()
     };
     let service = serde_json::from_value(service).unwrap();
-    frontends(&service, slices.iter(), &here)
+    frontends(&service, slices.iter(), &local_node)
 }
 
 fn ready(address: &str, node: &str) -> Value {

@@ -56,14 +56,14 @@ impl Overlay for Recorder {
     }
 }
 
-struct World {
+struct Harness {
     env: Env,
     nodes: Arc<Shared<ObjectKey, Node>>,
     cidrs: Arc<Shared<ObjectKey, ServiceCIDR>>,
     seen: Arc<Recorder>,
 }
 
-impl World {
+impl Harness {
     fn start() -> Self {
         let (nodes, cidrs) = (Arc::new(Shared::synced()), Arc::new(Shared::synced()));
         let (env, seen) = (Env::simulated(1), Arc::<Recorder>::default());
@@ -108,46 +108,46 @@ fn nets(texts: &[&str]) -> Vec<IpNet> {
 
 #[tokio::test(start_paused = true)]
 async fn ranges_are_handed_over_once_the_node_exists_and_again_only_when_they_change() {
-    let world = World::start();
+    let harness = Harness::start();
     for (name, range) in [("extra", "10.44.0.0/16"), ("kubernetes", "10.43.0.0/16")] {
         let cidr = json!({ "metadata": { "name": name }, "spec": { "cidrs": [range] } });
         let cidr: ServiceCIDR = serde_json::from_value(cidr).unwrap();
-        world.cidrs.put(key_of(&cidr), cidr);
+        harness.cidrs.put(key_of(&cidr), cidr);
     }
-    world
+    harness
         .node("b", json!({ "podCIDR": "10.42.1.0/24" }), "192.0.2.2")
         .await;
-    assert_eq!(*world.seen.ranges.lock().unwrap(), []);
+    assert_eq!(*harness.seen.ranges.lock().unwrap(), []);
 
-    world.node("a", json!({}), "192.0.2.1").await;
-    world
+    harness.node("a", json!({}), "192.0.2.1").await;
+    harness
         .node("a", json!({ "podCIDRs": ["10.42.0.0/24"] }), "192.0.2.1")
         .await;
     let cordoned = json!({ "podCIDRs": ["10.42.0.0/24"], "unschedulable": true });
-    world.node("a", cordoned, "192.0.2.1").await;
+    harness.node("a", cordoned, "192.0.2.1").await;
     let peer = NodeRoute::new("b", nets(&["10.42.1.0/24"]), vec![[192, 0, 2, 2].into()]);
     let want = [nets(&[]), nets(&["10.42.0.0/24"])].map(|pods| {
         NodeRanges::new(pods)
             .with_services(nets(&["10.43.0.0/16", "10.44.0.0/16"]))
             .with_peers(vec![peer.clone()])
     });
-    assert_eq!(*world.seen.ranges.lock().unwrap(), want);
-    assert_eq!(*world.seen.consumed.lock().unwrap(), want);
+    assert_eq!(*harness.seen.ranges.lock().unwrap(), want);
+    assert_eq!(*harness.seen.consumed.lock().unwrap(), want);
 }
 
 #[tokio::test(start_paused = true)]
 async fn overlay_gets_the_other_nodes_at_each_change_and_every_ten_seconds() {
-    let world = World::start();
-    world
+    let harness = Harness::start();
+    harness
         .node("a", json!({ "podCIDR": "10.42.0.0/24" }), "192.0.2.1")
         .await;
-    world
+    harness
         .node("b", json!({ "podCIDR": "10.42.1.0/24" }), "192.0.2.2")
         .await;
-    world.env.sleep(RESYNC_INTERVAL).await;
-    world.nodes.remove(&ObjectKey::new("", "b"));
-    world.env.sleep(Duration::from_millis(10)).await;
+    harness.env.sleep(RESYNC_INTERVAL).await;
+    harness.nodes.remove(&ObjectKey::new("", "b"));
+    harness.env.sleep(Duration::from_millis(10)).await;
     let peer = NodeRoute::new("b", nets(&["10.42.1.0/24"]), vec![[192, 0, 2, 2].into()]);
     let want = [vec![], vec![peer.clone()], vec![peer], vec![]];
-    assert_eq!(*world.seen.peers.lock().unwrap(), want);
+    assert_eq!(*harness.seen.peers.lock().unwrap(), want);
 }

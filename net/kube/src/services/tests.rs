@@ -10,30 +10,33 @@ use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
 };
 
-struct World {
+struct Harness {
     env: Env,
     services: Arc<Shared<ObjectKey, Service>>,
     slices: Arc<Shared<ObjectKey, EndpointSlice>>,
-    plane: Arc<MemoryServices>,
+    dataplane: Arc<MemoryServices>,
 }
 
 const NODE: [u8; 4] = [192, 0, 2, 1];
 
-impl World {
+impl Harness {
     fn start(wrap: impl FnOnce(Arc<MemoryServices>) -> Arc<dyn ServiceDataplane>) -> Self {
-        let world = Self {
+        let harness = Self {
             env: Env::simulated(1),
             services: Arc::new(Shared::synced()),
             slices: Arc::new(Shared::synced()),
-            plane: Arc::default(),
+            dataplane: Arc::default(),
         };
-        let plane = wrap(world.plane.clone());
-        let (services, slices) = (world.services.clone(), world.slices.clone());
-        let looped = Services::over(services, slices, plane, [NODE.into()]);
-        let mut runner = Runner::new(world.env.clone());
-        runner.add(looped, Options::default());
-        world.env.spawn("loops", runner.run(Cancel::new())).detach();
-        world
+        let dataplane = wrap(harness.dataplane.clone());
+        let (services, slices) = (harness.services.clone(), harness.slices.clone());
+        let control_loop = Services::over(services, slices, dataplane, [NODE.into()]);
+        let mut runner = Runner::new(harness.env.clone());
+        runner.add(control_loop, Options::default());
+        harness
+            .env
+            .spawn("loops", runner.run(Cancel::new()))
+            .detach();
+        harness
     }
 
     fn service(&self, spec: Value) {
@@ -46,11 +49,11 @@ impl World {
         self.services.put(key_of(&service), service);
     }
 
-    /// Endpoints as `(address, ready)` on one port.
+    /// Stores an EndpointSlice with one port and the `(address, ready)` pairs as endpoints.
     fn slice(&self, name: &str, port: u16, endpoints: &[(&str, bool)]) {
         let endpoints = endpoints.iter().map(|(address, ready)| {
-            let ending = json!({ "ready": ready, "serving": true, "terminating": !ready });
-            json!({ "addresses": [address], "conditions": ending })
+            let conditions = json!({ "ready": ready, "serving": true, "terminating": !ready });
+            json!({ "addresses": [address], "conditions": conditions })
         });
         let slice: EndpointSlice = serde_json::from_value(json!({
             "metadata": {
@@ -64,11 +67,11 @@ impl World {
         self.slices.put(key_of(&slice), slice);
     }
 
-    /// Whom connections to the node port reach, once the loop has had its turn.
+    /// Lets the loop run, and returns the endpoints that the node port reaches.
     async fn reached(&self) -> BTreeSet<String> {
         self.env.sleep(Duration::from_millis(10)).await;
         let port = Frontend::node_port(Protocol::Tcp, 30080);
-        let one = |_| self.plane.connect([10, 0, 0, 9].into(), &port);
+        let one = |_| self.dataplane.connect([10, 0, 0, 9].into(), &port);
         (0..20)
             .filter_map(one)
             .map(|a: SocketAddr| a.to_string())
@@ -88,36 +91,39 @@ fn spec() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_port_leads_to_all_ready_endpoints_each_on_its_own_port() {
-    let w = World::start(|plane| plane);
-    w.service(spec());
-    assert_eq!(w.reached().await, set([]));
-    w.slice("web-1", 8001, &[("192.0.2.1", true)]);
-    w.slice("web-2", 8002, &[("192.0.2.1", true), ("192.0.2.2", false)]);
-    assert_eq!(w.reached().await, set(["192.0.2.1:8001", "192.0.2.1:8002"]));
-    w.slice("web-1", 8001, &[]);
-    assert_eq!(w.reached().await, set(["192.0.2.1:8002"]));
-    // When none is ready, those that are ending serve to the last
-    w.slice("web-2", 8002, &[("192.0.2.2", false)]);
-    assert_eq!(w.reached().await, set(["192.0.2.2:8002"]));
-    w.services.remove(&ObjectKey::new("a", "web"));
-    assert_eq!(w.reached().await, set([]));
-    assert!(w.plane.state().services.is_empty());
+async fn node_port_reaches_all_ready_endpoints_on_their_slice_ports() {
+    let harness = Harness::start(|dataplane| dataplane);
+    harness.service(spec());
+    assert_eq!(harness.reached().await, set([]));
+    harness.slice("web-1", 8001, &[("192.0.2.1", true)]);
+    harness.slice("web-2", 8002, &[("192.0.2.1", true), ("192.0.2.2", false)]);
+    assert_eq!(
+        harness.reached().await,
+        set(["192.0.2.1:8001", "192.0.2.1:8002"])
+    );
+    harness.slice("web-1", 8001, &[]);
+    assert_eq!(harness.reached().await, set(["192.0.2.1:8002"]));
+    // Without a ready endpoint, terminating endpoints that still serve are used.
+    harness.slice("web-2", 8002, &[("192.0.2.2", false)]);
+    assert_eq!(harness.reached().await, set(["192.0.2.2:8002"]));
+    harness.services.remove(&ObjectKey::new("a", "web"));
+    assert_eq!(harness.reached().await, set([]));
+    assert!(harness.dataplane.state().services.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn local_policy_and_affinity_are_obeyed() {
-    let w = World::start(|plane| plane);
+async fn local_traffic_policy_and_session_affinity_are_applied() {
+    let harness = Harness::start(|dataplane| dataplane);
     let mut spec = spec();
     spec["externalTrafficPolicy"] = "Local".into();
-    w.service(spec.clone());
-    w.slice("web-1", 80, &[("192.0.2.1", true), ("192.0.2.2", true)]);
-    assert_eq!(w.reached().await, set(["192.0.2.1:80"]));
+    harness.service(spec.clone());
+    harness.slice("web-1", 80, &[("192.0.2.1", true), ("192.0.2.2", true)]);
+    assert_eq!(harness.reached().await, set(["192.0.2.1:80"]));
     spec["externalTrafficPolicy"] = "Cluster".into();
     spec["sessionAffinity"] = "ClientIP".into();
-    w.service(spec);
-    assert_eq!(w.reached().await.len(), 1);
-    let state = w.plane.state();
+    harness.service(spec);
+    assert_eq!(harness.reached().await.len(), 1);
+    let state = harness.dataplane.state();
     let inside = Frontend::address([10, 43, 0, 5].into(), Protocol::Tcp, 80);
     let target = &state.services[&inside];
     assert_eq!(target.endpoints.len(), 2);
@@ -125,12 +131,12 @@ async fn local_policy_and_affinity_are_obeyed() {
     assert_eq!(target.name, "a/web:http");
 }
 
-/// Loses its state once.
+/// A dataplane that rejects its first delta, as if it had lost its state.
 #[derive(Debug)]
-struct Forgetful(Arc<MemoryServices>, AtomicBool);
+struct RejectsFirstDelta(Arc<MemoryServices>, AtomicBool);
 
 #[async_trait]
-impl ServiceDataplane for Forgetful {
+impl ServiceDataplane for RejectsFirstDelta {
     async fn apply(&self, delta: &ServiceDelta) -> Result<(), Error> {
         if !self.1.swap(true, SeqCst) {
             let kind = ErrorKind::Gap {
@@ -147,13 +153,14 @@ impl ServiceDataplane for Forgetful {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dataplane_that_missed_a_change_is_told_everything() {
-    let w = World::start(|plane| Arc::new(Forgetful(plane, AtomicBool::new(false))));
-    w.env.sleep(Duration::from_millis(10)).await;
-    w.service(spec());
-    w.slice("web-1", 80, &[("192.0.2.2", true)]);
-    w.env.sleep(Duration::from_secs(6)).await;
-    assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
+async fn dataplane_is_resynced_after_a_generation_gap() {
+    let harness =
+        Harness::start(|dataplane| Arc::new(RejectsFirstDelta(dataplane, AtomicBool::new(false))));
+    harness.env.sleep(Duration::from_millis(10)).await;
+    harness.service(spec());
+    harness.slice("web-1", 80, &[("192.0.2.2", true)]);
+    harness.env.sleep(Duration::from_secs(6)).await;
+    assert_eq!(harness.reached().await, set(["192.0.2.2:80"]));
 }
 
 fn cluster_ip() -> Frontend {
@@ -162,20 +169,26 @@ fn cluster_ip() -> Frontend {
 
 #[tokio::test(start_paused = true)]
 async fn cluster_ip_wins_over_an_equal_external_ip() {
-    let w = World::start(|plane| plane);
-    w.service(spec());
+    let harness = Harness::start(|dataplane| dataplane);
+    harness.service(spec());
     let earlier = json!({
         "clusterIPs": ["10.43.0.6"], "externalIPs": ["10.43.0.5"], "ports": [{ "port": 80 }],
     });
-    w.named_service("aaa", earlier);
-    w.reached().await;
-    assert_eq!(w.plane.state().services[&cluster_ip()].name, "a/web:http");
-    w.services.remove(&ObjectKey::new("a", "web"));
-    w.reached().await;
-    assert_eq!(w.plane.state().services[&cluster_ip()].name, "a/aaa");
+    harness.named_service("aaa", earlier);
+    harness.reached().await;
+    assert_eq!(
+        harness.dataplane.state().services[&cluster_ip()].name,
+        "a/web:http"
+    );
+    harness.services.remove(&ObjectKey::new("a", "web"));
+    harness.reached().await;
+    assert_eq!(
+        harness.dataplane.state().services[&cluster_ip()].name,
+        "a/aaa"
+    );
 }
 
-/// Counts resyncs, and fails to verify once it is empty.
+/// A dataplane that counts resyncs, and fails verification after it is cleared.
 #[derive(Debug)]
 struct Verifying(Arc<MemoryServices>, Arc<AtomicUsize>);
 
@@ -199,23 +212,26 @@ impl ServiceDataplane for Verifying {
 #[tokio::test(start_paused = true)]
 async fn dataplane_that_verifies_is_resynced_only_after_a_loss() {
     let resyncs = Arc::<AtomicUsize>::default();
-    let w = World::start(|plane| Arc::new(Verifying(plane, resyncs.clone())));
-    w.service(spec());
-    w.slice("web-1", 80, &[("192.0.2.2", true)]);
-    w.env.sleep(10 * BLIND_RESYNC_PERIOD).await;
+    let harness = Harness::start(|dataplane| Arc::new(Verifying(dataplane, resyncs.clone())));
+    harness.service(spec());
+    harness.slice("web-1", 80, &[("192.0.2.2", true)]);
+    harness.env.sleep(10 * FALLBACK_RESYNC_PERIOD).await;
     assert_eq!(resyncs.load(SeqCst), 1);
-    w.plane.clear().await.unwrap();
-    w.env.sleep(VERIFY_PERIOD).await;
-    assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
+    harness.dataplane.clear().await.unwrap();
+    harness.env.sleep(VERIFY_PERIOD).await;
+    assert_eq!(harness.reached().await, set(["192.0.2.2:80"]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn dataplane_that_cannot_verify_is_resynced_on_a_timer() {
-    let w = World::start(|plane| plane);
-    w.service(spec());
-    w.slice("web-1", 80, &[("192.0.2.2", true)]);
-    w.reached().await;
-    w.plane.clear().await.unwrap();
-    w.env.sleep(BLIND_RESYNC_PERIOD + VERIFY_PERIOD).await;
-    assert_eq!(w.reached().await, set(["192.0.2.2:80"]));
+    let harness = Harness::start(|dataplane| dataplane);
+    harness.service(spec());
+    harness.slice("web-1", 80, &[("192.0.2.2", true)]);
+    harness.reached().await;
+    harness.dataplane.clear().await.unwrap();
+    harness
+        .env
+        .sleep(FALLBACK_RESYNC_PERIOD + VERIFY_PERIOD)
+        .await;
+    assert_eq!(harness.reached().await, set(["192.0.2.2:80"]));
 }

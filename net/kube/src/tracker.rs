@@ -1,4 +1,4 @@
-use crate::endpoints::{Here, frontends};
+use crate::endpoints::{LocalNode, frontends};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::Delta;
 use luthier_kube::{ObjectKey, key_of};
@@ -8,27 +8,28 @@ use std::{
     sync::Arc,
 };
 
-/// What the API says of services, and what the dataplane was told. No call and no clock.
+/// The Services and EndpointSlices of the cluster, and the dataplane state derived from them. It
+/// does no I/O.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
-    pub(crate) here: Here,
+pub(crate) struct ChangeTracker {
+    pub(crate) local_node: LocalNode,
     services: BTreeMap<ObjectKey, Arc<Service>>,
-    /// By service, then by name.
+    /// Keyed by Service, then by slice name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
-    services_known: bool,
-    slices_known: bool,
-    /// Services to be looked at again.
+    services_synced: bool,
+    slices_synced: bool,
+    /// The Services whose frontends must be recomputed.
     changed: BTreeSet<ObjectKey>,
-    /// By frontend, who claims it: the first by kind, then by name, has it.
+    /// The Services that claim each frontend. The first by frontend kind, then by name, wins.
     claims: BTreeMap<Frontend, BTreeMap<ObjectKey, Target>>,
     claimed: BTreeMap<ObjectKey, BTreeSet<Frontend>>,
-    told: ServiceState,
+    desired: ServiceState,
 }
 
-impl Table {
-    pub(crate) fn new(here: Here) -> Self {
+impl ChangeTracker {
+    pub(crate) fn new(local_node: LocalNode) -> Self {
         Self {
-            here,
+            local_node,
             ..Self::default()
         }
     }
@@ -45,7 +46,7 @@ impl Table {
                 self.services.remove(&key);
                 self.changed.insert(key);
             }
-            Delta::Synced => self.services_known = true,
+            Delta::Synced => self.services_synced = true,
             _ => {}
         }
     }
@@ -54,10 +55,10 @@ impl Table {
         let (old, new) = match delta {
             Delta::Upsert { old, new } => (old, Some(new)),
             Delta::Delete(old) => (Some(old), None),
-            Delta::Synced => return self.slices_known = true,
+            Delta::Synced => return self.slices_synced = true,
             _ => return,
         };
-        if let Some((service, name)) = old.as_deref().and_then(serves) {
+        if let Some((service, name)) = old.as_deref().and_then(slice_key) {
             if let Some(slices) = self.slices.get_mut(&service) {
                 slices.remove(&name);
                 if slices.is_empty() {
@@ -66,27 +67,28 @@ impl Table {
             }
             self.changed.insert(service);
         }
-        if let Some((new, (service, name))) = new.and_then(|n| serves(&n).map(|s| (n, s))) {
+        if let Some((new, (service, name))) = new.and_then(|n| slice_key(&n).map(|s| (n, s))) {
             let slices = self.slices.entry(service.clone()).or_default();
             slices.insert(name, new);
             self.changed.insert(service);
         }
     }
 
-    /// What the dataplane has not been told yet. `None` when there is nothing, or not everything is known.
-    pub(crate) fn news(&mut self) -> Option<ServiceDelta> {
-        if !(self.services_known && self.slices_known) {
+    /// Applies the pending changes to the desired state, and returns their delta. Returns `None` if
+    /// nothing changed or the caches have not synced.
+    pub(crate) fn take_delta(&mut self) -> Option<ServiceDelta> {
+        if !(self.services_synced && self.slices_synced) {
             return None;
         }
         let mut touched = BTreeSet::new();
         for key in std::mem::take(&mut self.changed) {
             let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
             let service = self.services.get(&key);
-            let now = service
-                .map(|s| frontends(s, slices, &self.here))
+            let current = service
+                .map(|s| frontends(s, slices, &self.local_node))
                 .unwrap_or_default();
             let before = self.claimed.remove(&key).unwrap_or_default();
-            for frontend in before.into_iter().filter(|f| !now.contains_key(f)) {
+            for frontend in before.into_iter().filter(|f| !current.contains_key(f)) {
                 if let Some(claims) = self.claims.get_mut(&frontend) {
                     claims.remove(&key);
                     if claims.is_empty() {
@@ -95,38 +97,38 @@ impl Table {
                 }
                 touched.insert(frontend);
             }
-            if !now.is_empty() {
+            if !current.is_empty() {
                 self.claimed
-                    .insert(key.clone(), now.keys().copied().collect());
+                    .insert(key.clone(), current.keys().copied().collect());
             }
-            for (frontend, target) in now {
+            for (frontend, target) in current {
                 touched.insert(frontend);
                 let claims = self.claims.entry(frontend).or_default();
                 claims.insert(key.clone(), target);
             }
         }
-        let holder = |f: &Frontend| self.claims.get(f)?.values().min_by_key(|claim| claim.kind);
-        let news = touched.into_iter().map(|f| (f, holder(&f).cloned()));
-        let news = news.filter(|(f, target)| self.told.services.get(f) != target.as_ref());
-        let (from, set) = (self.told.generation, news.collect::<Vec<_>>());
+        let winner = |f: &Frontend| self.claims.get(f)?.values().min_by_key(|claim| claim.kind);
+        let changes = touched.into_iter().map(|f| (f, winner(&f).cloned()));
+        let changes = changes.filter(|(f, target)| self.desired.services.get(f) != target.as_ref());
+        let (from, set) = (self.desired.generation, changes.collect::<Vec<_>>());
         if set.is_empty() && from > 0 {
             return None;
         }
         let delta = ServiceDelta::new(from, from + 1, set);
-        self.told
+        self.desired
             .apply(&delta)
-            .expect("it begins at the state that it was made from");
+            .expect("the delta starts at the current generation");
         Some(delta)
     }
 
-    /// Everything that the dataplane should have.
+    /// Returns the full desired state of the dataplane.
     pub(crate) fn full(&self) -> ServiceState {
-        self.told.clone()
+        self.desired.clone()
     }
 }
 
-/// The service that a slice belongs to, and the slice's name.
-fn serves(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
+/// Returns the key of the Service that owns a slice, and the slice's name.
+fn slice_key(slice: &EndpointSlice) -> Option<(ObjectKey, String)> {
     let labels = slice.metadata.labels.as_ref()?;
     let service = labels.get("kubernetes.io/service-name")?;
     let key = key_of(slice);
