@@ -11,6 +11,13 @@ pub enum ErrorKind {
 }
 
 /// A failure to set up a zone, a Service or a server.
+///
+/// # Examples
+///
+/// ```
+/// let error = luthier_net_dns::Zone::new("").unwrap_err();
+/// assert_eq!(error.op(), "parse");
+/// ```
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -34,6 +41,26 @@ impl Error {
     /// Returns the category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Returns the operation that failed: `parse` or `bind`.
+    pub fn op(&self) -> &'static str {
+        match self.kind {
+            ErrorKind::InvalidName => "parse",
+            ErrorKind::Bind => "bind",
+        }
+    }
+
+    /// Returns the name or address that the error is about.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Replaces the underlying cause.
+    #[must_use]
+    pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        self.source = Arc::new(source);
+        self
     }
 }
 

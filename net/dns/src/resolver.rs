@@ -36,7 +36,7 @@ pub(crate) struct Pending {
 }
 
 impl Resolver {
-    /// Does all that needs no waiting.
+    /// Resolves a query as far as possible without waiting for an upstream.
     pub(crate) fn handle(&self, packet: &[u8], transport: Transport) -> Outcome {
         let request = match Request::decode(packet, transport) {
             Ok(request) => request,
@@ -84,7 +84,7 @@ impl Resolver {
 }
 
 impl Pending {
-    /// Returns the response for a query that there is no room to forward.
+    /// Returns the response for a query that exceeds the forwarding limits.
     pub(crate) fn reject(&self) -> Vec<u8> {
         self.request.respond(&Answer::error(ResponseCode::ServFail))
     }

@@ -24,9 +24,9 @@ use std::{
 use tokio::net::{TcpListener, UdpSocket};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a port that the kernel chose for UDP may turn out to be taken for TCP.
+/// Maximum number of attempts to find an ephemeral port that is free for both UDP and TCP.
 const MAX_BIND_ATTEMPTS: usize = 32;
-/// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
+/// The UDP receive buffer, which absorbs bursts. The kernel caps it at `net.core.rmem_max`.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The settings of a [`Server`]. By default there is no upstream, and other names give SERVFAIL.

@@ -19,6 +19,16 @@ use std::{
 /// The records of a cluster domain. Clones share them.
 ///
 /// A change touches only the Service that it names and is visible to the next query.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net_dns::{ErrorKind, Service, Zone};
+///
+/// let zone = Zone::new("cluster.local").unwrap();
+/// assert!(zone.set("default", "docs", Service::external_name("example.org")).is_ok());
+/// assert_eq!(Zone::new("").unwrap_err().kind(), ErrorKind::InvalidName);
+/// ```
 #[derive(Clone, Debug)]
 pub struct Zone(Arc<Inner>);
 

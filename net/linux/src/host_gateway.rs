@@ -67,7 +67,7 @@ impl Overlay for HostGateway {
     }
 }
 
-/// How a peer's address is reached from this node.
+/// The path from this node to a peer's address.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
     /// The peer shares this network namespace.

@@ -1,10 +1,10 @@
 //! Pod networks and Services on Linux, through netlink and nftables.
 //!
-//! | type | implements | with |
-//! |---|---|---|
-//! | [`Ptp`] | [`NetworkPlugin`](luthier_net::NetworkPlugin) | a veth pair for each pod; host ports and masquerading |
-//! | [`HostGateway`] | [`Overlay`](luthier_net::Overlay) | routes to nodes on the same link |
-//! | [`NftServices`] | [`ServiceDataplane`](luthier_net::ServiceDataplane) | flat maps in one nftables table |
+//! - [`Ptp`] is a [`NetworkPlugin`](luthier_net::NetworkPlugin) with a veth pair for each pod, host
+//!   ports and masquerading.
+//! - [`HostGateway`] is an [`Overlay`](luthier_net::Overlay) that routes to nodes on the same link.
+//! - [`NftServices`] is a [`ServiceDataplane`](luthier_net::ServiceDataplane) made of flat maps in
+//!   one nftables table.
 //!
 //! ```no_run
 //! use luthier_env::Env;

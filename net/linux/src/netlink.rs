@@ -8,26 +8,24 @@ use crate::nfnetlink::{self, address as ip};
 use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_net::Error;
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REPLACE,
+    NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage,
+};
+use netlink_packet_route::{
+    AddressFamily, RouteNetlinkMessage as Request,
+    address::{AddressAttribute, AddressFlags, AddressMessage},
+    link::{
+        InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo,
+        LinkMessage,
+    },
+    neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState},
+    route::{RouteAttribute, RouteMessage, RouteScope, RouteType},
+};
+use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use nix::{
     errno::Errno,
     sched::{CloneFlags, setns},
-};
-use rtnetlink::{
-    packet_core::{
-        NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL,
-        NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage,
-    },
-    packet_route::{
-        AddressFamily, RouteNetlinkMessage as Request,
-        address::{AddressAttribute, AddressFlags, AddressMessage},
-        link::{
-            InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo,
-            LinkMessage,
-        },
-        neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState},
-        route::{RouteAttribute, RouteMessage, RouteScope, RouteType},
-    },
-    sys::{Socket, protocols::NETLINK_ROUTE},
 };
 use std::{
     collections::BTreeMap,

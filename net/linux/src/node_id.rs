@@ -1,4 +1,4 @@
-//! The id that tells one node's interfaces, routes and tables from those of others.
+//! The id that distinguishes one node's interfaces, routes and tables from those of others.
 
 use crate::netlink::Link;
 use luthier_net::{Error, ErrorKind};
@@ -7,6 +7,14 @@ use std::{fmt, net::Ipv4Addr, str::FromStr};
 const DEVICE_PREFIX: &str = "luthier";
 
 /// The id of a node on its machine: eight hexadecimal digits, part of every machine-wide name.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_net_linux::NodeId;
+///
+/// assert_eq!(NodeId::new(0x2a).device(), "luthier0000002a");
+/// ```
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct NodeId(u32);
 

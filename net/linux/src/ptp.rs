@@ -37,13 +37,13 @@ const RESYNCS_PER_FIREWALL_CHECK: u64 = 6;
 ///
 /// # Expected flow
 /// [`open`](Self::open), then [`run`](Self::run) beside everything else. It is ready once
-/// [`configure`](NetworkPlugin::configure) has handed it a pod range, in this process or an
+/// [`configure`](NetworkPlugin::configure) has given it a pod range, in this process or an
 /// earlier one. Dropping it changes nothing on the machine;
 /// [`teardown`](NetworkPlugin::teardown) and [`purge`](Self::purge) remove everything.
 ///
 /// # Guarantees
-/// - A crash at any moment gives no address twice, and `gc` finds all that it leaves.
-/// - A verb runs to its end on a task of its own, so dropping a call drops only the waiting.
+/// - A crash at any moment allocates no address twice, and `gc` finds all that it leaves.
+/// - An operation runs to completion on its own task, even if the call is dropped.
 /// - Pods see each other's addresses, and so do nodes on the same link. With `nft`, all else that
 ///   leaves the node is masqueraded.
 /// - A pod can neither forge its source address nor address the node's loopback.
@@ -99,7 +99,7 @@ impl Ptp {
     /// this network namespace needs them. Damaged state is removed as well.
     ///
     /// # Errors
-    /// When something is left over; call it again.
+    /// If the cleanup is incomplete. Retry the call.
     pub async fn purge(env: &Env, options: &PtpOptions) -> Result<()> {
         node::purge(env, options, None).await
     }
@@ -170,7 +170,7 @@ impl Ptp {
         .await
     }
 
-    /// Runs `work` to its end on a task, unless the network was torn down.
+    /// Runs `work` to completion on a task, unless the network was torn down.
     async fn verb<T, F>(
         &self,
         op: &'static str,

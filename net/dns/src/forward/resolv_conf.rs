@@ -13,7 +13,7 @@ const MAX_NAME_SERVERS: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResolvConf {
     pub(crate) name_servers: Vec<SocketAddr>,
-    /// Why the file or some of its lines could not be used.
+    /// The errors that made the file or some of its lines unusable.
     pub(crate) problems: Vec<String>,
 }
 

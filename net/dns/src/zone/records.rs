@@ -94,7 +94,7 @@ impl Zone {
             }),
             ["dns-version"] => {
                 let version = TXT::try_new([SCHEMA_VERSION.as_bytes()].into_iter());
-                let version = version.expect("shorter than 256 bytes");
+                let version = version.expect("the schema version is shorter than 256 bytes");
                 Found::data(asks(kind, RecordType::TXT).then_some(RData::TXT(version)))
             }
             ["svc" | "pod"] | [_, "pod"] => Found::data([]),

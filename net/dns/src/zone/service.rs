@@ -25,7 +25,7 @@ impl Port {
     }
 }
 
-/// A backend of a Service that is to be published.
+/// A backend of a Service that gets DNS records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     pub(super) address: IpAddr,
@@ -53,7 +53,7 @@ impl Endpoint {
     }
 }
 
-/// The facts about a Service that decide its records.
+/// The properties of a Service that determine its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
     addresses: Vec<IpAddr>,
@@ -75,7 +75,7 @@ impl Service {
         }
     }
 
-    /// Creates a Service whose name resolves to its endpoints. Without any, the name does not exist.
+    /// Creates a Service whose name resolves to its endpoints, and does not exist without any.
     pub fn headless(endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
         Self::default().with_endpoints(endpoints)
     }

@@ -213,7 +213,7 @@ pub(super) fn remove(
 }
 
 /// Returns the MTU of the link that holds `address`, else that of the default route's link, else
-/// Ethernet's. Loopback does not count.
+/// Ethernet's MTU. Loopback does not count.
 pub(super) fn link_mtu(netlink: &Netlink, address: IpAddr) -> io::Result<u32> {
     let addresses = netlink.addresses()?;
     let holder = addresses.iter().find(|(_, a)| a.addr() == address);

@@ -27,7 +27,7 @@ use std::{
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// A smaller range has no address left beside its own, the gateway's and the broadcast address.
+/// A smaller range has no address besides the network, gateway and broadcast addresses.
 const MAX_PREFIX_BITS: u8 = 30;
 /// Interface names hold the low 24 bits of an address.
 const MIN_PREFIX_BITS: u8 = 8;
@@ -38,9 +38,9 @@ pub(super) struct Node {
     pub(super) options: PtpOptions,
     pub(super) mtu: u32,
     pub(super) ipam: Arc<DiskIpam>,
-    /// Every verb reads it for as long as it runs; teardown writes `true`.
+    /// Every operation holds the read lock while it runs; teardown writes `true`.
     pub(super) closed: RwLock<bool>,
-    /// Serializes the verbs of each key.
+    /// Serializes the operations on each key.
     pub(super) keys: Mutex<BTreeMap<AttachKey, Weak<AsyncMutex<()>>>>,
     /// Serializes changes of the shared part. A pod without host ports never waits for it.
     pub(super) shared: AsyncMutex<Shared>,
@@ -48,7 +48,7 @@ pub(super) struct Node {
     pub(super) converged: Notify,
 }
 
-/// What the kernel has of the shared part.
+/// The part of the shared state that is installed in the kernel.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     table: Table,
@@ -61,7 +61,7 @@ pub(super) struct Shared {
     pub(super) dns_server: Option<SocketAddrV4>,
 }
 
-/// What the verbs read without waiting. It changes only under [`Node::shared`].
+/// The state that operations read without waiting. It changes only under [`Node::shared`].
 #[derive(Debug, Default)]
 pub(super) struct View {
     pub(super) saved: Saved,
@@ -181,7 +181,7 @@ impl Node {
         Ok(())
     }
 
-    /// Makes the device, the table and the host ends of all veths what the saved state says.
+    /// Converges the device, the table and the host ends of all veths to the saved state.
     pub(super) async fn converge(&self, shared: &mut Shared) -> Result<()> {
         let result = async {
             let gateway = self.converge_device(shared).await?;

@@ -1,4 +1,4 @@
-//! The file that holds what the leases do not: the ranges, and the host ports of each attachment.
+//! The state file beside the leases: the ranges, and the host ports of each attachment.
 
 use ipnet::Ipv4Net;
 use luthier_net::{AttachKey, Error, ErrorKind, HostPort, NodeRanges, Result};
@@ -10,7 +10,7 @@ const VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Saved {
-    /// As last handed over.
+    /// The ranges of the last `configure` call.
     pub(super) ranges: NodeRanges,
     /// The last usable pod range. Running pods need its gateway while no range is assigned.
     pub(super) pod_range: Option<Ipv4Net>,
@@ -21,7 +21,7 @@ pub(super) struct Saved {
 struct Envelope<T> {
     magic: String,
     version: u32,
-    /// None is defined. A reader refuses a file with one that it does not know.
+    /// The required features. None is defined; a file with an unknown one is rejected.
     features: Vec<String>,
     state: T,
 }

@@ -33,7 +33,7 @@ pub(super) fn script(name: &str, node: &NodeAddresses, rewrite_loopback: bool) -
     format!("add table inet {name}\ndelete table inet {name}\ntable inet {name} {{\n{body}}}\n")
 }
 
-/// The spelling of one family.
+/// The nft keywords of one IP family.
 struct Words {
     family: IpFamily,
     /// The suffix of its sets and chains.

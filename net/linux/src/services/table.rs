@@ -35,9 +35,9 @@ pub(super) struct Table {
     affinity_chains: BTreeSet<String>,
     /// The checksum of the script and of the rules that it loaded.
     stamp: u32,
-    /// The nftables generation if nobody else has committed since the table was last read back.
+    /// The nftables generation if no other program has committed since the table was last read.
     verified_generation: Option<u32>,
-    /// Whether the next `verify` sweeps the affinity map: a packet that was on its way during a
+    /// Whether the next `verify` sweeps the affinity map: a packet that was in flight during a
     /// change can add an entry after that change's sweep.
     sweep_due: bool,
 }
@@ -420,7 +420,7 @@ impl Table {
 
 /// The state of one target before or after a change.
 struct Snapshot {
-    /// Sorted.
+    /// Kept in sorted order.
     elements: Vec<Element>,
     serving: BTreeSet<SocketAddr>,
     has_affinity: bool,

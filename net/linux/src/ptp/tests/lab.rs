@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
-/// The wait for a packet that must arrive, and for one that must not.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-pub(super) const SILENCE: Duration = Duration::from_millis(300);
+/// The timeouts for a packet that must arrive, and for one that must not.
+pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// Runs `test` on threads that are in a new network namespace with loopback alone.
 pub(super) fn isolated(test: impl AsyncFnOnce() + Send) {
@@ -153,14 +153,14 @@ impl Host {
     /// Connects to `address`, and returns the source address that `listener` sees.
     pub(super) fn seen_as(&self, address: &str, listener: &TcpListener) -> IpAddr {
         let address: SocketAddr = address.parse().unwrap();
-        let connected = self.enter(|| TcpStream::connect_timeout(&address, PATIENCE));
+        let connected = self.enter(|| TcpStream::connect_timeout(&address, DELIVERY_TIMEOUT));
         let _client = connected.unwrap_or_else(|e| panic!("{address}: {e}"));
         listener.accept().unwrap().1.ip()
     }
 
     pub(super) fn cannot_reach(&self, address: &str) -> bool {
         let address: SocketAddr = address.parse().unwrap();
-        self.enter(|| TcpStream::connect_timeout(&address, SILENCE).is_err())
+        self.enter(|| TcpStream::connect_timeout(&address, NO_RESPONSE_WAIT).is_err())
     }
 }
 

@@ -63,13 +63,13 @@ fn forged_source_address_is_dropped_even_with_loose_rp_filter() {
             &a.udp(&format!("{address_a}:0")),
             &to,
             &receiver,
-            PATIENCE
+            DELIVERY_TIMEOUT
         ));
         assert!(!arrives(
             &a.udp(&format!("{address_b}:0")),
             &to,
             &receiver,
-            SILENCE
+            NO_RESPONSE_WAIT
         ));
     });
 }
@@ -131,9 +131,14 @@ fn udp_client_that_keeps_its_port_follows_a_host_port_from_pod_to_pod() {
         let (client, to) = (outside.udp("0.0.0.0:0"), "192.0.2.1:5353");
         let on_node = Host::current().udp("0.0.0.0:5353");
         for name in ["a", "b"] {
-            assert!(arrives(&client, to, &on_node, PATIENCE));
+            assert!(arrives(&client, to, &on_node, DELIVERY_TIMEOUT));
             let (pod, _) = Host::pod(&ptp, name, &[HostPort::new(Protocol::Udp, 5353, 53)]).await;
-            assert!(arrives(&client, to, &pod.udp("0.0.0.0:53"), PATIENCE));
+            assert!(arrives(
+                &client,
+                to,
+                &pod.udp("0.0.0.0:53"),
+                DELIVERY_TIMEOUT
+            ));
             ptp.detach(&key(name), None, None).await.unwrap();
         }
     });
@@ -192,7 +197,7 @@ fn dns_address_leads_to_the_nodes_server_also_after_its_port_changes() {
             let (udp, tcp) = (here.udp(server), here.listen(server));
             ptp.redirect_dns(server.parse().unwrap()).await.unwrap();
             for client in &clients {
-                assert!(arrives(client, "10.43.0.10:53", &udp, PATIENCE));
+                assert!(arrives(client, "10.43.0.10:53", &udp, DELIVERY_TIMEOUT));
             }
             assert_eq!(pod.seen_as("10.43.0.10:53", &tcp), address);
         }

@@ -33,10 +33,10 @@ pub(super) const INGRESS: &str = "198.51.100.5";
 pub(super) const LOOPBACK: &str = "127.0.0.1";
 /// Every address above has a TCP and a UDP server on this port.
 pub(super) const SERVER_PORT: u16 = 8080;
-/// For what must be answered; far more than it takes.
+/// The timeout for an expected response, far longer than one takes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// For what must not be answered.
-const SILENCE: Duration = Duration::from_millis(300);
+/// The time to wait for a response that must not arrive.
+const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// The server's own address and the client's, as the server sees them.
 pub(super) type Answer = (SocketAddr, IpAddr);
@@ -259,7 +259,7 @@ impl Lab {
 
     pub(super) async fn is_dropped(&self, from: &str, to: SocketAddr) -> bool {
         let connect = self.open_tcp(from, to);
-        self.env.timeout(SILENCE, connect).await.is_err()
+        self.env.timeout(NO_RESPONSE_WAIT, connect).await.is_err()
     }
 
     pub(super) async fn open_udp(&self, from: &str, to: SocketAddr) -> UdpSocket {
