@@ -1,5 +1,7 @@
-//! Replays recorded decisions of kube-scheduler: `golden --dir DIR [--feature NAME,..] [--json FILE]
-//! [--at-least N: fewer that agree are a failure]`.
+//! Replays recorded decisions of kube-scheduler.
+//!
+//! Usage: `golden --dir DIR [--feature NAME,..] [--json FILE] [--at-least N]`. With `--at-least`,
+//! the program fails if fewer than N cases pass.
 
 use luthier_sched_kube::golden;
 use serde_json::json;
@@ -24,10 +26,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             continue;
         }
         let report = golden::run(&dir, &feature)?;
-        for (name, why) in &report.failed {
+        for (name, difference) in &report.failed {
             println!(
                 "FAIL {name}\n     {}",
-                why.chars().take(300).collect::<String>()
+                difference.chars().take(300).collect::<String>()
             );
         }
         passed += report.passed;
@@ -44,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let failed: Vec<_> = r
                 .failed
                 .iter()
-                .map(|(n, why)| json!({ "name": n, "why": why }))
+                .map(|(n, difference)| json!({ "name": n, "why": difference }))
                 .collect();
             json!({ "feature": name, "passed": r.passed, "failed": failed })
         });
@@ -55,7 +57,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     println!("golden: {passed} passed, {failed} failed");
     if passed < least {
-        return Err(format!("{passed} cases agree, {least} did before").into());
+        return Err(format!("only {passed} cases passed, expected at least {least}").into());
     }
     Ok(())
 }

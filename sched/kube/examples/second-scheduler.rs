@@ -1,6 +1,6 @@
-//! A scheduler with a rule of one's own, alone in front of any API server: the one that the kubeconfig names.
+//! A standalone scheduler with a custom filter plugin, for the cluster in the current kubeconfig.
 //!
-//! It places the pods with `schedulerName: on-demand`, beside whichever scheduler the cluster has.
+//! It schedules the pods with `schedulerName: on-demand`, alongside the cluster's own scheduler.
 
 use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env};
@@ -11,7 +11,7 @@ use luthier_sched::{
 };
 use luthier_sched_kube::{Profiles, Scheduling};
 
-/// Keeps pods off machines that may be taken away, which are called `spot-*`.
+/// A filter that keeps pods off spot instances, whose node names start with `spot-`.
 #[derive(Debug)]
 struct NoSpot;
 
@@ -52,7 +52,7 @@ async fn main() -> Result<(), kube::Error> {
         Scheduling::with_profiles(&env, client, &informers, profiles),
         Options::default(),
     );
-    println!("placing the pods of `on-demand` in a cluster of {version} until Ctrl-C");
+    println!("scheduling `on-demand` pods on Kubernetes {version}; press Ctrl-C to stop");
     runner.run(Cancel::new()).await;
     Ok(())
 }

@@ -1,21 +1,22 @@
-//! `KubeSchedulerConfiguration`, version `kubescheduler.config.k8s.io/v1`: the file that kube-scheduler starts with.
+//! Parses kube-scheduler's configuration file: `KubeSchedulerConfiguration`, version
+//! `kubescheduler.config.k8s.io/v1`.
 
+mod errors;
 mod file;
-mod mistakes;
 mod plugins;
 mod validation;
 
 use crate::{DEFAULT_SCHEDULER, Profiles, extender::Extenders, profiles::Profile};
+pub use errors::ValidationErrors;
 pub(crate) use file::{ExtenderFile, TlsFile};
 use file::{File, ProfileFile};
 use luthier_kube::ObjectKey;
 use luthier_sched::{FilterPlugin, Framework, ScorePlugin};
-pub use mistakes::ValidationErrors;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// How pods are to be placed: by whom, with which plugins, after which rests.
+/// A validated `KubeSchedulerConfiguration`: profiles, plugins, extenders and backoff.
 ///
 /// ```
 /// use luthier_sched_kube::Configuration;
@@ -28,60 +29,74 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 ///   - schedulerName: packing
 ///     pluginConfig:
 ///     - name: NodeResourcesFit
-///       args: { scoringStrategy: { type: MostAllocated, resources: [{ name: cpu, weight: 1 }] } }
+///       args: { scoringStrategy: { type: MostAllocated, resources: [{ name: cpu }] } }
 /// ")?;
 /// let names: Vec<_> = configuration.schedulers()?.into_iter().map(|(name, _)| name).collect();
 /// assert_eq!(names, ["default-scheduler", "packing"]);
 ///
-/// let wrong = Configuration::parse("
+/// let errors = Configuration::parse("
 ///   apiVersion: kubescheduler.config.k8s.io/v1
 ///   kind: KubeSchedulerConfiguration
 ///   percentageOfNodesToScore: 101
 /// ").unwrap_err();
-/// assert_eq!(wrong.to_string(), "percentageOfNodesToScore: Invalid value: 101: not in valid range [0-100]");
+/// assert_eq!(
+///     errors.to_string(),
+///     "percentageOfNodesToScore: Invalid value: 101: not in valid range [0-100]",
+/// );
 /// # Ok::<(), luthier_sched_kube::ValidationErrors>(())
 /// ```
 ///
-/// # What has no effect here
-/// `parallelism`, the debugging switches, the times in `leaderElection` and the rates in `clientConnection` are read and not used. Plugins are
-/// chosen at the extension points that decide: preFilter, filter, postFilter, preScore and score. Scheduling gates, the order of the queue and
-/// binding are always as by default.
+/// # Caveats
+/// `parallelism`, the profiling switches, the durations in `leaderElection` and the rate limits in
+/// `clientConnection` are parsed but have no effect. Plugins can be configured at preFilter,
+/// filter, postFilter, preScore and score. Scheduling gates, queue order and binding always use the
+/// defaults.
 #[derive(Clone)]
 pub struct Configuration {
     file: File,
-    makers: BTreeMap<String, Maker>,
+    factories: BTreeMap<String, PluginFactory>,
 }
 
-type Maker = Arc<dyn Fn(&Value) -> Result<Plugin, String> + Send + Sync>;
+type PluginFactory = Arc<dyn Fn(&Value) -> Result<Plugin, String> + Send + Sync>;
 
-/// A plugin for the points that it has something to say at.
+/// A plugin's implementations of the filter and score extension points.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_sched::plugins::TaintToleration;
+/// use luthier_sched_kube::Plugin;
+///
+/// let plugin = Plugin::filter(TaintToleration::default()).and_score(TaintToleration::default());
+/// assert!(plugin.filter.is_some() && plugin.score.is_some());
+/// ```
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Plugin {
-    /// For preFilter and filter.
+    /// The implementation of preFilter and filter.
     pub filter: Option<Box<dyn FilterPlugin>>,
-    /// For preScore and score.
+    /// The implementation of preScore and score.
     pub score: Option<Box<dyn ScorePlugin>>,
 }
 
 impl Plugin {
-    /// One that filters.
+    /// Creates a filter plugin.
     pub fn filter(plugin: impl FilterPlugin + 'static) -> Self {
         Self::default().and_filter(plugin)
     }
 
-    /// One that scores.
+    /// Creates a score plugin.
     pub fn score(plugin: impl ScorePlugin + 'static) -> Self {
         Self::default().and_score(plugin)
     }
 
-    /// It filters, too.
+    /// Sets the filter implementation.
     pub fn and_filter(mut self, plugin: impl FilterPlugin + 'static) -> Self {
         self.filter = Some(Box::new(plugin));
         self
     }
 
-    /// It scores, too.
+    /// Sets the score implementation.
     pub fn and_score(mut self, plugin: impl ScorePlugin + 'static) -> Self {
         self.score = Some(Box::new(plugin));
         self
@@ -90,15 +105,15 @@ impl Plugin {
 
 impl fmt::Debug for Configuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let makers: Vec<_> = self.makers.keys().collect();
+        let factories: Vec<_> = self.factories.keys().collect();
         let mut out = f.debug_struct("Configuration");
-        out.field("file", &self.file).field("plugins", &makers);
+        out.field("file", &self.file).field("plugins", &factories);
         out.finish()
     }
 }
 
 impl Default for Configuration {
-    /// One profile, the `default-scheduler`, with everything as kube-scheduler has it.
+    /// Returns kube-scheduler's default configuration, with the single profile `default-scheduler`.
     fn default() -> Self {
         let file = File {
             profiles: vec![ProfileFile::default()],
@@ -106,103 +121,110 @@ impl Default for Configuration {
         };
         Self {
             file,
-            makers: BTreeMap::new(),
+            factories: BTreeMap::new(),
         }
     }
 }
 
 impl Configuration {
-    /// Reads a file's text, YAML or JSON.
+    /// Parses and validates a configuration in YAML or JSON.
     ///
     /// # Errors
-    /// When kube-scheduler would not start with it: everything that is wrong.
+    /// All validation errors, if kube-scheduler would reject the configuration.
     pub fn parse(text: &str) -> Result<Self, ValidationErrors> {
-        let mut wrong = ValidationErrors::default();
+        let mut errors = ValidationErrors::default();
         match serde_saphyr::from_str::<Value>(text) {
             Ok(value) => return Self::read(&value),
-            Err(e) => wrong.say(e.to_string()),
+            Err(e) => errors.push(e.to_string()),
         }
-        Err(wrong)
+        Err(errors)
     }
 
-    /// Reads a configuration that is parsed already.
+    /// Decodes and validates a configuration from a JSON value.
     ///
     /// # Errors
     /// As [`parse`](Self::parse).
     pub fn read(value: &Value) -> Result<Self, ValidationErrors> {
-        let mut wrong = ValidationErrors::default();
+        let mut errors = ValidationErrors::default();
         let (version, kind) = (value["apiVersion"].as_str(), value["kind"].as_str());
         let kind = kind.unwrap_or_default();
         if version != Some(validation::VERSION) || kind != "KubeSchedulerConfiguration" {
             let version = version.unwrap_or_default();
-            wrong.say(format!(
+            errors.push(format!(
                 "no kind \"{kind}\" is registered for version \"{version}\""
             ));
-            return Err(wrong);
+            return Err(errors);
         }
-        let mut file: File = match read(value, "", &mut wrong) {
+        let mut file: File = match read(value, "", &mut errors) {
             Ok(file) => file,
-            Err(why) => {
-                wrong.say(why);
-                return Err(wrong);
+            Err(detail) => {
+                errors.push(detail);
+                return Err(errors);
             }
         };
         if file.profiles.is_empty() {
             file.profiles.push(ProfileFile::default());
         }
-        validation::validate(&file, &mut wrong);
-        match wrong.is_empty() {
+        validation::validate(&file, &mut errors);
+        match errors.is_empty() {
             true => Ok(Self {
                 file,
-                makers: BTreeMap::new(),
+                factories: BTreeMap::new(),
             }),
-            false => Err(wrong),
+            false => Err(errors),
         }
     }
 
-    /// Adds a plugin that profiles can name. `make` is given the arguments that a profile has for it; it is called anew for each
-    /// term of leadership and after a panic, and must not fail with arguments that it took once.
+    /// Registers an out-of-tree plugin that profiles can enable by `name`.
+    ///
+    /// `make` receives the plugin's arguments from the profile. It is called again for each
+    /// leadership term and after a panic, and must not fail on arguments that it once accepted.
     pub fn with_plugin(
         mut self,
         name: &str,
         make: impl Fn(&Value) -> Result<Plugin, String> + Send + Sync + 'static,
     ) -> Self {
-        self.makers.insert(name.into(), Arc::new(make));
+        self.factories.insert(name.into(), Arc::new(make));
         self
     }
 
-    /// For each profile its name, which pods have as `schedulerName`, and its scheduler, without extenders.
+    /// Builds the `schedulerName` and the framework of each profile, without extenders.
     ///
     /// # Errors
-    /// When a profile names a plugin that is not there, or one that does not do what is asked of it.
+    /// If a profile names an unknown plugin, or enables a plugin at an extension point that it does
+    /// not implement.
     pub fn schedulers(&self) -> Result<Vec<(String, Framework)>, ValidationErrors> {
-        let mut wrong = ValidationErrors::default();
+        let mut errors = ValidationErrors::default();
         let mut all = vec![];
         for profile in &self.file.profiles {
             let name = profile.name();
             match self.framework(profile) {
                 Ok(framework) => all.push((name.to_owned(), framework)),
-                Err(why) => wrong.say(format!("creating profile for scheduler name {name}: {why}")),
+                Err(detail) => errors.push(format!(
+                    "creating profile for scheduler name {name}: {detail}"
+                )),
             }
         }
-        match wrong.is_empty() {
+        match errors.is_empty() {
             true => Ok(all),
-            false => Err(wrong),
+            false => Err(errors),
         }
     }
 
-    /// All that a [`Scheduling`](crate::Scheduling) loop needs of it. With extenders this must be called within a tokio runtime.
+    /// Builds the profiles for a [`Scheduling`](crate::Scheduling) loop. If extenders are
+    /// configured, this must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// As [`schedulers`](Self::schedulers), and when an extender's address, timeout or certificates cannot be read.
+    /// As [`schedulers`](Self::schedulers), and if an extender's URL, timeout or certificates are
+    /// invalid.
     pub fn profiles(&self) -> Result<Profiles, ValidationErrors> {
-        let mut wrong = self.schedulers().err().unwrap_or_default();
-        let extenders = Extenders::new(&self.file.extenders).map_err(|why| wrong.say(why));
-        let (Ok(extenders), true) = (extenders, wrong.is_empty()) else {
-            return Err(wrong);
+        let mut errors = self.schedulers().err().unwrap_or_default();
+        let extenders = Extenders::new(&self.file.extenders).map_err(|detail| errors.push(detail));
+        let (Ok(extenders), true) = (extenders, errors.is_empty()) else {
+            return Err(errors);
         };
-        let seconds = |said: Option<i64>, or| {
-            said.map_or(or, |s| {
+        let seconds = |configured: Option<i64>, default| {
+            configured.map_or(default, |s| {
                 Duration::from_secs(s.unsigned_abs().min(u32::MAX.into()))
             })
         };
@@ -210,9 +232,8 @@ impl Configuration {
             let (all, own, extenders) = (self.clone(), file.clone(), extenders.clone());
             let mut profile = Profile::new(file.name(), move || {
                 let (framework, extenders) = (all.framework(&own), extenders.clone());
-                let framework =
-                    framework.expect("its plugins were made from these arguments before");
-                framework.with_extender(move |pod| extenders.concern(pod))
+                let framework = framework.expect("the plugins accepted these arguments before");
+                framework.with_extender(move |pod| extenders.any_interested(pod))
             });
             let timeout = file.args("VolumeBinding")["bindTimeoutSeconds"].as_i64();
             profile.volume_timeout = seconds(timeout, profile.volume_timeout);
@@ -226,10 +247,11 @@ impl Configuration {
         Ok(profiles)
     }
 
-    /// The Lease by which one of several such schedulers is elected. `None` with `leaderElect: false`.
+    /// Returns the Lease for leader election, or `None` with `leaderElect: false`.
     ///
-    /// Unless `leaderElection` names it, it is `kube-system/kube-scheduler`, or has the first profile's name where none is the
-    /// `default-scheduler`: a second scheduler then does not stand by for the first.
+    /// Unless `leaderElection` names one, the Lease is `kube-system/kube-scheduler`. If no profile
+    /// is the `default-scheduler`, it is named after the first profile instead, so that a second
+    /// scheduler does not compete with the cluster's own.
     pub fn lease(&self) -> Option<ObjectKey> {
         let election = self.file.leader_election.as_ref().unwrap_or(&Value::Null);
         let name = match self
@@ -248,7 +270,7 @@ impl Configuration {
         (election["leaderElect"] != false).then(|| ObjectKey::new(namespace, name))
     }
 
-    /// The path in `clientConnection.kubeconfig`.
+    /// Returns the path in `clientConnection.kubeconfig`.
     pub fn kubeconfig(&self) -> Option<&str> {
         let path = self.file.client_connection.as_ref()?["kubeconfig"].as_str();
         path.filter(|path| !path.is_empty())
@@ -267,43 +289,43 @@ impl Configuration {
         let share = profile
             .percentage_of_nodes_to_score
             .or(self.file.percentage_of_nodes_to_score);
-        let framework = plugins::framework(profile, &self.makers, &ignored)?;
+        let framework = plugins::framework(profile, &self.factories, &ignored)?;
         Ok(framework.with_percentage_of_nodes_to_score(share.unwrap_or(0).unsigned_abs()))
     }
 }
 
-/// Reads a value of a known form, and says which of its fields that form does not have.
+/// Decodes `value` strictly, adding an error for each field that `T` does not have.
 fn read<T: DeserializeOwned + Serialize>(
     value: &Value,
     path: &str,
-    wrong: &mut ValidationErrors,
+    errors: &mut ValidationErrors,
 ) -> Result<T, String> {
     if value.is_null() {
         return serde_json::from_str("{}").map_err(|e| e.to_string());
     }
     let known = T::deserialize(value).map_err(|e| e.to_string())?;
-    // What is known comes back
+    // Only known fields survive the round trip.
     let back = serde_json::to_value(&known).map_err(|e| e.to_string())?;
-    unknown(value, &back, path, wrong);
+    unknown(value, &back, path, errors);
     Ok(known)
 }
 
-fn unknown(value: &Value, known: &Value, path: &str, wrong: &mut ValidationErrors) {
+fn unknown(value: &Value, known: &Value, path: &str, errors: &mut ValidationErrors) {
     match (value, known) {
         (Value::Object(value), Value::Object(known)) => {
             for (key, inner) in value {
                 let dot = if path.is_empty() { "" } else { "." };
                 let path = format!("{path}{dot}{key}");
                 match known.get(key) {
-                    Some(known) => unknown(inner, known, &path, wrong),
+                    Some(known) => unknown(inner, known, &path, errors),
                     None if inner.is_null() => {}
-                    None => wrong.say(format!("strict decoding error: unknown field \"{path}\"")),
+                    None => errors.push(format!("strict decoding error: unknown field \"{path}\"")),
                 }
             }
         }
         (Value::Array(value), Value::Array(known)) => {
             for (i, (inner, known)) in value.iter().zip(known).enumerate() {
-                unknown(inner, known, &format!("{path}[{i}]"), wrong);
+                unknown(inner, known, &format!("{path}[{i}]"), errors);
             }
         }
         _ => {}

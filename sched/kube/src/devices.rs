@@ -1,4 +1,4 @@
-//! From the objects of resource.k8s.io/v1 to what the scheduler knows of devices.
+//! Converts `resource.k8s.io/v1` objects to the scheduler's device types.
 
 use crate::{
     pod::{node_selector, term},
@@ -16,7 +16,7 @@ use luthier_sched::{
 };
 use std::sync::Arc;
 
-/// Classes, slices and claims, as the API lists them.
+/// The listed DeviceClasses, ResourceSlices and ResourceClaims.
 pub(crate) type DeviceLists = (
     Vec<api::DeviceClass>,
     Vec<api::ResourceSlice>,
@@ -41,10 +41,12 @@ pub(crate) fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
         if let Some(name) = claim.resource_claim_name.as_deref() {
             return Some(PodClaim::Shared(name.into()));
         }
-        let made = pod.status.iter().flat_map(|s| &s.resource_claim_statuses);
-        match made.flatten().find(|s| s.name == claim.name) {
-            // A status without a name says that no claim is needed
-            Some(made) => Some(PodClaim::Own(made.resource_claim_name.as_deref()?.into())),
+        let statuses = pod.status.iter().flat_map(|s| &s.resource_claim_statuses);
+        match statuses.flatten().find(|s| s.name == claim.name) {
+            // A status without a claim name means that no claim is needed.
+            Some(statuses) => Some(PodClaim::Own(
+                statuses.resource_claim_name.as_deref()?.into(),
+            )),
             None => Some(PodClaim::NotCreated),
         }
     });
@@ -70,7 +72,7 @@ pub(crate) fn slice(spec: &api::ResourceSliceSpec) -> DeviceSlice {
         (Some(node), _) if !node.is_empty() => NodeSelection::Node(node.into()),
         (_, Some([only])) => NodeSelection::Nodes(term(only)),
         _ if spec.all_nodes == Some(true) => NodeSelection::All,
-        // perDeviceNodeSelection: it completes its pool, and no node reaches it
+        // With perDeviceNodeSelection the slice counts towards its pool, but matches no node.
         _ => NodeSelection::Nodes(NodeTerm::default()),
     };
     let devices = spec
@@ -90,7 +92,7 @@ fn device(driver: &str, of: &api::Device) -> Device {
     };
     let mut device = Device::new(&*of.name);
     let mut taints = of.taints.iter().flatten();
-    // To give these out takes rules that are not stable yet
+    // Allocating such a device needs features that are not stable yet.
     device.withheld = taints.any(|t| matches!(&*t.effect, "NoSchedule" | "NoExecute"))
         || of.allow_multiple_allocations == Some(true)
         || of.binds_to_node == Some(true)
@@ -143,7 +145,7 @@ pub(crate) fn claim(of: &api::ResourceClaim) -> DeviceClaim {
 
 fn read_spec(spec: &api::DeviceClaim, claim: &mut DeviceClaim) -> Result<(), String> {
     for request in spec.requests.iter().flatten() {
-        let each = alternatives(request).map(|(name, asked)| subrequest(&name, &asked));
+        let each = alternatives(request).map(|(name, exact)| subrequest(&name, &exact));
         let mut all = each.collect::<Result<Vec<_>, _>>()?;
         claim.requests.push(match request.exactly {
             Some(_) => DeviceRequest::exactly(all.swap_remove(0)),
@@ -165,12 +167,12 @@ fn read_spec(spec: &api::DeviceClaim, claim: &mut DeviceClaim) -> Result<(), Str
     Ok(())
 }
 
-/// The ways to meet a request, in one form, each under the name that it has in an allocation.
+/// Returns the exact request or each subrequest in one form, with its name in an allocation.
 pub(crate) fn alternatives(
     request: &api::DeviceRequest,
 ) -> impl Iterator<Item = (String, api::ExactDeviceRequest)> {
     let listed = request.first_available.iter().flatten().cloned().map(|s| {
-        let asked = api::ExactDeviceRequest {
+        let exact = api::ExactDeviceRequest {
             admin_access: None,
             allocation_mode: s.allocation_mode,
             capacity: s.capacity,
@@ -179,11 +181,11 @@ pub(crate) fn alternatives(
             selectors: s.selectors,
             tolerations: s.tolerations,
         };
-        (format!("{}/{}", request.name, s.name), asked)
+        (format!("{}/{}", request.name, s.name), exact)
     });
     let exactly = request.exactly.iter().cloned();
     exactly
-        .map(|asked| (request.name.clone(), asked))
+        .map(|exact| (request.name.clone(), exact))
         .chain(listed)
 }
 
@@ -202,13 +204,15 @@ fn subrequest(name: &str, of: &api::ExactDeviceRequest) -> Result<Subrequest, St
     let count = match (mode, usize::try_from(of.count.unwrap_or(1))) {
         ("All", _) => DeviceCount::All,
         ("ExactCount", Ok(count @ 1..)) => DeviceCount::Exactly(count),
-        ("ExactCount", _) => return Err(format!("request {name}: count must be above zero")),
+        ("ExactCount", _) => {
+            return Err(format!("request {name}: count must be greater than zero"));
+        }
         _ => return Err(format!("request {name}: unsupported count mode {mode}")),
     };
-    let mut asked = Subrequest::new(name, &*of.device_class_name, count);
-    asked.selectors = selectors(&of.selectors);
-    asked.admin_access = of.admin_access == Some(true);
-    Ok(asked)
+    let mut exact = Subrequest::new(name, &*of.device_class_name, count);
+    exact.selectors = selectors(&of.selectors);
+    exact.admin_access = of.admin_access == Some(true);
+    Ok(exact)
 }
 
 pub(crate) fn allocation(of: &api::AllocationResult) -> Allocation {

@@ -1,4 +1,4 @@
-//! Several profiles as one scheduler, from which no panic escapes.
+//! Combines several profiles into one scheduler, and contains their panics.
 
 use crate::Profiles;
 use luthier_sched::{
@@ -11,39 +11,41 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// Hands each pod to the scheduler of its profile. One that panics is replaced, and [`take_fault`](Self::take_fault) tells of it.
+/// A scheduler that delegates each pod to the scheduler of its profile. A scheduler that panics is
+/// replaced, and [`take_fault`](Self::take_fault) returns the panic.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     profiles: Profiles,
     schedulers: Vec<Box<dyn Scheduler>>,
-    /// The pods of any profile but the first, which also counts those of foreign schedulers.
+    /// The profile index of each pod, unless it is 0. The first profile also accounts for the pods
+    /// of other schedulers.
     assigned: BTreeMap<PodUid, usize>,
-    /// The pod of the last decision, which an answer is about.
+    /// The pod of the last decision, to which an extender response refers.
     last: Option<Arc<PodInfo>>,
-    /// There is nobody to ask: every question is answered with yes.
+    /// Whether extenders are skipped, so that every candidate is accepted.
     offline: bool,
     fault: Option<String>,
     progress: Progress,
 }
 
-/// What a [`Dispatcher`] is doing, for another thread to see.
+/// The current activity of a [`Dispatcher`], shared with the thread that detects hangs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress(Arc<Mutex<Doing>>);
+pub(crate) struct Progress(Arc<Mutex<ProgressState>>);
 
 #[derive(Debug, Default)]
-struct Doing {
+struct ProgressState {
     steps: u64,
     pod: Option<PodUid>,
-    /// By profile.
+    /// Indexed by profile.
     activities: Vec<PluginActivity>,
 }
 
 impl Progress {
-    /// Something has begun, for a pod or for none.
+    /// Records the start of a step, and the pod that it is for.
     pub(crate) fn step(&self, pod: Option<&PodUid>) {
-        let mut doing = self.lock();
-        doing.steps += 1;
-        doing.pod = pod.cloned();
+        let mut state = self.lock();
+        state.steps += 1;
+        state.pod = pod.cloned();
     }
 
     pub(crate) fn steps(&self) -> u64 {
@@ -54,8 +56,8 @@ impl Progress {
         self.lock().pod.clone()
     }
 
-    /// Who has been called and has not returned, as the subject of a sentence.
-    pub(crate) fn culprit(&self) -> String {
+    /// Names the plugin or scheduler that is running, for the start of an error message.
+    pub(crate) fn running_plugin(&self) -> String {
         let plugin = self
             .lock()
             .activities
@@ -64,7 +66,7 @@ impl Progress {
         plugin.map_or("the scheduler".into(), |name| format!("plugin \"{name}\""))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Doing> {
+    fn lock(&self) -> MutexGuard<'_, ProgressState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -85,7 +87,7 @@ impl Dispatcher {
         }
     }
 
-    /// One that asks no extender.
+    /// Creates a dispatcher that calls no extender.
     pub(crate) fn offline(profiles: &Profiles) -> Self {
         Self {
             offline: true,
@@ -97,7 +99,7 @@ impl Dispatcher {
         &self.progress
     }
 
-    /// Notes a pod's `schedulerName`, and says whether it is one of ours.
+    /// Records a pod's `schedulerName`, and returns whether a profile has that name.
     pub(crate) fn assign(&mut self, pod: &PodUid, name: &str) -> bool {
         let profile = self.profiles.find(name);
         if let Some(profile @ 1..) = profile {
@@ -114,8 +116,8 @@ impl Dispatcher {
         &self.profiles.each[self.profile(pod)].name
     }
 
-    /// Returns the panic of the latest call, if it had one. A panic never outlives the next call, so
-    /// it cannot be blamed on another pod.
+    /// Returns the panic of the latest call, if it had one. A panic never outlives the next call,
+    /// so it cannot be blamed on another pod.
     pub(crate) fn take_fault(&mut self) -> Option<String> {
         self.fault.take()
     }
@@ -126,8 +128,8 @@ impl Dispatcher {
 
     fn catch<T>(&self, result: std::thread::Result<T>) -> Result<T, String> {
         result.map_err(|panic| {
-            let said = luthier_core::panic_message(&*panic);
-            let fault = format!("{} panicked: {said}", self.progress.culprit());
+            let message = luthier_core::panic_message(&*panic);
+            let fault = format!("{} panicked: {message}", self.progress.running_plugin());
             tracing::error!("{fault}");
             fault
         })
@@ -143,7 +145,7 @@ impl Dispatcher {
         let result = catch_unwind(AssertUnwindSafe(|| call(&mut *self.schedulers[profile])));
         self.catch(result).inspect_err(|fault| {
             self.fault = Some(fault.clone());
-            // Its caches may be half written
+            // The scheduler's caches may be inconsistent after a panic.
             self.schedulers[profile] = (self.profiles.each[profile].make)();
             self.progress.lock().activities[profile] = self.schedulers[profile].activity();
         })
@@ -167,15 +169,15 @@ impl Dispatcher {
             }
             Ok(decision) => decision,
             Err(fault) => {
-                let mut why = Rejection::of(cluster.nodes().len());
-                why.refuse_pod(FAULT, fault);
-                Decision::Wait(why)
+                let mut rejection = Rejection::of(cluster.nodes().len());
+                rejection.refuse_pod(FAULT, fault);
+                Decision::Wait(rejection)
             }
         }
     }
 }
 
-/// Stands in for a plugin's name where a panic is the reason.
+/// The plugin name reported for a rejection that a panic caused.
 const FAULT: &str = "SchedulerError";
 
 impl Scheduler for Dispatcher {
@@ -206,16 +208,18 @@ impl Scheduler for Dispatcher {
         }
     }
 
-    fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+    fn may_help(&self, pod: &PodInfo, rejection: &Rejection, event: &Event) -> bool {
         self.progress.step(Some(&pod.uid));
         let scheduler = &self.schedulers[self.profile(&pod.uid)];
-        let hint = catch_unwind(AssertUnwindSafe(|| scheduler.may_help(pod, why, event)));
+        let hint = catch_unwind(AssertUnwindSafe(|| {
+            scheduler.may_help(pod, rejection, event)
+        }));
         self.catch(hint).unwrap_or(true)
     }
 
-    fn describe(&mut self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> String {
-        let text = self.call(&pod.uid, |s| s.describe(pod, why, cluster));
-        text.unwrap_or_else(|_| why.to_string())
+    fn describe(&mut self, pod: &PodInfo, rejection: &Rejection, cluster: &Snapshot) -> String {
+        let text = self.call(&pod.uid, |s| s.describe(pod, rejection, cluster));
+        text.unwrap_or_else(|_| rejection.to_string())
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {

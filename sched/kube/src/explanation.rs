@@ -1,4 +1,4 @@
-//! Why a pod runs where it does, or waits, as an object of the API.
+//! The PodExplanation API object, which reports why a pod does or does not fit each node.
 
 use crate::{ClusterSnapshot, Profiles};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -8,9 +8,11 @@ use luthier_sched::{PodInfo, Remedy, Resolution, Scheduler, Verdict};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 
-/// What speaks for and against each node for one pod, worked out when it is asked for. `Display` writes it for people.
+/// The filter and score results of one pod on every node, computed on request. `Display` formats it
+/// for humans.
 ///
-/// A control plane that runs the scheduler serves it as `podexplanations.scheduling.luthier.dev`, under the pod's name. Extenders are not asked.
+/// A control plane that runs the scheduler serves it as `podexplanations.scheduling.luthier.dev`,
+/// under the pod's name. Extenders are not called.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]
@@ -19,58 +21,60 @@ pub struct PodExplanation {
     pub metadata: ObjectMeta,
     /// The pod's `schedulerName`.
     pub scheduler_name: String,
-    /// The profile that judged: the pod's own if it is known, else the first.
+    /// The profile that was used: the pod's own if it exists, otherwise the first.
     pub profile: String,
-    /// Where the pod is. It is judged as if it were not there.
+    /// The node that the pod is bound to. The pod is evaluated as if it were unbound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
-    /// The scheduling gates that hold it back.
+    /// The scheduling gates that block the pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gates: Vec<String>,
-    /// One line, such as `fits on 0 of 3 nodes`.
+    /// A one-line summary, such as `fits on 0 of 3 nodes`.
     pub summary: String,
-    /// The best first.
+    /// The result for each node, highest score first.
     pub nodes: Vec<NodeVerdict>,
 }
 
-/// What speaks for or against one node.
+/// The filter and score results of a pod on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct NodeVerdict {
-    /// The node's.
+    /// The name of the node.
     pub name: String,
-    /// `Success`, `Unschedulable`, or `UnschedulableAndUnresolvable` where preemption cannot help.
+    /// The status code: `Success`, `Unschedulable`, or `UnschedulableAndUnresolvable` if preemption
+    /// cannot help.
     pub code: String,
-    /// Where the pod fits: weighted points by plugin.
+    /// The weighted score of each plugin, if the pod fits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub scores: BTreeMap<String, i64>,
-    /// The first plugin that refuses the node.
+    /// The first filter plugin that rejected the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plugin: Option<String>,
-    /// That plugin's reasons.
+    /// The reasons that the plugin reported.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<String>,
-    /// By resource, what the node has too little of.
+    /// The insufficient resources, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub shortages: BTreeMap<String, Shortage>,
-    /// Changes that together get the pod past that plugin.
+    /// Changes that together would let the pod pass that plugin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remedies: Vec<String>,
-    /// Pods of lower priority whose end would do so too, as `namespace/name`.
+    /// Lower-priority pods whose preemption would also let it pass, as `namespace/name`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub victims: Vec<String>,
 }
 
-/// Thousandths of a core, bytes, or numbers of a device.
+/// The amounts of an insufficient resource, in millicores, bytes or devices.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Shortage {
-    /// By the pod.
+    /// The amount that the pod requests.
+    #[doc(alias = "requested")]
     pub asked: i64,
-    /// Left on the node.
+    /// The amount that is still free on the node.
     pub free: i64,
-    /// What the node has for pods.
+    /// The node's allocatable amount.
     pub allocatable: i64,
 }
 
@@ -78,10 +82,11 @@ impl PodExplanation {
     /// The kind's names, schema and columns, as the JSON of a CustomResourceDefinition.
     pub const DEFINITION: &'static str = include_str!("explanation.json");
 
-    /// Asks the scheduler of a cluster. `None`: there is no such pod, or the server does not explain.
+    /// Fetches a pod's explanation from the API server. Returns `None` if the pod does not exist or
+    /// the server does not serve explanations.
     ///
     /// # Errors
-    /// When the server does not answer, or does not allow it.
+    /// If the request fails or is forbidden.
     pub async fn get(
         client: &Client,
         namespace: &str,
@@ -99,23 +104,25 @@ impl PodExplanation {
         }
     }
 
-    /// What `profiles` make of a pod in a picture. `None`: there is no such pod.
+    /// Computes a pod's explanation locally with `profiles`. Returns `None` if the pod does not
+    /// exist.
     pub fn of(
-        picture: &ClusterSnapshot,
+        snapshot: &ClusterSnapshot,
         profiles: &Profiles,
         namespace: &str,
         name: &str,
     ) -> Option<Self> {
-        let (pod, node) = picture.pod(namespace, name)?;
-        let (mut scheduler, mut cluster) = (picture.dispatcher(profiles), picture.cluster().fork());
+        let (pod, node) = snapshot.pod(namespace, name)?;
+        let (mut scheduler, mut cluster) =
+            (snapshot.dispatcher(profiles), snapshot.cluster().fork());
         if let Some(node) = node {
             cluster.remove_pod(&pod.uid, node);
         }
         let mut unbound = PodInfo::clone(pod);
         let node_name = unbound.node_name.take();
-        let said = scheduler.explain(&Arc::new(unbound), &cluster);
+        let explanation = scheduler.explain(&Arc::new(unbound), &cluster);
         let verdict = |(node, verdict)| NodeVerdict::new(cluster.name(node), verdict);
-        let mut nodes: Vec<_> = said.nodes.into_iter().map(verdict).collect();
+        let mut nodes: Vec<_> = explanation.nodes.into_iter().map(verdict).collect();
         nodes.sort_by_cached_key(|node| (Reverse(node.total()), node.name.clone()));
         let fitting = nodes.iter().filter_map(NodeVerdict::total).count();
         Some(Self {
@@ -124,12 +131,12 @@ impl PodExplanation {
                 namespace: Some(namespace.into()),
                 ..ObjectMeta::default()
             },
-            scheduler_name: picture.scheduler_name(&pod.uid).into(),
+            scheduler_name: snapshot.scheduler_name(&pod.uid).into(),
             profile: scheduler.profile_name(&pod.uid).into(),
             node_name: node_name.map(|name| name.to_string()),
             gates: pod.gates.iter().map(ToString::to_string).collect(),
-            summary: match said.pod {
-                Some((plugin, why)) => format!("fits nowhere. {plugin}: {why}"),
+            summary: match explanation.pod {
+                Some((plugin, message)) => format!("fits nowhere. {plugin}: {message}"),
                 None => format!("fits on {fitting} of {} nodes", nodes.len()),
             },
             nodes,
@@ -192,13 +199,13 @@ impl NodeVerdict {
         }
     }
 
-    /// The sum of the scores. `None`: the pod does not fit.
+    /// Returns the sum of the scores, or `None` if the pod does not fit.
     pub fn total(&self) -> Option<i64> {
         self.plugin.is_none().then(|| self.scores.values().sum())
     }
 }
 
-/// A refusal's status code in kube-scheduler.
+/// Returns kube-scheduler's status code for a rejection.
 pub(crate) fn code(cure: Resolution) -> &'static str {
     match cure {
         Resolution::Preemption => "Unschedulable",
@@ -208,7 +215,7 @@ pub(crate) fn code(cure: Resolution) -> &'static str {
 
 impl fmt::Display for PodExplanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = [&self.metadata.namespace, &self.metadata.name]
+        let pod = [&self.metadata.namespace, &self.metadata.name]
             .map(|part| part.as_deref().unwrap_or_default())
             .join("/");
         let Self {
@@ -219,20 +226,20 @@ impl fmt::Display for PodExplanation {
         if scheduler_name != profile {
             writeln!(
                 f,
-                "{who} is for the scheduler {scheduler_name}; this is what {profile} would say."
+                "{pod} uses the scheduler {scheduler_name}; evaluated with the profile {profile}."
             )?;
         }
         if let Some(node) = &self.node_name {
-            writeln!(f, "{who} is on {node}. Anew:")?;
+            writeln!(f, "{pod} is bound to {node}. If it were scheduled again:")?;
         }
         if !self.gates.is_empty() {
             writeln!(
                 f,
-                "{who} is not to be placed before these gates are gone: {}",
+                "{pod} is blocked by scheduling gates: {}",
                 self.gates.join(", ")
             )?;
         }
-        writeln!(f, "{who} {}.", self.summary)?;
+        writeln!(f, "{pod} {}.", self.summary)?;
         self.nodes
             .iter()
             .try_for_each(|node| writeln!(f, "  {node}"))
@@ -260,7 +267,7 @@ impl fmt::Display for NodeVerdict {
         )?;
         let change = (!self.remedies.is_empty()).then(|| self.remedies.join(" and "));
         let end =
-            (!self.victims.is_empty()).then(|| format!("the end of {}", self.victims.join(", ")));
+            (!self.victims.is_empty()).then(|| format!("preempting {}", self.victims.join(", ")));
         match Vec::from_iter(change.into_iter().chain(end)) {
             ways if ways.is_empty() => Ok(()),
             ways => write!(f, "\n      would help: {}", ways.join("; or ")),

@@ -1,9 +1,9 @@
-//! Servers that have a say in where pods go, by the extender protocol of kube-scheduler (`k8s.io/kube-scheduler/extender/v1`).
+//! A client for kube-scheduler's extender protocol (`k8s.io/kube-scheduler/extender/v1`).
 
 use crate::{
+    action::{Candidates, ExtenderRequest},
     config::ExtenderFile,
-    order::{Choices, Question},
-    scheduling::caches::Caches,
+    scheduling::caches::InformerCaches,
 };
 use connection::Connection;
 use k8s_openapi::api::core::v1::Pod;
@@ -19,9 +19,9 @@ use std::{collections::BTreeMap, sync::Arc};
 mod connection;
 
 /// Extenders score from 0 to 10, plugins from 0 to 100.
-const SCALE: i64 = 10;
+const SCORE_SCALE: i64 = 10;
 
-/// In the order in which they are asked.
+/// The configured extenders, in call order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extenders(Arc<[Extender]>);
 
@@ -31,17 +31,19 @@ pub(crate) struct Extender {
     connection: Connection,
 }
 
-/// What a question is about.
-struct Case<'a> {
+/// The context of one extender call.
+struct CallContext<'a> {
     env: &'a Env,
-    caches: &'a Caches,
+    caches: &'a InformerCaches,
     pod: &'a Pod,
     cluster: &'a Snapshot,
 }
 
 impl Extenders {
+    /// Creates the clients of the configured extenders.
+    ///
     /// # Errors
-    /// With the field at fault, when an address, a time or a certificate cannot be read.
+    /// If a URL, timeout or certificate is invalid. The message names the field.
     pub(crate) fn new(files: &[ExtenderFile]) -> Result<Self, String> {
         let mut all = vec![];
         for (i, file) in files.iter().enumerate() {
@@ -55,39 +57,41 @@ impl Extenders {
         Ok(Self(all.into()))
     }
 
-    /// Whether any has a say in where this pod goes.
-    pub(crate) fn concern(&self, pod: &PodInfo) -> bool {
+    /// Returns whether any extender is interested in `pod`.
+    pub(crate) fn any_interested(&self, pod: &PodInfo) -> bool {
         self.of(pod).next().is_some()
     }
 
-    /// The one that binds this pod, if the scheduler does not.
+    /// Returns the extender that binds `pod` instead of the scheduler, if any.
     pub(crate) fn binder(&self, pod: &PodInfo) -> Option<&Extender> {
         self.of(pod).find(|e| !e.file.bind_verb.is_empty())
     }
 
+    /// Calls the interested extenders and combines their responses.
+    ///
     /// # Errors
-    /// When one fails that is not `ignorable`.
-    pub(crate) async fn answer(
+    /// If an extender that is not `ignorable` fails.
+    pub(crate) async fn call(
         &self,
         env: &Env,
-        caches: &Caches,
-        question: Question,
+        caches: &InformerCaches,
+        request: ExtenderRequest,
     ) -> Result<ExtenderResponse, String> {
-        let pod = caches.pod(&question.pod).ok_or("the pod was deleted")?;
-        let case = Case {
+        let pod = caches.pod(&request.pod).ok_or("the pod was deleted")?;
+        let cx = CallContext {
             env,
             caches,
             pod: &pod,
-            cluster: &question.cluster,
+            cluster: &request.cluster,
         };
-        let concerned: Vec<_> = self.of(&question.pod).collect();
-        match question.choices {
-            Choices::Nodes(nodes) => choose(&concerned, &case, nodes.into_iter().collect()).await,
-            Choices::Rooms(mut rooms) => {
-                for extender in concerned {
+        let interested: Vec<_> = self.of(&request.pod).collect();
+        match request.candidates {
+            Candidates::Nodes(nodes) => choose(&interested, &cx, nodes.into_iter().collect()).await,
+            Candidates::Preemption(mut rooms) => {
+                for extender in interested {
                     if !extender.file.preempt_verb.is_empty() && !rooms.is_empty() {
-                        let left = extender.preempt(&case, &rooms).await;
-                        rooms = extender.unless_ignorable(left)?.unwrap_or(rooms);
+                        let accepted = extender.preempt(&cx, &rooms).await;
+                        rooms = extender.unless_ignorable(accepted)?.unwrap_or(rooms);
                     }
                 }
                 Ok(ExtenderResponse::Rooms(rooms))
@@ -108,14 +112,14 @@ impl Extenders {
 
 async fn choose(
     extenders: &[&Extender],
-    case: &Case<'_>,
+    cx: &CallContext<'_>,
     mut nodes: NodeSet,
 ) -> Result<ExtenderResponse, String> {
     let mut why = Rejection::default();
     for extender in extenders {
         if !extender.file.filter_verb.is_empty() {
-            let left = extender.filter(case, &nodes, &mut why).await;
-            nodes = extender.unless_ignorable(left)?.unwrap_or(nodes);
+            let accepted = extender.filter(cx, &nodes, &mut why).await;
+            nodes = extender.unless_ignorable(accepted)?.unwrap_or(nodes);
         }
         if nodes.is_empty() {
             return Ok(ExtenderResponse::Rejected(why));
@@ -125,34 +129,36 @@ async fn choose(
     for extender in extenders {
         if !extender.file.prioritize_verb.is_empty()
             && points.len() > 1
-            && let Err(e) = extender.prioritize(case, &nodes, &mut points).await
+            && let Err(e) = extender.prioritize(cx, &nodes, &mut points).await
         {
-            tracing::warn!("going on without the scores of {}", extender.blame(e));
+            tracing::warn!("ignoring the scores of {}", extender.error_message(e));
         }
     }
     Ok(ExtenderResponse::Nodes(points.into_iter().collect()))
 }
 
 impl Extender {
+    /// Calls the bind verb.
+    ///
     /// # Errors
-    /// When the extender does not answer, or says that it failed.
+    /// If the request fails or the extender reports an error.
     pub(crate) async fn bind(&self, env: &Env, pod: &PodInfo, node: &str) -> Result<(), String> {
         let args = json!({ "PodName": *pod.name, "PodNamespace": *pod.namespace, "PodUID": *pod.uid.0, "Node": node });
         let bound = self.connection.post(env, &self.file.bind_verb, args).await;
-        bound.map(drop).map_err(|e| self.blame(e))
+        bound.map(drop).map_err(|e| self.error_message(e))
     }
 
-    /// The nodes that it accepts; `why` is told of the others.
+    /// Calls the filter verb. Returns the accepted nodes, and records the others in `why`.
     async fn filter(
         &self,
-        case: &Case<'_>,
+        cx: &CallContext<'_>,
         nodes: &NodeSet,
         why: &mut Rejection,
     ) -> Result<NodeSet, String> {
-        let args = self.args(case, nodes);
+        let args = self.args(cx, nodes);
         let result = self
             .connection
-            .post(case.env, &self.file.filter_verb, args)
+            .post(cx.env, &self.file.filter_verb, args)
             .await?;
         let names: Vec<_> = match field(&result, "NodeNames").as_array() {
             Some(names) if self.file.node_cache_capable => names.iter().collect(),
@@ -161,14 +167,17 @@ impl Extender {
                 .collect(),
         };
         let candidate = |name: &Value| {
-            let node = name.as_str().and_then(|name| case.cluster.node(name));
+            let node = name.as_str().and_then(|name| cx.cluster.node(name));
             let node = node.filter(|node| nodes.contains(*node));
             node.ok_or_else(|| format!("node {name} was not among the candidates"))
         };
-        let left: NodeSet = names.into_iter().map(candidate).collect::<Result<_, _>>()?;
-        for node in nodes.iter().filter(|node| !left.contains(*node)) {
-            let said = |list| field(&result, list)[case.cluster.name(node)].as_str();
-            let reason = match (said("FailedAndUnresolvableNodes"), said("FailedNodes")) {
+        let accepted: NodeSet = names.into_iter().map(candidate).collect::<Result<_, _>>()?;
+        for node in nodes.iter().filter(|node| !accepted.contains(*node)) {
+            let failure_in = |list| field(&result, list)[cx.cluster.name(node)].as_str();
+            let reason = match (
+                failure_in("FailedAndUnresolvableNodes"),
+                failure_in("FailedNodes"),
+            ) {
                 (Some(text), _) => Reason::new(text.to_owned(), Resolution::None),
                 (None, Some(text)) => Reason::new(text.to_owned(), Resolution::Preemption),
                 (None, None) => {
@@ -177,105 +186,114 @@ impl Extender {
             };
             why.refuse(Framework::EXTENDER, &reason, &NodeSet::from_iter([node]));
         }
-        Ok(left)
+        Ok(accepted)
     }
 
     async fn prioritize(
         &self,
-        case: &Case<'_>,
+        cx: &CallContext<'_>,
         nodes: &NodeSet,
         points: &mut BTreeMap<NodeId, i64>,
     ) -> Result<(), String> {
-        let args = self.args(case, nodes);
+        let args = self.args(cx, nodes);
         let result = self
             .connection
-            .post(case.env, &self.file.prioritize_verb, args)
+            .post(cx.env, &self.file.prioritize_verb, args)
             .await?;
         for host in items(&result) {
             let node = field(host, "Host")
                 .as_str()
-                .and_then(|name| case.cluster.node(name));
+                .and_then(|name| cx.cluster.node(name));
             if let Some(sum) = node.and_then(|node| points.get_mut(&node)) {
                 let score = field(host, "Score").as_i64().unwrap_or(0);
-                *sum = sum
-                    .saturating_add(score.saturating_mul(self.file.weight).saturating_mul(SCALE));
+                *sum = sum.saturating_add(
+                    score
+                        .saturating_mul(self.file.weight)
+                        .saturating_mul(SCORE_SCALE),
+                );
             }
         }
         Ok(())
     }
 
-    /// The rooms that it agrees to, with the victims that it names.
+    /// Calls the preempt verb. Returns the accepted candidates, with the victims that the extender
+    /// chose.
     async fn preempt(
         &self,
-        case: &Case<'_>,
+        cx: &CallContext<'_>,
         rooms: &[PreemptionCandidate],
     ) -> Result<Vec<PreemptionCandidate>, String> {
         let victim = |pod: &Arc<PodInfo>| match self.file.node_cache_capable {
             true => Some(json!({ "UID": *pod.uid.0 })),
-            false => case.caches.pod(pod).map(|pod| json!(*pod)),
+            false => cx.caches.pod(pod).map(|pod| json!(*pod)),
         };
         let mut offered = Map::new();
-        for room in rooms {
-            let pods: Value = room.victims.iter().filter_map(victim).collect();
-            let victims = json!({ "Pods": pods, "NumPDBViolations": room.violations });
-            offered.insert(case.cluster.name(room.node).into(), victims);
+        for candidate in rooms {
+            let pods: Value = candidate.victims.iter().filter_map(victim).collect();
+            let victims = json!({ "Pods": pods, "NumPDBViolations": candidate.violations });
+            offered.insert(cx.cluster.name(candidate.node).into(), victims);
         }
         let args = match self.file.node_cache_capable {
-            true => json!({ "Pod": case.pod, "NodeNameToMetaVictims": offered }),
-            false => json!({ "Pod": case.pod, "NodeNameToVictims": offered }),
+            true => json!({ "Pod": cx.pod, "NodeNameToMetaVictims": offered }),
+            false => json!({ "Pod": cx.pod, "NodeNameToVictims": offered }),
         };
         let result = self
             .connection
-            .post(case.env, &self.file.preempt_verb, args)
+            .post(cx.env, &self.file.preempt_verb, args)
             .await?;
-        let mut left = vec![];
-        for mut room in rooms.iter().cloned() {
-            let (name, there) = (case.cluster.name(room.node), case.cluster.pods(room.node));
+        let mut accepted = vec![];
+        for mut candidate in rooms.iter().cloned() {
+            let (name, node_pods) = (
+                cx.cluster.name(candidate.node),
+                cx.cluster.pods(candidate.node),
+            );
             let Some(victims) = field(&result, "NodeNameToMetaVictims").get(name) else {
                 continue;
             };
             let pods = items(field(victims, "Pods")).map(|pod| {
                 let uid = field(pod, "UID");
-                let pod = there.iter().find(|pod| *uid == *pod.uid.0).cloned();
+                let pod = node_pods.iter().find(|pod| *uid == *pod.uid.0).cloned();
                 pod.ok_or_else(|| {
                     format!("the victim with the uid {uid} is not on node \"{name}\"")
                 })
             });
-            room.victims = pods.collect::<Result<_, _>>()?;
-            room.victims
+            candidate.victims = pods.collect::<Result<_, _>>()?;
+            candidate
+                .victims
                 .sort_by_key(|pod| std::cmp::Reverse(pod.priority));
-            room.violations = field(victims, "NumPDBViolations").as_u64().unwrap_or(0) as usize;
-            left.push(room);
+            candidate.violations =
+                field(victims, "NumPDBViolations").as_u64().unwrap_or(0) as usize;
+            accepted.push(candidate);
         }
-        Ok(left)
+        Ok(accepted)
     }
 
-    fn args(&self, case: &Case<'_>, nodes: &NodeSet) -> Value {
-        let names = nodes.iter().map(|node| case.cluster.name(node));
+    fn args(&self, cx: &CallContext<'_>, nodes: &NodeSet) -> Value {
+        let names = nodes.iter().map(|node| cx.cluster.name(node));
         if self.file.node_cache_capable {
-            return json!({ "Pod": case.pod, "Nodes": null, "NodeNames": names.collect::<Value>() });
+            return json!({ "Pod": cx.pod, "Nodes": null, "NodeNames": names.collect::<Value>() });
         }
-        let nodes = names.filter_map(|name| case.caches.nodes.get(&ObjectKey::new("", name)));
+        let nodes = names.filter_map(|name| cx.caches.nodes.get(&ObjectKey::new("", name)));
         let nodes: Value = nodes.map(|node| json!(*node)).collect();
-        json!({ "Pod": case.pod, "Nodes": { "metadata": {}, "items": nodes }, "NodeNames": null })
+        json!({ "Pod": cx.pod, "Nodes": { "metadata": {}, "items": nodes }, "NodeNames": null })
     }
 
     fn unless_ignorable<T>(&self, result: Result<T, String>) -> Result<Option<T>, String> {
-        match result.map_err(|e| self.blame(e)) {
+        match result.map_err(|e| self.error_message(e)) {
             Err(e) if self.file.ignorable => {
-                tracing::warn!("going on without {e}");
+                tracing::warn!("skipping ignorable {e}");
                 Ok(None)
             }
             result => result.map(Some),
         }
     }
 
-    fn blame(&self, error: String) -> String {
+    fn error_message(&self, error: String) -> String {
         format!("extender \"{}\": {error}", self.file.url_prefix)
     }
 }
 
-/// A field whatever the case of its name: Go reads JSON so, and extenders rely on it.
+/// Looks up a field case-insensitively. Go decodes JSON that way, and extenders rely on it.
 fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     let mut fields = object.as_object().into_iter().flatten();
     let found = fields.find(|(own, _)| own.eq_ignore_ascii_case(name));

@@ -1,6 +1,7 @@
-//! Replays recorded decisions of kube-scheduler and compares them with ours.
+//! Replays recorded decisions of kube-scheduler and compares them with this scheduler's.
 //!
-//! The records are `FEATURE.jsonl.gz` (or `.jsonl`) files with a case on each line: a cluster, a pod, and what each plugin said about each node.
+//! A recording is a `FEATURE.jsonl.gz` or `FEATURE.jsonl` file with one case per line: a cluster, a
+//! pod, and each plugin's result for each node.
 
 mod one_pod;
 mod queue;
@@ -8,7 +9,7 @@ mod sequence;
 
 use crate::{
     Configuration,
-    picture::{Lists, cache},
+    cluster_snapshot::{Lists, cache},
     pod_info,
     workloads::Workloads,
 };
@@ -23,20 +24,20 @@ use std::{
     sync::Arc,
 };
 
-/// How the cases of one feature went.
+/// The results of replaying one feature.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Report {
-    /// How many were decided alike.
+    /// The number of cases with the same result as recorded.
     pub passed: usize,
-    /// The others by name, with the first difference.
+    /// The name and first difference of each other case.
     pub failed: Vec<(String, String)>,
 }
 
-/// The features that `dir` has records of.
+/// Lists the features that have a recording in `dir`.
 ///
 /// # Errors
-/// When it cannot be read.
+/// If the directory cannot be read.
 pub fn features(dir: &Path) -> io::Result<Vec<String>> {
     let mut found = vec![];
     for entry in dir.read_dir()? {
@@ -54,7 +55,7 @@ pub fn features(dir: &Path) -> io::Result<Vec<String>> {
 /// Replays every case of one feature.
 ///
 /// # Errors
-/// When the record cannot be read.
+/// If the recording cannot be read.
 pub fn run(dir: &Path, feature: &str) -> io::Result<Report> {
     let lines: Box<dyn Read> = match File::open(dir.join(format!("{feature}.jsonl.gz"))) {
         Ok(packed) => Box::new(flate2::read::GzDecoder::new(packed)),
@@ -65,9 +66,9 @@ pub fn run(dir: &Path, feature: &str) -> io::Result<Report> {
         let case: Value = serde_json::from_str(&line?)?;
         match replay(&case) {
             Ok(()) => report.passed += 1,
-            Err(why) => {
+            Err(difference) => {
                 let name = case["name"].as_str().unwrap_or_default();
-                report.failed.push((name.to_owned(), why));
+                report.failed.push((name.to_owned(), difference));
             }
         }
     }
@@ -82,7 +83,7 @@ fn replay(case: &Value) -> Result<(), String> {
     }
 }
 
-/// The scheduler that the case was recorded with.
+/// Builds the framework from the configuration that the case was recorded with.
 fn framework(case: &Value) -> Result<Framework, String> {
     let configuration = match &case["config"] {
         Value::Null => Configuration::default(),
@@ -90,7 +91,7 @@ fn framework(case: &Value) -> Result<Framework, String> {
     };
     let schedulers = configuration.schedulers().map_err(|e| e.to_string())?;
     let first = schedulers.into_iter().next().ok_or("no profile")?;
-    // All nodes were rated
+    // The recordings score every node.
     Ok(first.1.with_percentage_of_nodes_to_score(100))
 }
 
@@ -103,7 +104,7 @@ fn list<T: serde::de::DeserializeOwned>(value: &Value) -> Result<Vec<T>, String>
     items.map(read).collect()
 }
 
-/// The cluster that a case begins with.
+/// Builds the initial cluster of a case.
 fn cluster(objects: &Value) -> Result<Snapshot, String> {
     let lists = Lists {
         nodes: list(&objects["nodes"])?,
@@ -119,10 +120,10 @@ fn cluster(objects: &Value) -> Result<Snapshot, String> {
         node_drivers: list(&objects["csinodes"])?,
         ..Lists::default()
     };
-    Ok(lists.picture(pod_info).into_cluster())
+    Ok(lists.snapshot(pod_info).into_cluster())
 }
 
-/// A pod to be placed, with what its Services and controller make of it.
+/// Converts a pending pod, with the default spreading selector of its Services and controller.
 fn incoming(pod: &Pod, workloads: &Workloads) -> Arc<PodInfo> {
     Arc::new(pod_info(pod).with_peers(workloads.peers(pod)))
 }
@@ -136,8 +137,8 @@ fn workloads(objects: &Value) -> Result<Workloads, String> {
     })
 }
 
-/// Says where two values first differ.
-fn same(what: &str, ours: &Value, theirs: &Value) -> Result<(), String> {
+/// Compares two values, and returns their first difference as an error.
+fn compare(what: &str, ours: &Value, theirs: &Value) -> Result<(), String> {
     if ours == theirs {
         return Ok(());
     }
@@ -146,7 +147,7 @@ fn same(what: &str, ours: &Value, theirs: &Value) -> Result<(), String> {
         for key in keys.into_keys() {
             let of =
                 |side: &serde_json::Map<_, Value>| side.get(key).cloned().unwrap_or(Value::Null);
-            same(&format!("{what}.{key}"), &of(a), &of(b))?;
+            compare(&format!("{what}.{key}"), &of(a), &of(b))?;
         }
     }
     Err(format!("{what}: {ours}, recorded {theirs}"))

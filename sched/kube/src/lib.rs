@@ -1,8 +1,9 @@
-//! The scheduler of a Kubernetes cluster: pods and nodes in, bindings out.
+//! A Kubernetes scheduler: a control loop that watches pods and nodes, and writes bindings.
 //!
-//! [`Scheduling`] is a control loop around any [`luthier_sched::Scheduler`]. It keeps a snapshot of the cluster up to date, event by event, asks the
-//! scheduler for one pod after another, counts each on its node at once, and posts the bindings beside that. A pod that fits nowhere is told why, by
-//! condition and event, and is tried again when something changes that may help it.
+//! [`Scheduling`] runs any [`luthier_sched::Scheduler`]. It updates a snapshot of the cluster from
+//! watch events, schedules one pod at a time, assumes each pod on its node immediately, and posts
+//! the bindings asynchronously. An unschedulable pod gets a condition and an event with the reason,
+//! and is requeued by any change that may make it fit.
 //!
 //! ```no_run
 //! use luthier_core::{Options, Runner};
@@ -19,26 +20,31 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # What a restart does
-//! Nothing is kept: bound pods are seen on their nodes, the others are queued again. A binding that was on its way is seen once it is there; if it came
-//! to nothing the pod is still pending.
+//! # Restarts
+//! Nothing is persisted. Bound pods are observed on their nodes, and the others are queued again. A
+//! binding that was in flight is observed if it succeeded; otherwise its pod is still pending.
 //!
 //! # Invariants
-//! - A pod counts on its node from the decision until the binding fails or the pod goes, never twice and never not at all.
-//! - Decisions wait while [`Scheduling::MAX_CALLS_IN_FLIGHT`] calls are on their way. Calls about one pod are made one after the other.
-//! - Plugins run on a thread for blocking work, many decisions at a time. One that panics or hangs is named to its pod, and others go on.
-//! - A pod of another `schedulerName` is counted where it runs, and otherwise left alone.
+//! - A pod counts exactly once on its node, from the decision until the binding fails or the pod is
+//!   removed.
+//! - No decision is made while [`Scheduling::MAX_CALLS_IN_FLIGHT`] API calls are in flight. Calls
+//!   for one pod are made in sequence.
+//! - Plugins run on a blocking thread, in batches of decisions. A plugin that panics or hangs is
+//!   named in the pod's condition, and other pods are still scheduled.
+//! - A pod with another `schedulerName` counts on its node, and is otherwise ignored.
 //!
-//! # What is here
-//! [`Profiles`] are the schedulers of one loop, with their extenders, gangs (PodGroup) and [`Metrics`]. [`ClusterSnapshot`] and [`PodExplanation`] say
-//! why and what if. `examples/second-scheduler.rs` runs alone in front of any API server.
+//! # Overview
+//! [`Profiles`] holds the schedulers of one loop, with their extenders, gang scheduling (PodGroup)
+//! and [`Metrics`]. [`PodExplanation`] explains decisions, and [`ClusterSnapshot`] is the input for
+//! simulations. `examples/second-scheduler.rs` is a standalone scheduler for any API server.
 //!
-//! Every decision of kube-scheduler's default profile, and those of other profiles by [`Configuration`]. Volumes are found or asked for, as
-//! their claims wait for the pod's node, before the pod is bound.
-//! Devices are allocated to ResourceClaims likewise, as far as resource.k8s.io/v1 is stable: `docs/devices.md` says what that is.
+//! The default profile makes the same decisions as kube-scheduler's, and [`Configuration`] defines
+//! other profiles. `WaitForFirstConsumer` claims are bound or provisioned before their pod is
+//! bound. ResourceClaims are allocated likewise, with the stable features of `resource.k8s.io/v1`
+//! that `docs/devices.md` lists.
 //!
-//! # Not here yet
-//! Limits on the number of volumes of plugins that were part of Kubernetes before CSI.
+//! # Caveats
+//! The volume limits of in-tree volume plugins, which predate CSI, are not enforced.
 
 k8s_openapi::k8s_if_le_1_35! {
     compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and an older one is enabled");
@@ -47,37 +53,37 @@ k8s_openapi::k8s_if_ge_1_37! {
     compile_error!("Luthier needs the feature `v1_36` of k8s-openapi, and a newer one is enabled");
 }
 
-mod allocating;
+mod action;
+mod affinity;
+mod cache;
+mod cluster_snapshot;
 mod compat;
 mod config;
+mod device_binding;
 mod devices;
 mod dispatcher;
 mod explanation;
 mod extender;
 #[cfg(feature = "golden")]
 pub mod golden;
-mod ledger;
 mod metrics;
 mod node;
-mod order;
-mod picture;
 mod pod;
 mod profiles;
-mod provisioning;
 mod requests;
 mod scheduling;
 mod selector;
 mod storage;
-mod terms;
+mod volume_binding;
 mod workloads;
 
+pub use cluster_snapshot::ClusterSnapshot;
 #[allow(deprecated)]
 pub use compat::{Cycle, Mistakes, Picture};
 pub use config::{Configuration, Plugin, ValidationErrors};
 pub use explanation::{NodeVerdict, PodExplanation, Shortage};
 pub use metrics::Metrics;
 pub use node::node_info;
-pub use picture::ClusterSnapshot;
 pub use pod::pod_info;
 pub use profiles::{DEFAULT_SCHEDULER, Profiles};
 pub use scheduling::{Scheduling, SchedulingKey};

@@ -11,7 +11,17 @@ use prometheus_client::{
 };
 use std::{fmt, sync::Arc, time::Duration};
 
-/// What a scheduler has done, under the names and labels of kube-scheduler's metrics. Clones share it; `Display` writes Prometheus' text format.
+/// The scheduler's metrics, with kube-scheduler's names and labels. Clones share their values, and
+/// `Display` writes the Prometheus text format.
+///
+/// # Examples
+///
+/// ```
+/// use luthier_sched_kube::Profiles;
+///
+/// let text = Profiles::default().metrics().to_string();
+/// assert!(text.contains("scheduler_preemption_attempts_total 0"));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<Families>);
 
@@ -32,15 +42,15 @@ struct Families {
     registry: Registry,
 }
 
-/// How an attempt ended: the label `result`.
+/// The result of a scheduling attempt, for the `result` label.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum Ended {
+pub(crate) enum AttemptResult {
     Scheduled,
     Unschedulable,
     Error,
 }
 
-impl Ended {
+impl AttemptResult {
     fn labels(self, profile: &str) -> [(&'static str, String); 2] {
         let result = match self {
             Self::Scheduled => "scheduled",
@@ -68,61 +78,61 @@ impl Default for Metrics {
             attempts: add(
                 r,
                 "schedule_attempts",
-                "Attempts to place a pod",
+                "Number of attempts to schedule pods",
                 By::default(),
             ),
             attempt_duration: add(
                 r,
                 "scheduling_attempt_duration_seconds",
-                "One attempt, with its binding",
+                "Latency of a scheduling attempt, including binding",
                 By::new_with_constructor(|| doubling(0.001, 15)),
             ),
             algorithm_duration: add(
                 r,
                 "scheduling_algorithm_duration_seconds",
-                "The decision of one attempt",
+                "Latency of the scheduling algorithm",
                 doubling(0.001, 15),
             ),
             pod_attempts: add(
                 r,
                 "pod_scheduling_attempts",
-                "Attempts until a pod was bound",
+                "Number of attempts until a pod was bound",
                 doubling(1.0, 5),
             ),
             pod_duration: add(
                 r,
                 "pod_scheduling_sli_duration_seconds",
-                "From entering the queue to being bound",
+                "Time from entering the queue until the pod was bound",
                 By::new_with_constructor(|| doubling(0.01, 20)),
             ),
             group_attempts: add(
                 r,
                 "podgroup_schedule_attempts",
-                "Attempts to place a gang",
+                "Number of attempts to schedule pod groups",
                 By::default(),
             ),
             preemptions: add(
                 r,
                 "preemption_attempts",
-                "Preemptions begun",
+                "Number of preemptions started",
                 Counter::default(),
             ),
             victims: add(
                 r,
                 "preemption_victims",
-                "Pods ended by one preemption",
+                "Number of victims of a preemption",
                 doubling(1.0, 7),
             ),
             pending: add(
                 r,
                 "pending_pods",
-                "Pods in each part of the queue",
+                "Number of pending pods, by queue",
                 By::default(),
             ),
             cache_size: add(
                 r,
                 "cache_size",
-                "Nodes, and pods counted on them",
+                "Number of nodes and pods in the scheduler cache",
                 By::default(),
             ),
             registry,
@@ -131,23 +141,23 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn decided(&self, took: Duration) {
-        self.0.algorithm_duration.observe(took.as_secs_f64());
+    pub(crate) fn decided(&self, duration: Duration) {
+        self.0.algorithm_duration.observe(duration.as_secs_f64());
     }
 
-    pub(crate) fn attempted(&self, profile: &str, ended: Ended, took: Duration) {
-        let labels = ended.labels(profile);
+    pub(crate) fn attempted(&self, profile: &str, outcome: AttemptResult, duration: Duration) {
+        let labels = outcome.labels(profile);
         self.0.attempts.get_or_create(&labels).inc();
         self.0
             .attempt_duration
             .get_or_create(&labels)
-            .observe(took.as_secs_f64());
+            .observe(duration.as_secs_f64());
     }
 
-    pub(crate) fn gang_attempted(&self, profile: &str, ended: Ended) {
+    pub(crate) fn gang_attempted(&self, profile: &str, outcome: AttemptResult) {
         self.0
             .group_attempts
-            .get_or_create(&ended.labels(profile))
+            .get_or_create(&outcome.labels(profile))
             .inc();
     }
 

@@ -3,7 +3,17 @@ use k8s_openapi::api::core::v1::{Node, Taint as ApiTaint};
 use luthier_kube::Amount;
 use luthier_sched::{NodeInfo, Taint, TaintEffect};
 
-/// What a node says about itself.
+/// Converts a Node to the scheduler's [`NodeInfo`].
+///
+/// # Examples
+///
+/// ```
+/// use k8s_openapi::api::core::v1::Node;
+///
+/// let mut node = Node::default();
+/// node.metadata.name = Some("node-1".into());
+/// assert_eq!(&*luthier_sched_kube::node_info(&node).name, "node-1");
+/// ```
 pub fn node_info(node: &Node) -> NodeInfo {
     let mut info = NodeInfo::new(node.metadata.name.as_deref().unwrap_or_default());
     for (key, value) in node.metadata.labels.iter().flatten() {

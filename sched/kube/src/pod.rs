@@ -1,4 +1,6 @@
-use crate::{node::effect, requests::requests, storage::with_volumes, terms::with_others};
+use crate::{
+    affinity::with_pod_constraints, node::effect, requests::requests, storage::with_volumes,
+};
 use k8s_openapi::api::core::v1::{
     Container, NodeSelector as ApiNodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
     PodSpec, Toleration as ApiToleration,
@@ -10,14 +12,25 @@ use luthier_sched::{
 };
 use std::{net::IpAddr, sync::Arc};
 
-/// What a pod wants. Once it is on a node, what counts is what it was given there (KEP-1287).
+/// Converts a Pod to the scheduler's [`PodInfo`]. The requests of a bound pod include the resources
+/// that were allocated to it during an in-place resize (KEP-1287).
+///
+/// # Examples
+///
+/// ```
+/// use k8s_openapi::api::core::v1::{Pod, PodSpec};
+///
+/// let spec = PodSpec { priority: Some(1000), ..PodSpec::default() };
+/// let pod = Pod { spec: Some(spec), ..Pod::default() };
+/// assert_eq!(luthier_sched_kube::pod_info(&pod).priority, 1000);
+/// ```
 pub fn pod_info(pod: &Pod) -> PodInfo {
     let meta = &pod.metadata;
-    let (asked, floor) = requests(pod);
+    let (requested, floor) = requests(pod);
     let mut info = PodInfo::new(meta.name.as_deref().unwrap_or_default())
         .with_uid(meta.uid.as_deref().unwrap_or_default())
         .with_namespace(meta.namespace.as_deref().unwrap_or_default())
-        .with_requests(asked)
+        .with_requests(requested)
         .with_floor(floor);
     for (key, value) in meta.labels.iter().flatten() {
         info = info.with_label(&**key, &**value);
@@ -43,7 +56,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     for p in preferred.into_iter().flatten() {
         info = info.with_preferred(PreferredNodeTerm::new(p.weight.into(), term(&p.preference)));
     }
-    info = with_others(info, pod, spec);
+    info = with_pod_constraints(info, pod, spec);
     info = info.with_never_preempt(spec.preemption_policy.as_deref() == Some("Never"));
     if let Some(status) = &pod.status {
         if let Some(node) = status
@@ -57,12 +70,12 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
             let at = u64::try_from(at.0.as_nanosecond()).unwrap_or(0);
             info = info.with_started(Wall(at));
         }
-        let gives_way = status.conditions.iter().flatten().any(|c| {
+        let preempted = status.conditions.iter().flatten().any(|c| {
             c.type_ == "DisruptionTarget"
                 && c.status == "True"
                 && c.reason.as_deref() == Some(PREEMPTED)
         });
-        info = info.with_preempted(gives_way && meta.deletion_timestamp.is_some());
+        info = info.with_preempted(preempted && meta.deletion_timestamp.is_some());
     }
     for t in spec.tolerations.iter().flatten().filter_map(toleration) {
         info = info.with_toleration(t);
@@ -88,32 +101,32 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     with_volumes(info, pod, spec)
 }
 
-/// Who is to place a pod.
+/// Returns a pod's `schedulerName`, or the default.
 pub(crate) fn scheduler_name(pod: &Pod) -> &str {
     let name = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
     name.unwrap_or(crate::DEFAULT_SCHEDULER)
 }
 
-/// What not every kubelet can do (KEP-5328).
+/// Returns the features that a node must declare to run the pod (KEP-5328).
 fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
     let containers = spec.init_containers.iter().flatten();
     let mut rules = containers
         .chain(&spec.containers)
         .flat_map(|c| c.restart_policy_rules.iter().flatten());
     let all = rules.any(|rule| rule.action == "RestartAllContainers");
-    let apart = spec.host_network == Some(true) && spec.host_users == Some(false);
+    let userns_host_network = spec.host_network == Some(true) && spec.host_users == Some(false);
     [
         (all, "RestartAllContainersOnContainerExits"),
-        (apart, "UserNamespacesHostNetworkSupport"),
+        (userns_host_network, "UserNamespacesHostNetworkSupport"),
     ]
     .into_iter()
     .filter_map(|(needed, name)| needed.then_some(name))
 }
 
-/// The reason of the condition `DisruptionTarget` of a pod that has to make room.
+/// The reason of a preemption victim's `DisruptionTarget` condition.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
-/// Nodes tell their images with tags.
+/// Adds `:latest` to an image name without a tag, because nodes report images with tags.
 pub(crate) fn tagged(image: &str) -> Arc<str> {
     let name = image.rsplit('/').next().unwrap_or(image);
     match name.contains(':') {
@@ -152,7 +165,7 @@ pub(crate) fn term(term: &NodeSelectorTerm) -> NodeTerm {
     for field in term.match_fields.iter().flatten() {
         let mut field = requirement(field);
         if &*field.key != "metadata.name" {
-            field.values.clear(); // no node has another field: matches nothing
+            field.values.clear(); // No other field is supported.
         }
         of = of.with_name(field);
     }
@@ -168,7 +181,7 @@ fn requirement(r: &NodeSelectorRequirement) -> Requirement {
         "DoesNotExist" => Operator::DoesNotExist,
         "Gt" => Operator::Gt,
         "Lt" => Operator::Lt,
-        // One of no values: matches nothing
+        // An unknown operator becomes `In` with no values, which matches nothing.
         _ => return Requirement::new(&*r.key, Operator::In, [] as [&str; 0]),
     };
     Requirement::new(&*r.key, known, values())
@@ -188,8 +201,8 @@ fn toleration(t: &ApiToleration) -> Option<Toleration> {
 }
 
 fn host_ports(spec: &PodSpec) -> impl Iterator<Item = HostPort> {
-    let stays = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
-    let sidecars = spec.init_containers.iter().flatten().filter(stays);
+    let is_sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
+    let sidecars = spec.init_containers.iter().flatten().filter(is_sidecar);
     let ports = sidecars
         .chain(&spec.containers)
         .flat_map(|c| c.ports.iter().flatten());

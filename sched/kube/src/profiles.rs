@@ -2,12 +2,14 @@ use crate::{Configuration, Metrics, extender::Extenders};
 use luthier_sched::{Backoff, Scheduler};
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The `schedulerName` of pods that name none.
+/// The `schedulerName` of pods that do not set one.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
-/// The schedulers of one [`Scheduling`](crate::Scheduling) loop, each under the `schedulerName` of its pods, and what they share.
+/// The scheduling profiles of one [`Scheduling`](crate::Scheduling) loop: a scheduler for each
+/// `schedulerName`, and the settings that they share.
 ///
-/// All see one cluster and one queue, so no two of them give away the same room. [`Configuration::profiles`] makes them from a file.
+/// All profiles share one snapshot and one queue, so they never allocate the same resources twice.
+/// [`Configuration::profiles`] builds them from a configuration file.
 ///
 /// ```
 /// use luthier_sched::FirstFit;
@@ -18,7 +20,7 @@ pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 /// ```
 #[derive(Clone, Debug)]
 pub struct Profiles {
-    /// Never empty.
+    /// The profiles. Never empty.
     pub(crate) each: Vec<Profile>,
     pub(crate) extenders: Extenders,
     pub(crate) backoff: Backoff,
@@ -31,7 +33,7 @@ pub struct Profiles {
 pub(crate) struct Profile {
     pub(crate) name: String,
     pub(crate) make: Arc<dyn Fn() -> Box<dyn Scheduler> + Send + Sync>,
-    /// Claims that have no volume by then have their pod placed anew.
+    /// The time to wait for a claim to be bound, after which its pod is rescheduled.
     pub(crate) volume_timeout: Duration,
 }
 
@@ -55,18 +57,18 @@ impl fmt::Debug for Profile {
 }
 
 impl Default for Profiles {
-    /// The `default-scheduler`, as kube-scheduler is without a file.
+    /// Returns the `default-scheduler` profile with kube-scheduler's default configuration.
     fn default() -> Self {
         let profiles = Configuration::default().profiles();
-        profiles.expect("the default names only plugins that are there")
+        profiles.expect("the default configuration is valid")
     }
 }
 
 impl Profiles {
-    /// One scheduler, for the pods whose `schedulerName` is `name`.
+    /// Creates a single profile, for the pods whose `schedulerName` is `name`.
     ///
-    /// `make` is called for each term of leadership, and to replace a scheduler that panicked or hangs. What a scheduler must not forget
-    /// therefore belongs into the [`Snapshot`](luthier_sched::Snapshot).
+    /// `make` is called for each leadership term, and to replace a scheduler that panicked or hung.
+    /// State that must survive this belongs in the [`Snapshot`](luthier_sched::Snapshot).
     pub fn only<S: Scheduler>(name: &str, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self::of(vec![Profile::new(name, make)])
     }
@@ -82,7 +84,7 @@ impl Profiles {
         }
     }
 
-    /// Adds a scheduler as [`only`](Self::only) describes it, in place of one of the same name.
+    /// Adds a profile, replacing any with the same name. See [`only`](Self::only) for `make`.
     pub fn with<S: Scheduler>(
         mut self,
         name: &str,
@@ -93,33 +95,35 @@ impl Profiles {
         self
     }
 
-    /// Places the pods of a PodGroup (`scheduling.k8s.io/v1alpha2`, KEP-4671) as a gang. Off by default: `spec.schedulingGroup` is then ignored.
+    /// Enables gang scheduling of PodGroups (`scheduling.k8s.io/v1alpha2`, KEP-4671). It is off by
+    /// default, and `spec.schedulingGroup` is then ignored.
     pub fn with_pod_groups(self, pod_groups: bool) -> Self {
         Self { pod_groups, ..self }
     }
 
-    /// How long one decision may take, 5 s by default and 10 s at most. One that takes longer is given up before twice that has passed.
+    /// Sets the time limit of one decision: 5 s by default, and at most 10 s. A slower decision is
+    /// abandoned before twice the limit has passed.
     pub fn with_time_limit(self, limit: Duration) -> Self {
         let time_limit = limit.min(Duration::from_secs(10));
         Self { time_limit, ..self }
     }
 
-    /// The `schedulerName`s that are served.
+    /// Returns the `schedulerName` of each profile.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.each.iter().map(|profile| &*profile.name)
     }
 
-    /// Whether PodGroups are honoured.
+    /// Returns whether gang scheduling is enabled.
     pub fn pod_groups(&self) -> bool {
         self.pod_groups
     }
 
-    /// What every loop over these profiles, or a clone of them, has done so far.
+    /// Returns the metrics, shared by every loop that uses these profiles or a clone of them.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// The index of a profile.
+    /// Returns the index of the profile called `name`.
     pub(crate) fn find(&self, name: &str) -> Option<usize> {
         self.names().position(|own| own == name)
     }

@@ -1,19 +1,19 @@
 use crate::{
     Profiles,
+    action::{Action, SchedulingFailure},
     dispatcher::Progress,
-    order::{Notice, Order},
     pod_info,
 };
 use async_trait::async_trait;
-use caches::Caches;
-use calls::Calls;
+use caches::InformerCaches;
+use executor::Executor;
 use futures::stream;
 use kube::Client;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Env, Mono};
 use luthier_kube::Informers;
 use luthier_sched::PodUid;
-use session::{Bell, Session};
+use session::{Session, Wakeup};
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -23,80 +23,85 @@ use std::{
 };
 
 pub(crate) mod caches;
-mod calls;
+mod executor;
 mod session;
 
-/// The one key of [`Scheduling`]: place whoever can be placed.
+/// The single work queue key of [`Scheduling`]. Reconciling it schedules the pending pods.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchedulingKey;
 
-/// Places pods. Make a new one for each term of leadership.
+/// The control loop that schedules pods. Create a new one for each leadership term.
+///
+/// The [crate documentation](crate) has an example.
 #[derive(Debug)]
 pub struct Scheduling {
-    calls: Arc<Calls>,
-    bell: Arc<Bell>,
+    executor: Arc<Executor>,
+    wakeup: Arc<Wakeup>,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` before the first reconcile, while it is at work, and when it was given up.
+    /// `None` before the first reconcile, while the session runs, and after it was abandoned.
     session: Option<Box<Session>>,
-    /// By subject, the latest order that has not been started.
-    orders: BTreeMap<String, Order>,
+    /// The latest action of each subject that has not started yet.
+    actions: BTreeMap<String, Action>,
     abandoned: Vec<Abandoned>,
 }
 
-/// A session that was left to the thread on which it hangs.
+/// A session that was abandoned on the thread where it hangs.
 #[derive(Debug)]
 struct Abandoned {
-    /// Alive until that thread is free again.
+    /// Can be upgraded until that thread returns.
     running: Weak<()>,
-    /// The pod that it hangs on, which is not tried while it does, nor before `until`.
+    /// The pod that caused the hang. It is not retried until the thread returns and `until` has
+    /// passed.
     pod: Option<PodUid>,
     until: Mono,
 }
 
-/// With so many threads hanging, nothing is decided until one comes back.
-const MOST_HANGING: usize = 8;
-/// A pod on which a plugin hung leaves the scheduler to others for so many time limits.
-const SUSPENSION: u32 = 6;
+/// With this many hung threads, scheduling stops until one returns.
+const MAX_HUNG_THREADS: usize = 8;
+/// The minimum suspension of a pod on which a plugin hung, in multiples of the time limit.
+const SUSPENSION_TIME_LIMITS: u32 = 6;
 
 impl Scheduling {
-    /// Nothing is decided while so many calls are on their way. The bindings of one gang start together, however many.
+    /// The number of calls in flight at which scheduling pauses. The bindings of one gang start
+    /// together, even if they exceed it.
     pub const MAX_CALLS_IN_FLIGHT: usize = 128;
 
-    /// The `default-scheduler`, with the plugins of Kubernetes. Writes with `client`, reads from `informers`.
+    /// Creates the `default-scheduler` with kube-scheduler's default plugins. It reads from
+    /// `informers` and writes with `client`.
     pub fn new(env: &Env, client: Client, informers: &Informers) -> Self {
         Self::with_profiles(env, client, informers, Profiles::default())
     }
 
-    /// Any schedulers, each for the pods that name it.
+    /// Creates a loop that schedules each pod with the profile that its `schedulerName` selects.
     pub fn with_profiles(
         env: &Env,
         client: Client,
         informers: &Informers,
         profiles: Profiles,
     ) -> Self {
-        let caches = Caches::new(informers, profiles.pod_groups());
+        let caches = InformerCaches::new(informers, profiles.pod_groups());
         Self {
-            calls: Arc::new(Calls::new(env, client, caches, profiles)),
-            bell: Arc::default(),
+            executor: Arc::new(Executor::new(env, client, caches, profiles)),
+            wakeup: Arc::default(),
             state: Mutex::default(),
         }
     }
 
-    /// The session to go on with, or a new one. `None`: too many hang.
+    /// Takes the current session or creates one. Returns `None` if too many threads hang.
     fn session(&self, now: Mono) -> Option<Box<Session>> {
         let mut state = self.lock();
         let hangs = |a: &Abandoned| a.running.strong_count() > 0;
         state.abandoned.retain(|a| hangs(a) || now < a.until);
-        if state.abandoned.iter().filter(|a| hangs(a)).count() >= MOST_HANGING {
+        if state.abandoned.iter().filter(|a| hangs(a)).count() >= MAX_HUNG_THREADS {
             return None;
         }
-        let new = || Box::new(Session::new(self.calls.clone(), self.bell.clone()));
+        let new = || Box::new(Session::new(self.executor.clone(), self.wakeup.clone()));
         let mut session = state.session.take().unwrap_or_else(new);
-        session.ledger.suspended = state
+        session.cache.suspended = state
             .abandoned
             .iter()
             .filter_map(|a| a.pod.clone())
@@ -104,22 +109,23 @@ impl Scheduling {
         Some(session)
     }
 
-    /// Lets a session work on a thread where a plugin that never returns holds up nothing else. `None`: it was given up.
+    /// Runs a session on a blocking thread, so that a hung plugin blocks nothing else. Returns
+    /// `None` if the session was abandoned.
     async fn work(
         &self,
         env: &Env,
         mut session: Box<Session>,
-    ) -> Option<(Box<Session>, Vec<Order>)> {
-        let (progress, over) = (session.ledger.progress().clone(), session.over.clone());
+    ) -> Option<(Box<Session>, Vec<Action>)> {
+        let (progress, shutdown) = (session.cache.progress().clone(), session.shutdown.clone());
         let token = Arc::new(());
         let running = Arc::downgrade(&token);
         let mut work = pin!(env.blocking(move || {
             let _running = token;
-            let orders = session.work();
-            (session, orders)
+            let actions = session.work();
+            (session, actions)
         }));
-        let limit = self.calls.profiles.time_limit;
-        let what = loop {
+        let limit = self.executor.profiles.time_limit;
+        let fault = loop {
             let steps = progress.steps();
             match env.timeout(limit, &mut work).await {
                 Ok(Ok(done)) => return Some(done),
@@ -130,19 +136,27 @@ impl Scheduling {
                 Err(_) => {}
             }
         };
-        over.cancel();
-        self.abandon(&progress, &what, running, env.now() + limit * SUSPENSION);
+        shutdown.cancel();
+        self.abandon(
+            &progress,
+            &fault,
+            running,
+            env.now() + limit * SUSPENSION_TIME_LIMITS,
+        );
         None
     }
 
-    fn abandon(&self, progress: &Progress, what: &str, running: Weak<()>, until: Mono) {
-        let (uid, why) = (progress.pod(), format!("{} {what}", progress.culprit()));
-        let mut pods = self.calls.caches.pods.list().into_iter();
+    fn abandon(&self, progress: &Progress, fault: &str, running: Weak<()>, until: Mono) {
+        let (uid, message) = (
+            progress.pod(),
+            format!("{} {fault}", progress.running_plugin()),
+        );
+        let mut pods = self.executor.caches.pods.list().into_iter();
         let pod = pods.find(|p| p.metadata.uid.as_deref() == uid.as_ref().map(|uid| &*uid.0));
         let pod = pod.map(|pod| Arc::new(pod_info(&pod)));
         tracing::error!(
             pod = pod.as_ref().map(|p| &*p.name),
-            "{why}; scheduling starts over"
+            "{message}; restarting the scheduler"
         );
         let mut state = self.lock();
         state.abandoned.push(Abandoned {
@@ -150,9 +164,9 @@ impl Scheduling {
             pod: uid,
             until,
         });
-        let notice = pod.map(|pod| Order::Tell(Notice::error(pod, why)));
-        state.orders = notice
-            .map(|order| (order.subject(), order))
+        let failure = pod.map(|pod| Action::ReportFailure(SchedulingFailure::error(pod, message)));
+        state.actions = failure
+            .map(|action| (action.subject(), action))
             .into_iter()
             .collect();
     }
@@ -172,12 +186,12 @@ impl ControlLoop for Scheduling {
     }
 
     fn sources(&self, sources: &mut Sources<SchedulingKey>) {
-        self.calls.caches.workloads.await_in(sources);
+        self.executor.caches.workloads.wait_for_sync(sources);
         sources
             .once(SchedulingKey)
-            .stream(stream::unfold(self.bell.clone(), async |bell| {
-                bell.rung().await;
-                Some((vec![SchedulingKey], bell))
+            .stream(stream::unfold(self.wakeup.clone(), async |wakeup| {
+                wakeup.notified().await;
+                Some((vec![SchedulingKey], wakeup))
             }));
     }
 
@@ -186,20 +200,20 @@ impl ControlLoop for Scheduling {
         let Some(session) = self.session(cx.env.now()) else {
             return again;
         };
-        let Some((session, orders)) = self.work(&cx.env, session).await else {
+        let Some((session, actions)) = self.work(&cx.env, session).await else {
             return again;
         };
         let mut state = self.lock();
-        let new = orders.into_iter().map(|order| (order.subject(), order));
-        for (subject, order) in std::mem::take(&mut state.orders).into_iter().chain(new) {
-            // The end of any call brings the key back
+        let new = actions.into_iter().map(|action| (action.subject(), action));
+        for (subject, action) in std::mem::take(&mut state.actions).into_iter().chain(new) {
+            // The key is requeued whenever a call completes.
             if cx.running(&subject) {
-                state.orders.insert(subject, order);
+                state.actions.insert(subject, action);
             } else {
-                cx.child(subject, session.carry_out(order));
+                cx.child(subject, session.execute(action));
             }
         }
-        let idle = session.ledger.idle(cx.env.now());
+        let idle = session.cache.idle(cx.env.now());
         state.session = Some(session);
         Ok(Next::After(idle))
     }

@@ -8,10 +8,10 @@ mod cost;
 mod library;
 mod variable;
 
-/// In bytes; the API's limit.
-const LONGEST: usize = 10 * 1024;
-/// Levels of nesting that the parser follows.
-const DEEPEST: u16 = 32;
+/// Maximum length of an expression, as in the API.
+const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
+/// Maximum nesting depth that the parser accepts.
+const MAX_PARSE_DEPTH: u16 = 32;
 
 /// A function that expressions can call.
 type Function = Box<
@@ -20,19 +20,19 @@ type Function = Box<
         + Sync,
 >;
 
-/// The standard functions and those on strings. It never changes.
+/// The immutable CEL environment: the standard library and the string extensions.
 static LANGUAGE: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut language = Env::stdlib();
     language
         .add_extension(cel::extensions::strings)
-        .expect("it is made to extend the standard functions");
+        .expect("the string extensions do not conflict with the standard library");
     Arc::new(language)
 });
 
 #[derive(Debug)]
 pub(crate) struct CelSelector {
     source: Arc<str>,
-    /// Compiled when first asked: most claims repeat a selector whose answers are cached.
+    /// Compiled lazily, because most claims repeat a selector whose results are cached.
     compiled: OnceLock<Result<IdedExpr, String>>,
 }
 
@@ -58,10 +58,15 @@ impl DeviceSelector for CelSelector {
 }
 
 fn compile(source: &str) -> Result<IdedExpr, String> {
-    if !(1..=LONGEST).contains(&source.len()) {
-        return Err(format!("the expression must have 1 to {LONGEST} bytes"));
+    if !(1..=MAX_EXPRESSION_BYTES).contains(&source.len()) {
+        return Err(format!(
+            "the expression must have 1 to {MAX_EXPRESSION_BYTES} bytes"
+        ));
     }
-    let parsed = LANGUAGE.parser().max_recursion_depth(DEEPEST).parse(source);
+    let parsed = LANGUAGE
+        .parser()
+        .max_recursion_depth(MAX_PARSE_DEPTH)
+        .parse(source);
     let first_line = |e: cel::ParseErrors| e.to_string().lines().take(1).collect::<String>();
     let mut expression = parsed.map_err(first_line)?;
     cost::instrument(&mut expression, &[], 0)?;
@@ -78,7 +83,7 @@ fn evaluate(expression: &IdedExpr, driver: &str, device: &Device) -> Result<bool
     }
     context.add_variable_as_val("device", variable::device(driver, device)?);
     let result = context.resolve(expression);
-    // `||` and `&&` absorb errors, so the result does not tell
+    // `||` and `&&` absorb errors, so the result may hide an exceeded cost limit.
     meter.check()?;
     match result.map_err(|e| e.to_string())? {
         Value::Bool(answer) => Ok(answer),

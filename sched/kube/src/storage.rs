@@ -1,8 +1,8 @@
-//! The cluster's storage as the scheduler counts it.
+//! Converts storage objects to the scheduler's types.
 
 use crate::{
+    affinity::selector,
     pod::{node_selector, tagged},
-    terms::selector,
 };
 use k8s_openapi::{
     api::{
@@ -19,14 +19,14 @@ use luthier_sched::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// How older objects name their class.
-const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// A claim and its volume both know of each other.
-const BOUND: &str = "pv.kubernetes.io/bind-completed";
-/// For which node a volume is being made.
+/// The legacy annotation that names a storage class.
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+/// The annotation of a claim whose binding to a volume is complete.
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotation that names the node for which a volume is being provisioned.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// In the place of a maker: there is none.
-const NO_MAKER: &str = "kubernetes.io/no-provisioner";
+/// The provisioner name of a class without dynamic provisioning.
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 fn annotation<'a>(object: &'a impl Resource, name: &str) -> Option<&'a str> {
     let annotations = object.meta().annotations.as_ref()?;
@@ -56,7 +56,7 @@ pub(crate) fn claim(of: &PersistentVolumeClaim) -> Claim {
     );
     claim.uid = meta.uid.as_deref().unwrap_or_default().into();
     claim.ending = meta.deletion_timestamp.is_some();
-    claim.bound = annotation(of, BOUND).is_some();
+    claim.bound = annotation(of, BIND_COMPLETED).is_some();
     claim.node = annotation(of, SELECTED_NODE).map(Into::into);
     claim.owner = controller_of(of).map(|owner| PodUid((&*owner.uid).into()));
     let phase = of.status.as_ref().and_then(|s| s.phase.as_deref());
@@ -64,10 +64,10 @@ pub(crate) fn claim(of: &PersistentVolumeClaim) -> Claim {
     let Some(spec) = &of.spec else {
         return claim;
     };
-    let class = annotation(of, CLASS).or(spec.storage_class_name.as_deref());
+    let class = annotation(of, CLASS_ANNOTATION).or(spec.storage_class_name.as_deref());
     claim.class = class.unwrap_or_default().into();
-    let asked = spec.resources.as_ref();
-    claim.size = bytes(asked.and_then(|r| r.requests.as_ref()));
+    let resources = spec.resources.as_ref();
+    claim.size = bytes(resources.and_then(|r| r.requests.as_ref()));
     claim.access = access(spec.access_modes.as_ref());
     claim.block = spec.volume_mode.as_deref() == Some("Block");
     let attributes = spec.volume_attributes_class_name.as_deref();
@@ -88,7 +88,7 @@ pub(crate) fn volume(of: &PersistentVolume) -> Volume {
     let Some(spec) = &of.spec else {
         return volume;
     };
-    let class = annotation(of, CLASS).or(spec.storage_class_name.as_deref());
+    let class = annotation(of, CLASS_ANNOTATION).or(spec.storage_class_name.as_deref());
     volume.class = class.unwrap_or_default().into();
     volume.size = bytes(spec.capacity.as_ref()).unwrap_or(0);
     volume.access = access(spec.access_modes.as_ref());
@@ -112,12 +112,13 @@ pub(crate) fn volume(of: &PersistentVolume) -> Volume {
 }
 
 pub(crate) fn class(of: &ApiClass) -> StorageClass {
-    let maker = Some(&*of.provisioner).filter(|name| !name.is_empty() && *name != NO_MAKER);
+    let provisioner =
+        Some(&*of.provisioner).filter(|name| !name.is_empty() && *name != NO_PROVISIONER);
     let name = of.metadata.name.as_deref().unwrap_or_default();
     let waits = of.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
-    let mut class = StorageClass::new(name, maker.map(Into::into)).with_waiting(waits);
-    let places = of.allowed_topologies.iter().flatten();
-    let places: Vec<_> = places
+    let mut class = StorageClass::new(name, provisioner.map(Into::into)).with_waiting(waits);
+    let topologies = of.allowed_topologies.iter().flatten();
+    let topologies: Vec<_> = topologies
         .map(|term| {
             let labels = term.match_label_expressions.iter().flatten();
             let one_of = |r: &k8s_openapi::api::core::v1::TopologySelectorLabelRequirement| {
@@ -126,8 +127,8 @@ pub(crate) fn class(of: &ApiClass) -> StorageClass {
             NodeTerm::labels(labels.map(one_of))
         })
         .collect();
-    if !places.is_empty() {
-        class.nodes = Some(NodeSelector::any(places));
+    if !topologies.is_empty() {
+        class.nodes = Some(NodeSelector::any(topologies));
     }
     class
 }
@@ -153,17 +154,17 @@ pub(crate) fn attachment(of: &VolumeAttachment) -> Option<Attachment> {
     Some(Attachment::new(driver, &*of.spec.node_name, volume))
 }
 
-/// Adds what a node's drivers say of it.
+/// Adds the attach limits of a node's CSI drivers.
 pub(crate) fn with_drivers(mut info: NodeInfo, drivers: &CSINode) -> NodeInfo {
     for driver in &drivers.spec.drivers {
-        if let Some(most) = driver.allocatable.as_ref().and_then(|a| a.count) {
-            info = info.with_attach_limit(&*driver.name, most.into());
+        if let Some(limit) = driver.allocatable.as_ref().and_then(|a| a.count) {
+            info = info.with_attach_limit(&*driver.name, limit.into());
         }
     }
     info
 }
 
-/// Adds what `spec` mounts.
+/// Adds the volumes of `spec`.
 pub(crate) fn with_volumes(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodInfo {
     for volume in spec.volumes.iter().flatten() {
         if let Some(image) = &volume.image {
@@ -193,7 +194,7 @@ fn mounted(volume: &ApiVolume, pod: &Pod) -> Option<PodVolume> {
         return disk("gce", vec![d.pd_name.clone()], d.read_only);
     }
     if let Some(d) = &volume.aws_elastic_block_store {
-        // Attached to one node in any case, whoever only reads
+        // An EBS volume attaches to only one node, even if it is read-only.
         return disk("aws", vec![d.volume_id.clone()], None);
     }
     if let Some(d) = &volume.iscsi {

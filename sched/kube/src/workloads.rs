@@ -1,4 +1,4 @@
-use crate::terms::selector;
+use crate::affinity::selector;
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},
     core::v1::{Pod, ReplicationController, Service},
@@ -8,7 +8,7 @@ use luthier_kube::{ObjectKey, Objects, controller_of};
 use luthier_sched::{Operator, PodSelector, Requirement};
 use std::collections::BTreeMap;
 
-/// What tells which pods do the same work.
+/// The informer caches from which a pod's default spreading selector is derived.
 #[derive(Clone, Debug)]
 pub(crate) struct Workloads {
     pub(crate) services: Objects<Service>,
@@ -18,15 +18,16 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    /// Holds a loop back until all of it has been read. Its changes start nothing.
-    pub(crate) fn await_in<K: Key>(&self, sources: &mut Sources<K>) {
+    /// Delays a loop until these caches have synced. Their events enqueue no key.
+    pub(crate) fn wait_for_sync<K: Key>(&self, sources: &mut Sources<K>) {
         sources.watch(&*self.services, |_| vec![]);
         sources.watch(&*self.controllers, |_| vec![]);
         sources.watch(&*self.replica_sets, |_| vec![]);
         sources.watch(&*self.stateful_sets, |_| vec![]);
     }
 
-    /// The pods of the Services that `pod` belongs to, and of its controller.
+    /// Returns the default spreading selector of `pod`: the combined selectors of its Services and
+    /// its controller.
     pub(crate) fn peers(&self, pod: &Pod) -> PodSelector {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let none = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! `kubescheduler.config.k8s.io/v1` as it is written.
+//! The serialized form of `kubescheduler.config.k8s.io/v1`.
 
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ impl ProfileFile {
             .unwrap_or(crate::DEFAULT_SCHEDULER)
     }
 
-    /// A plugin's arguments; null where there are none.
+    /// Returns a plugin's arguments, or null if it has none.
     pub(super) fn args(&self, plugin: &str) -> &Value {
         let own = self.plugin_config.iter().find(|c| c.name == plugin);
         own.map_or(&Value::Null, |c| &c.args)
@@ -66,7 +66,7 @@ pub(super) struct Plugins {
 }
 
 impl Plugins {
-    /// Every extension point by its name.
+    /// Returns the plugin set of every extension point, with the point's name.
     pub(super) fn points(&self) -> [(&'static str, &PluginSet); 15] {
         [
             ("multiPoint", &self.multi_point),
@@ -96,7 +96,7 @@ pub(super) struct PluginSet {
 }
 
 impl PluginSet {
-    /// Whether the set turns a plugin off that would be on by default.
+    /// Returns whether the set disables a default plugin.
     pub(super) fn disables(&self, name: &str) -> bool {
         let mut all = self.disabled.iter();
         all.any(|p| p.name == name || p.name == "*")
@@ -117,7 +117,7 @@ pub(super) struct PluginConfig {
     pub(super) args: Value,
 }
 
-/// A server that has a say in where pods go.
+/// The configuration of a scheduler extender.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ExtenderFile {
@@ -143,7 +143,8 @@ pub(crate) struct ManagedResource {
     pub(crate) ignored_by_scheduler: bool,
 }
 
-/// How an extender is verified, and what it is shown. Data are PEM in base64, and go before files.
+/// The TLS settings of an extender: its CA and the client certificate. The `*Data` fields are
+/// base64-encoded PEM, and take precedence over the files.
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct TlsFile {
@@ -158,13 +159,13 @@ pub(crate) struct TlsFile {
 }
 
 impl std::fmt::Debug for TlsFile {
-    /// Without the key.
+    /// Omits all fields, to keep the private key out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TlsFile").finish_non_exhaustive()
     }
 }
 
-/// Arguments of plugins carry these two if somebody wrote them.
+/// Defines the arguments of a plugin, with the optional fields `apiVersion` and `kind`.
 macro_rules! args {
     ($(#[$doc:meta])* $name:ident { $($field:ident: $kind:ty,)* }) => {
         $(#[$doc])*
@@ -239,7 +240,7 @@ pub(super) struct Point {
     pub(super) score: i64,
 }
 
-/// cpu and memory alike, where nothing else is said; and a weight that is not said is 1.
+/// Applies the defaults: an empty list means cpu and memory, and a missing weight means 1.
 pub(super) fn weights(of: &[ResourceWeight]) -> Vec<ResourceWeight> {
     let one = |name: &str| ResourceWeight {
         name: name.into(),
@@ -248,9 +249,9 @@ pub(super) fn weights(of: &[ResourceWeight]) -> Vec<ResourceWeight> {
     if of.is_empty() {
         return vec![one("cpu"), one("memory")];
     }
-    let said = |r: &ResourceWeight| match r.weight {
+    let with_default = |r: &ResourceWeight| match r.weight {
         0 => one(&r.name),
         _ => r.clone(),
     };
-    of.iter().map(said).collect()
+    of.iter().map(with_default).collect()
 }

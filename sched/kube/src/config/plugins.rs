@@ -1,15 +1,15 @@
-//! From the names and arguments of a profile to a scheduler.
+//! Builds a scheduling framework from the plugin names and arguments of a profile.
 
 use super::{
-    Maker, Plugin,
+    Plugin, PluginFactory,
     file::{
         BalancedArgs, FitArgs, NodeAffinityArgs, PluginRef, PluginSet, PodAffinityArgs, Point,
         PreemptionArgs, ProfileFile, ScoringStrategy, SpreadArgs, weights,
     },
 };
 use crate::{
+    affinity::default_spread,
     pod::{node_selector, term},
-    terms::default_spread,
 };
 use luthier_sched::{
     Event, FilterPlugin, Framework, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult,
@@ -22,12 +22,12 @@ use std::{
     sync::Arc,
 };
 
-/// What a plugin can be asked to do.
+/// The extension points that a plugin implements.
 type Points = &'static [&'static str];
 
 const FILTER: Points = &["preFilter", "filter"];
-const RATE: Points = &["preScore", "score"];
-const BOTH: Points = &["preFilter", "filter", "preScore", "score"];
+const SCORE: Points = &["preScore", "score"];
+const FILTER_AND_SCORE: Points = &["preFilter", "filter", "preScore", "score"];
 const VOLUMES: Points = &[
     "preFilter",
     "filter",
@@ -46,31 +46,32 @@ const DEVICES: Points = &[
     "preBind",
 ];
 
-/// Plugins of the default profile, in their order, with their weight and what they do.
+/// The plugins of the default profile, in order, with their weights and extension points.
 const DEFAULT: &[(&str, i32, Points)] = &[
     ("SchedulingGates", 0, &["preEnqueue"]),
     ("PrioritySort", 0, &["queueSort"]),
     ("NodeUnschedulable", 0, &["filter"]),
     ("NodeName", 0, &["filter"]),
     ("TaintToleration", 3, &["filter", "preScore", "score"]),
-    ("NodeAffinity", 2, BOTH),
+    ("NodeAffinity", 2, FILTER_AND_SCORE),
     ("NodePorts", 0, FILTER),
-    ("NodeResourcesFit", 1, BOTH),
+    ("NodeResourcesFit", 1, FILTER_AND_SCORE),
     ("VolumeRestrictions", 0, FILTER),
     ("NodeVolumeLimits", 0, FILTER),
     ("VolumeBinding", 0, VOLUMES),
     ("VolumeZone", 0, FILTER),
-    ("PodTopologySpread", 2, BOTH),
-    ("InterPodAffinity", 2, BOTH),
+    ("PodTopologySpread", 2, FILTER_AND_SCORE),
+    ("InterPodAffinity", 2, FILTER_AND_SCORE),
     ("DynamicResources", 2, DEVICES),
     ("DefaultPreemption", 0, &["postFilter"]),
-    ("NodeResourcesBalancedAllocation", 1, RATE),
+    ("NodeResourcesBalancedAllocation", 1, SCORE),
     ("ImageLocality", 1, &["score"]),
     ("DefaultBinder", 0, &["bind"]),
     ("NodeDeclaredFeatures", 0, FILTER),
 ];
 
-/// The plugins that a profile has, with its own in the place of the default ones.
+/// Merges a profile's `multiPoint` set into the default plugins. An enabled plugin replaces the
+/// default of the same name.
 fn merged(own: &PluginSet) -> Vec<PluginRef> {
     let mut rest = own.enabled.clone();
     let mut all = vec![];
@@ -91,19 +92,24 @@ fn merged(own: &PluginSet) -> Vec<PluginRef> {
     all
 }
 
-/// What is done at one extension point, in order: first what is named there and for all points, then what is named for all, then the others.
-fn at(own: &PluginSet, all: &[PluginRef], does: impl Fn(&str) -> bool) -> Vec<String> {
-    let everywhere: Vec<_> = match own.disables("*") {
+/// Returns the plugins of one extension point, in order: those enabled both there and by
+/// `multiPoint`, then those enabled only by `multiPoint`, then the rest.
+fn plugins_at(
+    own: &PluginSet,
+    all: &[PluginRef],
+    implements: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let multi_point: Vec<_> = match own.disables("*") {
         true => vec![],
         false => all
             .iter()
             .map(|p| &p.name)
-            .filter(|name| does(name) && !own.disabled.iter().any(|p| p.name == **name))
+            .filter(|name| implements(name) && !own.disabled.iter().any(|p| p.name == **name))
             .collect(),
     };
     let named: Vec<_> = own.enabled.iter().map(|p| &p.name).collect();
-    let (first, last): (Vec<_>, Vec<_>) = named.iter().partition(|name| everywhere.contains(name));
-    let middle = everywhere.iter().filter(|name| !named.contains(name));
+    let (first, last): (Vec<_>, Vec<_>) = named.iter().partition(|name| multi_point.contains(name));
+    let middle = multi_point.iter().filter(|name| !named.contains(name));
     first
         .into_iter()
         .chain(middle)
@@ -112,10 +118,11 @@ fn at(own: &PluginSet, all: &[PluginRef], does: impl Fn(&str) -> bool) -> Vec<St
         .collect()
 }
 
-/// `ignored`: resources that extenders count; they replace the profile's `ignoredResources`.
+/// Builds the framework of a profile. `ignored` lists the resources that extenders manage, and
+/// replaces the profile's `ignoredResources` unless it is empty.
 pub(super) fn framework(
     profile: &ProfileFile,
-    makers: &BTreeMap<String, Maker>,
+    factories: &BTreeMap<String, PluginFactory>,
     ignored: &[&str],
 ) -> Result<Framework, String> {
     let mut fit = profile.args("NodeResourcesFit").clone();
@@ -127,23 +134,23 @@ pub(super) fn framework(
         name => profile.args(name),
     };
     let all = merged(&profile.plugins.multi_point);
-    let mut made = BTreeMap::<String, Plugin>::new();
+    let mut instances = BTreeMap::<String, Plugin>::new();
     let named = profile.plugins.points().into_iter().skip(1);
     let named = named.flat_map(|(_, set)| set.enabled.iter().map(|p| &p.name));
     for name in all.iter().map(|p| &p.name).chain(named) {
-        if made.contains_key(name) {
+        if instances.contains_key(name) {
             continue;
         }
-        let plugin = match makers.get(name) {
+        let plugin = match factories.get(name) {
             Some(make) => make(args(name)),
             None => make(name, args(name)),
         };
         let plugin = plugin.map_err(|e| format!("initializing plugin \"{name}\": {e}"))?;
-        made.insert(name.clone(), plugin);
+        instances.insert(name.clone(), plugin);
     }
-    let does = |point: &str, name: &str| {
-        let ours = DEFAULT.iter().find(|(n, ..)| *n == name);
-        match (ours, made.get(name)) {
+    let implements = |point: &str, name: &str| {
+        let in_tree = DEFAULT.iter().find(|(n, ..)| *n == name);
+        match (in_tree, instances.get(name)) {
             (Some((.., points)), _) => points.contains(&point),
             (None, Some(plugin)) => match point {
                 "preFilter" | "filter" | "reserve" => plugin.filter.is_some(),
@@ -158,7 +165,7 @@ pub(super) fn framework(
         let mut seen = BTreeSet::new();
         let interface = format!("{}{}Plugin", point[..1].to_uppercase(), &point[1..]);
         for PluginRef { name, .. } in &set.enabled {
-            if !does(point, name) {
+            if !implements(point, name) {
                 return Err(format!(
                     "plugin \"{name}\" does not extend {interface} plugin"
                 ));
@@ -169,7 +176,7 @@ pub(super) fn framework(
                 ));
             }
         }
-        let names = at(set, &all, |name| does(point, name));
+        let names = plugins_at(set, &all, |name| implements(point, name));
         let twice = names
             .iter()
             .enumerate()
@@ -189,16 +196,16 @@ pub(super) fn framework(
     };
     let mut framework = Framework::default();
     let filters = &by_point["filter"];
-    for (name, filters) in in_order(&by_point["preFilter"], filters) {
-        if let Some(plugin) = made.get_mut(name).and_then(|p| p.filter.take()) {
+    for (name, filters) in merge_pre_filters(&by_point["preFilter"], filters) {
+        if let Some(plugin) = instances.get_mut(name).and_then(|p| p.filter.take()) {
             framework = match filters {
                 true => framework.filter(plugin),
-                false => framework.filter(PrepareOnly(plugin)),
+                false => framework.filter(PreFilterOnly(plugin)),
             };
         }
     }
     for name in &by_point["score"] {
-        if let Some(plugin) = made.get_mut(name).and_then(|p| p.score.take()) {
+        if let Some(plugin) = instances.get_mut(name).and_then(|p| p.score.take()) {
             framework = framework.score(plugin, weight(name));
         }
     }
@@ -208,14 +215,18 @@ pub(super) fn framework(
     {
         return Ok(framework.without_preemption());
     }
-    let tried = arguments::<PreemptionArgs>(args("DefaultPreemption"))?;
-    let share = tried.min_candidate_nodes_percentage.unwrap_or(10);
-    let least = tried.min_candidate_nodes_absolute.unwrap_or(100);
-    Ok(framework.with_candidates(share.unsigned_abs() as usize, least.unsigned_abs() as usize))
+    let preemption = arguments::<PreemptionArgs>(args("DefaultPreemption"))?;
+    let percentage = preemption.min_candidate_nodes_percentage.unwrap_or(10);
+    let absolute = preemption.min_candidate_nodes_absolute.unwrap_or(100);
+    Ok(framework.with_candidates(
+        percentage.unsigned_abs() as usize,
+        absolute.unsigned_abs() as usize,
+    ))
 }
 
-/// The filters in their order, and beside each those that only look at the pod; with each whether it filters.
-fn in_order<'a>(prepared: &'a [String], filters: &'a [String]) -> Vec<(&'a str, bool)> {
+/// Merges the preFilter-only plugins into the ordered filter plugins. The flag is true for a plugin
+/// that also runs at filter.
+fn merge_pre_filters<'a>(prepared: &'a [String], filters: &'a [String]) -> Vec<(&'a str, bool)> {
     let mut all: Vec<(&str, bool)> = filters.iter().map(|name| (&**name, true)).collect();
     for (i, name) in prepared.iter().enumerate() {
         if !filters.contains(name) {
@@ -234,7 +245,7 @@ fn arguments<T: DeserializeOwned + Default>(args: &Value) -> Result<T, String> {
     }
 }
 
-/// A plugin of ours with its arguments.
+/// Creates an in-tree plugin from its arguments.
 fn make(name: &str, args: &Value) -> Result<Plugin, String> {
     Ok(match name {
         "NodeUnschedulable" => Plugin::filter(p::NodeUnschedulable::new()),
@@ -272,7 +283,7 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
             let ignored = ignored.chain(&args.ignored_resource_groups);
             let filter = p::NodeResourcesFit::default();
             Plugin::filter(filter.with_ignored(ignored.map(|name| (&**name).into())))
-                .and_score(rating(args.scoring_strategy.unwrap_or_default()))
+                .and_score(fit_scorer(args.scoring_strategy.unwrap_or_default()))
         }
         "NodeResourcesBalancedAllocation" => {
             let args: BalancedArgs = arguments(args)?;
@@ -281,10 +292,10 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
         }
         "InterPodAffinity" => {
             let args: PodAffinityArgs = arguments(args)?;
-            let needed = args.hard_pod_affinity_weight.unwrap_or(1);
-            let deaf = args.ignore_preferred_terms_of_existing_pods;
+            let hard_weight = args.hard_pod_affinity_weight.unwrap_or(1);
+            let ignore_preferred = args.ignore_preferred_terms_of_existing_pods;
             Plugin::filter(p::InterPodAffinity::default())
-                .and_score(p::InterPodAffinity::new(needed, deaf))
+                .and_score(p::InterPodAffinity::new(hard_weight, ignore_preferred))
         }
         "PodTopologySpread" => {
             let args: SpreadArgs = arguments(args)?;
@@ -297,22 +308,22 @@ fn make(name: &str, args: &Value) -> Result<Plugin, String> {
             };
             Plugin::filter(plugin()).and_score(plugin())
         }
-        // What these do is done by the queue and the loop
+        // The queue and the control loop implement these.
         "SchedulingGates" | "PrioritySort" | "DefaultBinder" | "DefaultPreemption" => {
             Plugin::default()
         }
-        _ => return Err("there is no such plugin".into()),
+        _ => return Err("the plugin is not registered".into()),
     })
 }
 
-fn rating(strategy: ScoringStrategy) -> p::NodeResourcesFit {
+fn fit_scorer(strategy: ScoringStrategy) -> p::NodeResourcesFit {
     let resources = weights(&strategy.resources).into_iter();
     let resources = resources.map(|r| (Arc::from(r.name), r.weight));
     let by = match &*strategy.kind {
         "MostAllocated" => p::ScoringStrategy::MostAllocated,
         "RequestedToCapacityRatio" => {
             let shape = strategy.requested_to_capacity_ratio.unwrap_or_default();
-            // Written from 0 to 10, and counted from 0 to 100
+            // The configuration scores from 0 to 10, the framework from 0 to 100.
             let point = |p: &Point| (p.utilization, p.score * 10);
             p::ScoringStrategy::RequestedToCapacityRatio(shape.shape.iter().map(point).collect())
         }
@@ -321,11 +332,11 @@ fn rating(strategy: ScoringStrategy) -> p::NodeResourcesFit {
     p::NodeResourcesFit::new(by, resources)
 }
 
-/// A plugin whose filter is turned off, but not what it says about the pod as such.
+/// A wrapper for a plugin that is enabled at preFilter but disabled at filter.
 #[derive(Debug)]
-struct PrepareOnly(Box<dyn FilterPlugin>);
+struct PreFilterOnly(Box<dyn FilterPlugin>);
 
-impl FilterPlugin for PrepareOnly {
+impl FilterPlugin for PreFilterOnly {
     fn name(&self) -> &'static str {
         self.0.name()
     }

@@ -7,8 +7,8 @@ fn parse(rest: &str) -> Result<Configuration, ValidationErrors> {
 }
 
 #[test]
-fn a_file_with_five_mistakes_is_told_all_five() {
-    let wrong = parse(
+fn parse_reports_all_five_validation_errors() {
+    let errors = parse(
         "
 profiles:
 - schedulerName: a
@@ -24,9 +24,9 @@ profiles:
 ",
     )
     .unwrap_err();
-    let wrong: Vec<_> = wrong.iter().collect();
+    let errors: Vec<_> = errors.iter().collect();
     assert_eq!(
-        wrong,
+        errors,
         [
             "strict decoding error: unknown field \"profiles[1].plugins.score.enable\"",
             "profiles[0].percentageOfNodesToScore: Invalid value: 200: not in valid range [0-100]",
@@ -38,12 +38,12 @@ profiles:
 }
 
 #[test]
-fn a_plugin_that_is_not_there_is_named() {
+fn unknown_plugin_is_an_error_until_it_is_registered() {
     let file = parse("profiles: [{ plugins: { filter: { enabled: [{ name: Mine }] } } }]").unwrap();
-    let wrong = file.schedulers().unwrap_err().to_string();
+    let errors = file.schedulers().unwrap_err().to_string();
     assert_eq!(
-        wrong,
-        "creating profile for scheduler name default-scheduler: initializing plugin \"Mine\": there is no such plugin"
+        errors,
+        "creating profile for scheduler name default-scheduler: initializing plugin \"Mine\": the plugin is not registered"
     );
     let file = file.with_plugin("Mine", |args| {
         assert_eq!(args, &json!(null));
@@ -53,8 +53,8 @@ fn a_plugin_that_is_not_there_is_named() {
 }
 
 #[test]
-fn another_format_is_refused() {
-    let wrong = Configuration::parse("apiVersion: v1\nkind: Pod").unwrap_err();
+fn parse_rejects_another_kind() {
+    let errors = Configuration::parse("apiVersion: v1\nkind: Pod").unwrap_err();
     let text = "no kind \"Pod\" is registered for version \"v1\"";
-    assert_eq!(wrong.to_string(), text);
+    assert_eq!(errors.to_string(), text);
 }

@@ -1,4 +1,4 @@
-//! From API objects to decisions, on the nodes `a` and `b` in rack 1 and `c` in rack 2.
+//! Tests of device allocation from API objects. Nodes `a` and `b` are in rack 1, `c` in rack 2.
 
 use super::*;
 use luthier_sched::{
@@ -16,7 +16,7 @@ fn with(mut base: Value, more: Value) -> Value {
     base
 }
 
-/// A node's pool of the devices `d0`, `d1`, ... in these NUMA nodes.
+/// Returns a ResourceSlice spec with the devices `d0`, `d1`, ... in the given NUMA nodes.
 pub(crate) fn pool(node: &str, numa: &[i64]) -> Value {
     let device = |(i, numa)| {
         let attributes = json!({ "numa": { "int": numa }, "index": { "int": i } });
@@ -27,21 +27,21 @@ pub(crate) fn pool(node: &str, numa: &[i64]) -> Value {
     json!({ "driver": "x.io", "pool": pool, "nodeName": node, "devices": devices })
 }
 
-/// A claim's `devices` with one request.
+/// Returns the `devices` field of a claim with one request.
 pub(crate) fn one(more: Value) -> Value {
     let exactly = with(json!({ "deviceClassName": "any" }), more);
     json!({ "requests": [{ "name": "r", "exactly": exactly }] })
 }
 
-/// So many devices whose attributes `d` meet a condition.
-fn asked(count: usize, condition: &str) -> Value {
+/// Returns a request for `count` devices whose attributes, bound to `d`, satisfy `condition`.
+fn matching(count: usize, condition: &str) -> Value {
     let source = format!("cel.bind(d, device.attributes['x.io'], {condition})");
     let selectors = json!([{ "cel": { "expression": source } }]);
     json!({ "deviceClassName": "any", "count": count, "selectors": selectors })
 }
 
 fn several(requests: impl IntoIterator<Item = Value>) -> Value {
-    let request = |(i, asked)| json!({ "name": format!("r{i}"), "exactly": asked });
+    let request = |(i, matching)| json!({ "name": format!("r{i}"), "exactly": matching });
     json!({ "requests": requests.into_iter().enumerate().map(request).collect::<Vec<_>>() })
 }
 
@@ -49,12 +49,12 @@ fn all() -> Value {
     one(json!({ "allocationMode": "All" }))
 }
 
-struct World {
+struct Harness {
     cluster: Snapshot,
     pods: usize,
 }
 
-impl World {
+impl Harness {
     fn new(slices: impl IntoIterator<Item = Value>) -> Self {
         let mut cluster = Snapshot::default();
         for (name, rack) in [("a", "1"), ("b", "1"), ("c", "2")] {
@@ -68,7 +68,7 @@ impl World {
         Self { cluster, pods: 0 }
     }
 
-    /// A new pod with a new claim.
+    /// Creates a pod with a new claim.
     fn pod(&mut self, devices: Value) -> Arc<PodInfo> {
         self.pods += 1;
         let name = format!("p{}", self.pods);
@@ -78,7 +78,7 @@ impl World {
         Arc::new(PodInfo::new(&*name).with_device_claim(PodClaim::Shared(name.into())))
     }
 
-    /// The node and the devices that a pod gets, or why it waits.
+    /// Schedules a pod. Returns its node and devices, or the reason why it is unschedulable.
     fn place(&mut self, pod: &Arc<PodInfo>) -> String {
         let mut scheduler = plugins::kubernetes();
         let node = match scheduler.schedule(std::slice::from_ref(pod), &self.cluster) {
@@ -95,35 +95,35 @@ impl World {
         })
     }
 
-    fn ask(&mut self, devices: Value) -> String {
+    fn schedule_claim(&mut self, devices: Value) -> String {
         let pod = self.pod(devices);
         self.place(&pod)
     }
 }
 
 #[test]
-fn a_device_goes_to_one_claim_and_to_any_with_admin_access() {
-    let mut w = World::new([pool("b", &[0, 0])]);
+fn device_is_exclusive_except_for_admin_access() {
+    let mut harness = Harness::new([pool("b", &[0, 0])]);
     let admin = one(json!({ "allocationMode": "All", "adminAccess": true }));
-    assert_eq!(w.ask(admin.clone()), "b d0 d1");
-    assert_eq!(w.ask(one(json!({}))), "b d0");
-    assert_eq!(w.ask(all()), NO_DEVICES);
-    assert_eq!(w.ask(one(json!({}))), "b d1");
-    assert_eq!(w.ask(one(json!({}))), NO_DEVICES);
-    assert_eq!(w.ask(admin), "b d0 d1");
+    assert_eq!(harness.schedule_claim(admin.clone()), "b d0 d1");
+    assert_eq!(harness.schedule_claim(one(json!({}))), "b d0");
+    assert_eq!(harness.schedule_claim(all()), NO_DEVICES);
+    assert_eq!(harness.schedule_claim(one(json!({}))), "b d1");
+    assert_eq!(harness.schedule_claim(one(json!({}))), NO_DEVICES);
+    assert_eq!(harness.schedule_claim(admin), "b d0 d1");
 }
 
 #[test]
-fn the_claims_of_a_pod_are_met_together_and_each_once() {
-    let mut w = World::new([pool("a", &[0, 1])]);
-    let mut pod = (*w.pod(one(json!({})))).clone();
-    let other = w.pod(one(asked(1, "d.numa == 0"))).device_claims[0].clone();
+fn claims_of_a_pod_are_allocated_together_and_once_each() {
+    let mut harness = Harness::new([pool("a", &[0, 1])]);
+    let mut pod = (*harness.pod(one(json!({})))).clone();
+    let other = harness.pod(one(matching(1, "d.numa == 0"))).device_claims[0].clone();
     pod.device_claims.extend([other.clone(), other]);
-    assert_eq!(w.place(&pod.into()), "a d1 d0");
+    assert_eq!(harness.place(&pod.into()), "a d1 d0");
 }
 
 #[test]
-fn only_the_newest_generation_of_a_complete_and_valid_pool_counts() {
+fn only_the_newest_complete_and_valid_pool_generation_is_used() {
     let newer = |device: &str| {
         let of = json!({ "name": "a", "generation": 2, "resourceSliceCount": 2 });
         with(
@@ -131,57 +131,62 @@ fn only_the_newest_generation_of_a_complete_and_valid_pool_counts() {
             json!({ "pool": of, "devices": [{ "name": device }] }),
         )
     };
-    let mut w = World::new([pool("a", &[0]), newer("x")]);
-    assert_eq!(w.ask(one(json!({}))), NO_DEVICES);
-    assert!(w.ask(all()).contains("x.io/a is currently being updated"));
-    w.cluster.set_device_slice("1", None);
-    assert_eq!(w.ask(all()), "a d0");
-    let mut w = World::new([pool("a", &[0]), newer("x"), newer("y")]);
-    assert_eq!(w.ask(all()), "a x y");
-    let said = World::new([newer("x"), newer("x")]).ask(one(json!({})));
-    assert!(said.starts_with("1 invalid resource pools"), "{said}");
+    let mut harness = Harness::new([pool("a", &[0]), newer("x")]);
+    assert_eq!(harness.schedule_claim(one(json!({}))), NO_DEVICES);
+    assert!(
+        harness
+            .schedule_claim(all())
+            .contains("x.io/a is currently being updated")
+    );
+    harness.cluster.set_device_slice("1", None);
+    assert_eq!(harness.schedule_claim(all()), "a d0");
+    let mut harness = Harness::new([pool("a", &[0]), newer("x"), newer("y")]);
+    assert_eq!(harness.schedule_claim(all()), "a x y");
+    let result = Harness::new([newer("x"), newer("x")]).schedule_claim(one(json!({})));
+    assert!(result.starts_with("1 invalid resource pools"), "{result}");
 }
 
 #[test]
-fn a_shared_claim_takes_pods_within_reach_and_at_most_256() {
+fn shared_claim_is_limited_to_its_nodes_and_256_pods() {
     let rack =
         json!({ "matchExpressions": [{ "key": "rack", "operator": "In", "values": ["1"] }] });
     let by_rack = json!({ "nodeName": null, "nodeSelector": { "nodeSelectorTerms": [rack] } });
     let everywhere = json!({ "nodeName": null, "allNodes": true });
-    // A node takes 110 pods
-    for (reach, most, then) in [
+    // A node holds at most 110 pods.
+    for (reach, max_pods, then) in [
         (json!({}), 110, "2 resourceclaim not available on the node"),
         (by_rack, 220, "1 resourceclaim not available on the node"),
         (everywhere, 256, "resourceclaim in use"),
     ] {
-        let mut w = World::new([with(pool("a", &[0]), reach)]);
-        let pod = w.pod(one(json!({})));
-        for i in 0..most {
-            let said = w.place(&(*pod).clone().with_uid(i.to_string()).into());
-            assert!(said.ends_with(" d0"), "{i}: {said}");
+        let mut harness = Harness::new([with(pool("a", &[0]), reach)]);
+        let pod = harness.pod(one(json!({})));
+        for i in 0..max_pods {
+            let result = harness.place(&(*pod).clone().with_uid(i.to_string()).into());
+            assert!(result.ends_with(" d0"), "{i}: {result}");
         }
-        assert!(w.place(&pod).contains(then), "{then}");
+        assert!(harness.place(&pod).contains(then), "{then}");
     }
 }
 
 #[test]
-fn earlier_alternatives_get_more_points() {
-    let mut w = World::new([pool("a", &[0, 0]), pool("b", &[0, 0, 1])]);
-    let large = with(asked(1, "d.numa == 1"), json!({ "name": "large" }));
-    let small = with(asked(2, "d.numa == 0"), json!({ "name": "small" }));
-    let pod = w.pod(json!({ "requests": [{ "name": "r", "firstAvailable": [large, small] }] }));
-    let said = plugins::kubernetes().explain(&pod, &w.cluster).nodes;
-    let [(_, Verdict::Fits(a)), (_, Verdict::Fits(b)), (_, c)] = &said[..] else {
-        panic!("{said:?}")
+fn earlier_subrequests_score_higher() {
+    let mut harness = Harness::new([pool("a", &[0, 0]), pool("b", &[0, 0, 1])]);
+    let large = with(matching(1, "d.numa == 1"), json!({ "name": "large" }));
+    let small = with(matching(2, "d.numa == 0"), json!({ "name": "small" }));
+    let pod =
+        harness.pod(json!({ "requests": [{ "name": "r", "firstAvailable": [large, small] }] }));
+    let result = plugins::kubernetes().explain(&pod, &harness.cluster).nodes;
+    let [(_, Verdict::Fits(a)), (_, Verdict::Fits(b)), (_, c)] = &result[..] else {
+        panic!("{result:?}")
     };
     assert!(a.contains(&("DynamicResources", 2 * 87)), "{a:?}");
     assert!(b.contains(&("DynamicResources", 2 * 100)), "{b:?}");
     assert!(matches!(c, Verdict::Refused { plugin, .. } if *plugin == "DynamicResources"));
-    assert_eq!(w.place(&pod), "b d2");
+    assert_eq!(harness.place(&pod), "b d2");
 }
 
 #[test]
-fn devices_that_need_unsupported_features_are_given_to_nobody() {
+fn devices_with_unsupported_features_are_never_allocated() {
     for feature in [
         json!({ "taints": [{ "key": "broken", "effect": "NoSchedule" }] }),
         json!({ "consumesCounters": [{ "counterSet": "memory" }] }),
@@ -193,15 +198,15 @@ fn devices_that_need_unsupported_features_are_given_to_nobody() {
     ] {
         let mut spec = pool("a", &[0, 0]);
         spec["devices"][0] = with(json!({ "name": "d0" }), feature);
-        let mut w = World::new([spec]);
-        assert_eq!(w.ask(all()), NO_DEVICES);
-        assert_eq!(w.ask(one(json!({}))), "a d1");
+        let mut harness = Harness::new([spec]);
+        assert_eq!(harness.schedule_claim(all()), NO_DEVICES);
+        assert_eq!(harness.schedule_claim(one(json!({}))), "a d1");
     }
 }
 
 #[test]
-fn claims_that_cannot_be_worked_with_say_why() {
-    let mut w = World::new([pool("a", &[0])]);
+fn invalid_or_unsupported_claims_are_rejected_with_the_reason() {
+    let mut harness = Harness::new([pool("a", &[0])]);
     let distinct = json!({ "constraints": [{ "distinctAttribute": "x.io/numa" }] });
     let share = json!({ "capacity": { "requests": { "memory": "1Gi" } } });
     for (devices, why) in [
@@ -210,58 +215,65 @@ fn claims_that_cannot_be_worked_with_say_why() {
         (one(json!({ "count": 33 })), "claim limit of 32"),
         (one(json!({ "allocationMode": "Some" })), "mode Some"),
         (one(json!({ "deviceClassName": "x" })), "x does not exist"),
-        (one(asked(1, "d.red")), "selector #0: CEL runtime error"),
+        (one(matching(1, "d.red")), "selector #0: CEL runtime error"),
     ] {
-        let said = w.ask(devices);
-        assert!(said.contains(why), "{said}");
+        let result = harness.schedule_claim(devices);
+        assert!(result.contains(why), "{result}");
     }
     for (claim, why) in [
         (PodClaim::NotCreated, "not created yet"),
         (PodClaim::Own("p1".into()), "Pod is not owner"),
         (PodClaim::Shared("x".into()), "could not find"),
     ] {
-        let said = w.place(&PodInfo::new("q").with_device_claim(claim).into());
-        assert!(said.contains(why), "{said}");
+        let result = harness.place(&PodInfo::new("q").with_device_claim(claim).into());
+        assert!(result.contains(why), "{result}");
     }
 }
 
 #[test]
-fn a_hopeless_search_is_given_up_and_other_nodes_are_still_tried() {
-    let hard = several([asked(16, "true"), asked(2, "d.numa == 1")]);
+fn search_limit_rejects_one_node_and_others_are_still_tried() {
+    let hard = several([matching(16, "true"), matching(2, "d.numa == 1")]);
     let mut numa = [0; 64];
     numa[..2].fill(1);
-    let said = World::new([pool("a", &numa)]).ask(hard.clone());
-    assert!(said.starts_with("1 timed out trying"), "{said}");
-    let mut w = World::new([pool("a", &numa), pool("b", &[1; 18])]);
-    assert!(w.ask(hard).starts_with("b d0"));
-    let too_many = several(vec![asked(1, "true"); 17]);
-    assert_eq!(World::new([pool("a", &[0; 16])]).ask(too_many), NO_DEVICES);
+    let result = Harness::new([pool("a", &numa)]).schedule_claim(hard.clone());
+    assert!(result.starts_with("1 timed out trying"), "{result}");
+    let mut harness = Harness::new([pool("a", &numa), pool("b", &[1; 18])]);
+    assert!(harness.schedule_claim(hard).starts_with("b d0"));
+    let too_many = several(vec![matching(1, "true"); 17]);
+    assert_eq!(
+        Harness::new([pool("a", &[0; 16])]).schedule_claim(too_many),
+        NO_DEVICES
+    );
 }
 
 #[test]
-fn the_pods_of_a_group_do_not_count_on_the_same_device() {
-    let mut w = World::new([pool("a", &[0]), pool("b", &[0])]);
-    let pods = [(); 3].map(|()| w.pod(all()));
-    let decide = |n| plugins::kubernetes().schedule(&pods[..n], &w.cluster);
+fn gang_members_get_distinct_devices() {
+    let mut harness = Harness::new([pool("a", &[0]), pool("b", &[0])]);
+    let pods = [(); 3].map(|()| harness.pod(all()));
+    let decide = |n| plugins::kubernetes().schedule(&pods[..n], &harness.cluster);
     assert!(matches!(decide(2), Decision::Group(nodes) if nodes[0] != nodes[1]));
     assert!(matches!(decide(3), Decision::Wait(_)));
 }
 
 #[test]
-fn a_simulated_drain_allocates_anew_and_touches_nothing() {
-    let mut w = World::new([pool("a", &[0]), pool("c", &[0])]);
-    let pod = w.pod(all());
-    let first = w.place(&pod);
+fn simulated_drain_reallocates_without_changing_the_snapshot() {
+    let mut harness = Harness::new([pool("a", &[0]), pool("c", &[0])]);
+    let pod = harness.pod(all());
+    let first = harness.place(&pod);
     let drained = [SimulatedChange::Drained(first[..1].into())];
-    let got = simulate(&mut plugins::kubernetes(), &w.cluster, drained);
-    assert_eq!(format!("{} d0", got.placed[0].1), w.ask(all()));
-    assert_eq!(w.ask(all()), NO_DEVICES);
+    let got = simulate(&mut plugins::kubernetes(), &harness.cluster, drained);
+    assert_eq!(
+        format!("{} d0", got.placed[0].1),
+        harness.schedule_claim(all())
+    );
+    assert_eq!(harness.schedule_claim(all()), NO_DEVICES);
 }
 
 proptest! {
-    /// A request is a count, the devices that it accepts, and whether the constraint is about it.
+    /// Each request has a count, the indexes of acceptable devices, and a flag for whether the
+    /// constraint applies to it.
     #[test]
-    fn the_search_finds_a_solution_just_when_there_is_one(
+    fn allocator_finds_a_solution_if_and_only_if_one_exists(
         numa in vec(0..2_i64, 5),
         requests in vec((1..3_usize, vec(0..5_usize, 2..7), any::<bool>()), 1..4),
     ) {
@@ -273,21 +285,21 @@ proptest! {
             };
             (0..slots.len()).all(|i| slots[i].1.contains(&picks[i]) && (0..i).all(|j| pair(i, j)))
         };
-        let each = requests.iter().map(|r| asked(r.0, &format!("d.index in {:?}", r.1)));
+        let each = requests.iter().map(|r| matching(r.0, &format!("d.index in {:?}", r.1)));
         let mut devices = several(each);
         let bound = (0..requests.len()).filter(|i| requests[*i].2);
         let bound: Vec<_> = bound.map(|i| format!("r{i}")).collect();
         if !bound.is_empty() {
             devices["constraints"] = json!([{ "matchAttribute": "x.io/numa", "requests": bound }]);
         }
-        let said = World::new([pool("a", &numa)]).ask(devices);
-        if said == NO_DEVICES {
+        let result = Harness::new([pool("a", &numa)]).schedule_claim(devices);
+        if result == NO_DEVICES {
             let n = slots.len() as u32;
             let picks = |code: usize| (0..n).map(|i| code / 5_usize.pow(i) % 5).collect::<Vec<_>>();
             prop_assert!(!(0..5_usize.pow(n)).any(|code| is_valid(&picks(code))));
         } else {
-            let picks: Vec<_> = said.split(" d").skip(1).map(|i| i.parse().unwrap()).collect();
-            prop_assert!(picks.len() == slots.len() && is_valid(&picks), "{}", said);
+            let picks: Vec<_> = result.split(" d").skip(1).map(|i| i.parse().unwrap()).collect();
+            prop_assert!(picks.len() == slots.len() && is_valid(&picks), "{}", result);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! JSON to an extender and back, over HTTP or HTTPS.
+//! JSON requests to an extender over HTTP or HTTPS.
 
 use super::field;
 use crate::config::{ExtenderFile, TlsFile};
@@ -10,10 +10,10 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
 use std::{error::Error, fmt, time::Duration};
 
-/// Where `httpTimeout` is not set.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of an answer, which may hold thousands of whole nodes.
-const LARGEST: usize = 256 << 20;
+/// The timeout if `httpTimeout` is unset or zero.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response, which may contain thousands of Node objects.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 pub(super) struct Connection {
     client: Client,
@@ -27,7 +27,7 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// An error begins with the name of the field at fault.
+    /// Creates a connection. An error starts with the name of the invalid field.
     pub(super) fn new(file: &ExtenderFile) -> Result<Self, String> {
         let prefix = &file.url_prefix;
         let url = prefix.trim_end_matches('/').parse::<Uri>().ok();
@@ -45,17 +45,17 @@ impl Connection {
         })?;
         let timeout = Some(Duration::from(timeout))
             .filter(|d| !d.is_zero())
-            .unwrap_or(TIMEOUT);
+            .unwrap_or(DEFAULT_TIMEOUT);
         let client = client(url, &file.tls_config.clone().unwrap_or_default());
         let client = client.map_err(|e| format!("tlsConfig: {e}"))?;
         Ok(Self { client, timeout })
     }
 
-    /// Fails too where the answer has an `Error`.
+    /// Posts `args` to `verb`. A response with a non-empty `Error` field is an error too.
     pub(super) async fn post(&self, env: &Env, verb: &str, args: Value) -> Result<Value, String> {
         match env.timeout(self.timeout, self.exchange(verb, args)).await {
             Ok(result) => result.map_err(|e| format!("{verb}: {}", luthier_core::error_chain(&*e))),
-            Err(_) => Err(format!("{verb}: no answer within {:?}", self.timeout)),
+            Err(_) => Err(format!("{verb}: no response within {:?}", self.timeout)),
         }
     }
 
@@ -68,13 +68,13 @@ impl Connection {
         let request = request.body(args.to_string().into_bytes().into())?;
         let response = self.client.send(request).await?;
         if response.status() != StatusCode::OK {
-            return Err(format!("answered {}", response.status()).into());
+            return Err(format!("HTTP status {}", response.status()).into());
         }
-        let body = Limited::new(response.into_body(), LARGEST)
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await?;
         let result = serde_json::from_slice(&body.to_bytes())
-            .map_err(|e| format!("the answer is no JSON: {e}"))?;
+            .map_err(|e| format!("the response is not valid JSON: {e}"))?;
         match field(&result, "Error").as_str() {
             None | Some("") => Ok(result),
             Some(error) => Err(error.into()),
@@ -83,14 +83,14 @@ impl Connection {
 }
 
 fn client(url: Uri, tls: &TlsFile) -> Result<Client, Box<dyn Error>> {
-    let authority = match (&tls.ca_data, &tls.ca_file) {
+    let ca_pem = match (&tls.ca_data, &tls.ca_file) {
         (Some(data), _) => Some(data.0.clone()),
         (None, Some(path)) => Some(std::fs::read(path).map_err(|e| format!("caFile {path}: {e}"))?),
-        // Nothing is verified, so the system need not have authorities
+        // No certificate is verified, so the system's root CAs are not needed.
         (None, None) => (tls.insecure || url.scheme_str() == Some("http")).then(Vec::new),
     };
     let mut config = Config::new(url);
-    if let Some(pem) = authority {
+    if let Some(pem) = ca_pem {
         let certificates =
             CertificateDer::pem_slice_iter(&pem).map(|der| der.map(|der| der.to_vec()));
         config.root_cert = Some(certificates.collect::<Result<_, _>>()?);

@@ -1,4 +1,4 @@
-use super::{cluster, incoming, read, same, workloads};
+use super::{cluster, compare, incoming, read, workloads};
 use crate::explanation::code;
 use luthier_sched::{
     Framework, PodInfo, PreemptionCandidate, Resolution, Scheduler, Snapshot, Verdict,
@@ -6,27 +6,27 @@ use luthier_sched::{
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// One pod, one cluster: every plugin's word on every node.
+/// Replays one pod in one cluster, comparing each plugin's result for each node.
 pub(super) fn replay(case: &Value) -> Result<(), String> {
     let cluster = cluster(&case["objects"])?;
     let pod = incoming(&read(&case["pod"])?, &workloads(&case["objects"])?);
     let mut framework = super::framework(case)?;
-    let said = framework.explain(&pod, &cluster);
+    let explanation = framework.explain(&pod, &cluster);
     let expect = &case["expect"];
-    if let Some((plugin, text)) = said.pod {
+    if let Some((plugin, text)) = explanation.pod {
         let ours = json!({ "code": code(Resolution::None), "plugin": plugin, "reasons": [text] });
-        return same("prefilter", &ours, &expect["prefilter"]);
+        return compare("prefilter", &ours, &expect["prefilter"]);
     }
-    same("prefilter", &Value::Null, &expect["prefilter"])?;
+    compare("prefilter", &Value::Null, &expect["prefilter"])?;
 
     let (mut filter, mut scores, mut totals) = (Map::new(), Map::new(), Map::new());
-    let (mut blamed, mut most) = (BTreeSet::new(), i64::MIN);
-    for (node, verdict) in said.nodes {
+    let (mut rejecting, mut max_score) = (BTreeSet::new(), i64::MIN);
+    for (node, verdict) in explanation.nodes {
         let name = cluster.name(node).to_owned();
         match verdict {
             Verdict::Fits(points) => {
                 let total: i64 = points.iter().map(|(_, p)| p).sum();
-                most = most.max(total);
+                max_score = max_score.max(total);
                 totals.insert(name.clone(), total.into());
                 let points = points
                     .into_iter()
@@ -39,7 +39,7 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
                 cure,
                 ..
             } => {
-                blamed.insert(plugin);
+                rejecting.insert(plugin);
                 reasons.sort();
                 let mut refusal = json!({ "code": code(cure), "reasons": reasons });
                 if !reasons[0].starts_with("node(s) didn't satisfy plugin(s)") {
@@ -50,7 +50,7 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
             other => return Err(format!("{name}: {other:?}")),
         }
     }
-    let best = totals.iter().filter(|(_, total)| **total == most);
+    let best = totals.iter().filter(|(_, total)| **total == max_score);
     let best: Vec<_> = best.map(|(name, _)| name.clone()).collect();
 
     let mut refused = expect["filter"].as_object().cloned().unwrap_or_default();
@@ -61,32 +61,32 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
             }
         }
     }
-    same("filter", &filter.into(), &refused.into())?;
-    same(
+    compare("filter", &filter.into(), &refused.into())?;
+    compare(
         "scores",
         &scores.into(),
         &without_devices(&expect["scores"]),
     )?;
-    same(
+    compare(
         "totals",
         &totals.into(),
         &or_empty(&expect["totals"], json!({})),
     )?;
-    same("best", &best.into(), &or_empty(&expect["best"], json!([])))?;
-    let blamed: Vec<_> = blamed.into_iter().collect();
+    compare("best", &best.into(), &or_empty(&expect["best"], json!([])))?;
+    let rejecting: Vec<_> = rejecting.into_iter().collect();
     let theirs = or_empty(&expect["unschedulablePlugins"], json!([]));
-    same("unschedulablePlugins", &blamed.into(), &theirs)?;
+    compare("unschedulablePlugins", &rejecting.into(), &theirs)?;
     preemption(&mut framework, &pod, &cluster, &expect["preemption"])
 }
 
-/// Where room could be made, whom it would take, and which place is best.
+/// Compares the preemption candidates, their victims and the nominated node.
 fn preemption(
     framework: &mut Framework,
     pod: &PodInfo,
     cluster: &Snapshot,
     expect: &Value,
 ) -> Result<(), String> {
-    let Err(why) = framework.feasible(pod, cluster) else {
+    let Err(rejection) = framework.feasible(pod, cluster) else {
         return Ok(());
     };
     if expect.is_null() {
@@ -97,45 +97,50 @@ fn preemption(
         json!(names)
     };
     if expect["eligible"] == true {
-        let curable = why.resolvable_nodes();
-        let possible = sorted(curable.iter().map(|n| cluster.name(n)).collect());
-        same(
+        let resolvable = rejection.resolvable_nodes();
+        let possible = sorted(resolvable.iter().map(|n| cluster.name(n)).collect());
+        compare(
             "preemption.potentialNodes",
             &possible,
             &expect["potentialNodes"],
         )?;
     }
-    let mut rooms = framework.preemption_candidates(pod, cluster, &why);
+    let mut rooms = framework.preemption_candidates(pod, cluster, &rejection);
     let mut reasons = expect["status"]["reasons"].as_array().into_iter().flatten();
     let theirs = reasons.find_map(|reason| reason.as_str()?.strip_prefix("preemption: "));
     if theirs.is_some() && rooms.is_empty() && !port_is_held_twice(pod, cluster) {
-        let told = framework.describe(pod, &why, cluster);
-        let ours = told.split_once("preemption: ").map(|(_, why)| why);
-        same("preemption.status", &ours.into(), &theirs.into())?;
+        let message = framework.describe(pod, &rejection, cluster);
+        let ours = message
+            .split_once("preemption: ")
+            .map(|(_, rejection)| rejection);
+        compare("preemption.status", &ours.into(), &theirs.into())?;
     }
-    rooms.sort_by_key(|room| cluster.name(room.node));
-    let candidates = rooms.iter().map(|room| room_of(room, cluster));
+    rooms.sort_by_key(|candidate| cluster.name(candidate.node));
+    let candidates = rooms
+        .iter()
+        .map(|candidate| candidate_json(candidate, cluster));
     let candidates = candidates.collect::<Vec<_>>().into();
     let theirs = or_empty(&expect["candidates"], json!([]));
-    same("preemption.candidates", &candidates, &theirs)?;
-    let best = Framework::best_candidates(&rooms).map(|room| cluster.name(room.node));
+    compare("preemption.candidates", &candidates, &theirs)?;
+    let best = Framework::best_candidates(&rooms).map(|candidate| cluster.name(candidate.node));
     let theirs = or_empty(&expect["nominated"], json!([]));
-    same("preemption.nominated", &sorted(best.collect()), &theirs)
+    compare("preemption.nominated", &sorted(best.collect()), &theirs)
 }
 
-/// Two pods of a node hold a port that `pod` wants, which no kubelet admits. kube-scheduler takes the port for free once either is gone and
-/// names the next obstacle; we name the port.
+/// Returns whether two pods on one node use a host port that `pod` needs, which no kubelet admits.
+/// kube-scheduler then treats the port as free once either pod is removed and reports the next
+/// failure, whereas this scheduler reports the port.
 fn port_is_held_twice(pod: &PodInfo, cluster: &Snapshot) -> bool {
     pod.ports
         .iter()
         .any(|port| !cluster.port_taken(port).is_sorted_by(|a, b| a < b))
 }
 
-pub(super) fn room_of(room: &PreemptionCandidate, cluster: &Snapshot) -> Value {
+pub(super) fn candidate_json(candidate: &PreemptionCandidate, cluster: &Snapshot) -> Value {
     let name = |v: &Arc<PodInfo>| format!("{}/{}", v.namespace, v.name);
-    let victims: Vec<_> = room.victims.iter().map(name).collect();
+    let victims: Vec<_> = candidate.victims.iter().map(name).collect();
     json!({
-        "node": cluster.name(room.node), "victims": victims, "pdbViolations": room.violations,
+        "node": cluster.name(candidate.node), "victims": victims, "pdbViolations": candidate.violations,
     })
 }
 
@@ -147,7 +152,7 @@ fn or_empty(value: &Value, empty: Value) -> Value {
     }
 }
 
-/// Device claims are in no record, and always score 0.
+/// Removes the `DynamicResources` score, which is always 0 because no recording has device claims.
 fn without_devices(scores: &Value) -> Value {
     let mut scores = or_empty(scores, json!({}));
     for points in scores

@@ -1,4 +1,4 @@
-use super::{incoming, read, same, workloads};
+use super::{compare, incoming, read, workloads};
 use crate::{node_info, pod_info, workloads::Workloads};
 use k8s_openapi::{
     api::core::v1::{Pod, Toleration},
@@ -12,8 +12,8 @@ use luthier_sched::{
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// A scheduler with its queue and a clock that the record moves.
-struct World {
+/// A scheduler with its queue, and a clock that the recording advances.
+struct QueueReplay {
     now: Mono,
     cluster: Snapshot,
     workloads: Workloads,
@@ -22,12 +22,12 @@ struct World {
     pods: BTreeMap<String, Pod>,
     placed: BTreeMap<PodUid, NodeId>,
     /// Pods in flight, each with the best nodes at the time of its decision.
-    flying: Vec<(Arc<PodInfo>, Result<Vec<NodeId>, Rejection>)>,
+    in_flight: Vec<(Arc<PodInfo>, Result<Vec<NodeId>, Rejection>)>,
 }
 
-/// What happens to pods and nodes, and after each step who stands where in the queue.
+/// Replays pod and node events, comparing the state of the queue after each step.
 pub(super) fn replay(case: &Value) -> Result<(), String> {
-    let mut world = World {
+    let mut replay = QueueReplay {
         now: Mono::default(),
         cluster: super::cluster(&case["objects"])?,
         workloads: workloads(&case["objects"])?,
@@ -35,21 +35,21 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
         queue: Queue::default(),
         pods: BTreeMap::new(),
         placed: BTreeMap::new(),
-        flying: vec![],
+        in_flight: vec![],
     };
     let steps = case["steps"].as_array().into_iter().flatten();
     let expected = case["expect"]["steps"].as_array().into_iter().flatten();
     for (i, (step, expect)) in steps.zip(expected).enumerate() {
-        world.now = world.now + Duration::from_millis(1);
-        let mut got = world.step(step)?;
-        got["queues"] = world.queues();
+        replay.now = replay.now + Duration::from_millis(1);
+        let mut got = replay.step(step)?;
+        got["queues"] = replay.queues();
         let op = step["op"].as_str().unwrap_or_default();
-        same(&format!("step {i} ({op})"), &got, expect)?;
+        compare(&format!("step {i} ({op})"), &got, expect)?;
     }
     Ok(())
 }
 
-impl World {
+impl QueueReplay {
     fn step(&mut self, step: &Value) -> Result<Value, String> {
         let name = || {
             let part = |key: &str| step[key].as_str().unwrap_or_default();
@@ -101,13 +101,13 @@ impl World {
             "pop" => {
                 let mut got = self.pop();
                 if got["pod"] != "" {
-                    let end = self.finish(self.flying.len() - 1);
+                    let end = self.finish(self.in_flight.len() - 1);
                     merge(&mut got, end);
                 }
                 return Ok(got);
             }
             "popStart" => return Ok(self.pop()),
-            "finish" if self.flying.is_empty() => return Ok(json!({ "pod": "" })),
+            "finish" if self.in_flight.is_empty() => return Ok(json!({ "pod": "" })),
             "finish" => return Ok(self.finish(0)),
             change => self.change(&name(), change, step)?,
         }
@@ -133,7 +133,7 @@ impl World {
                 let requests = resources.requests.get_or_insert_default();
                 requests.insert("cpu".into(), cpu);
             }
-            other => return Err(format!("no such step: {other}")),
+            other => return Err(format!("unknown step: {other}")),
         }
         let mut new = pod_info(pod);
         let Some(node) = self.placed.get(&new.uid).copied() else {
@@ -160,29 +160,32 @@ impl World {
             .framework
             .schedule(std::slice::from_ref(&pod), &self.cluster)
         {
-            Decision::Wait(why) => Err(why),
+            Decision::Wait(rejection) => Err(rejection),
             _ => Ok(self.best(&pod)),
         };
-        self.flying.push((pod, decision));
+        self.in_flight.push((pod, decision));
         json!({ "pod": name, "attempts": attempt.number })
     }
 
-    /// The nodes with the most points, by name.
+    /// Returns the nodes with the highest score, sorted by name.
     fn best(&mut self, pod: &Arc<PodInfo>) -> Vec<NodeId> {
-        let said = self.framework.explain(pod, &self.cluster);
+        let explanation = self.framework.explain(pod, &self.cluster);
         let total = |v: &Verdict| match v {
             Verdict::Fits(points) => Some(points.iter().map(|(_, p)| p).sum::<i64>()),
             _ => None,
         };
-        let most = said.nodes.iter().filter_map(|(_, v)| total(v)).max();
-        let best = said.nodes.iter().filter(|(_, v)| total(v) == most);
+        let max_score = explanation.nodes.iter().filter_map(|(_, v)| total(v)).max();
+        let best = explanation
+            .nodes
+            .iter()
+            .filter(|(_, v)| total(v) == max_score);
         let mut best: Vec<_> = best.map(|(n, _)| *n).collect();
         best.sort_by_key(|n| self.cluster.name(*n));
         best
     }
 
     fn finish(&mut self, which: usize) -> Value {
-        let (pod, decision) = self.flying.remove(which);
+        let (pod, decision) = self.in_flight.remove(which);
         match decision {
             Ok(best) => {
                 let node = best[0];
@@ -194,14 +197,15 @@ impl World {
                 self.placed(&pod, node);
                 got
             }
-            Err(why) => {
-                let mut plugins: Vec<_> = why.plugins().collect();
+            Err(rejection) => {
+                let mut plugins: Vec<_> = rejection.plugins().collect();
                 plugins.sort();
                 let got = match plugins.is_empty() {
                     true => json!({ "result": "noNodes" }),
                     false => json!({ "result": "unschedulable", "plugins": plugins }),
                 };
-                self.queue.refused(self.now, &pod.uid, why, &self.framework);
+                self.queue
+                    .refused(self.now, &pod.uid, rejection, &self.framework);
                 got
             }
         }
@@ -218,9 +222,9 @@ impl World {
         let (mut active, mut backoff, mut waiting) = (vec![], vec![], vec![]);
         let mut pods: Vec<_> = self.queue.iter().collect();
         pods.sort_by_key(|(p, _)| (p.namespace.clone(), p.name.clone()));
-        for (pod, standing) in pods {
+        for (pod, state) in pods {
             let name = format!("{}/{}", pod.namespace, pod.name);
-            match standing {
+            match state {
                 QueueState::Active => active.push(json!(name)),
                 QueueState::Resting(until) | QueueState::Failed(until) => {
                     let until = until.0.as_millis() as u64;
@@ -230,8 +234,9 @@ impl World {
                     "pod": name, "gatedBy": "SchedulingGates", "plugins": ["SchedulingGates"],
                 })),
                 QueueState::Waiting => {
-                    let why = self.queue.state(&pod.uid).map(|(_, why)| why);
-                    let mut plugins: Vec<_> = why.into_iter().flat_map(|w| w.plugins()).collect();
+                    let rejection = self.queue.state(&pod.uid).map(|(_, rejection)| rejection);
+                    let mut plugins: Vec<_> =
+                        rejection.into_iter().flat_map(|w| w.plugins()).collect();
                     plugins.sort();
                     waiting.push(json!({ "pod": name, "plugins": plugins }));
                 }

@@ -1,11 +1,11 @@
-use super::{incoming, one_pod::room_of, read, same, workloads};
+use super::{compare, incoming, one_pod::candidate_json, read, workloads};
 use crate::{node_info, pod_info};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_sched::{Framework, NodeId, PodInfo, Scheduler, Snapshot, Verdict};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Pods placed one after another, each beside those before it, while nodes come and change.
+/// Replays a sequence of scheduling decisions, interleaved with changes to nodes and pods.
 pub(super) fn replay(case: &Value) -> Result<(), String> {
     let mut cluster = super::cluster(&case["objects"])?;
     let workloads = workloads(&case["objects"])?;
@@ -40,13 +40,13 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
             "schedule" => {
                 let pod: Pod = read(&step["pod"])?;
                 let info = incoming(&pod, &workloads);
-                let said = framework.explain(&info, &cluster);
-                let (mut got, mut chosen) = choose(&cluster, &said.nodes);
+                let explanation = framework.explain(&info, &cluster);
+                let (mut got, mut chosen) = choose(&cluster, &explanation.nodes);
                 if chosen.is_none() && step["preempt"] == true {
-                    chosen = make_room(&mut framework, &info, &mut cluster, &mut got);
+                    chosen = preempt(&mut framework, &info, &mut cluster, &mut got);
                 }
                 if let Some(node) = chosen {
-                    // Its claims are met as for one that is on its way, and it counts as one that is there
+                    // Reserves the claims as for an assumed pod, and then counts the pod as bound.
                     framework.reserve(&info, node, &mut cluster);
                     cluster.remove_pod(&info.uid, node);
                     let pod = bound(pod, cluster.name(node));
@@ -54,75 +54,79 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
                 }
                 got
             }
-            other => return Err(format!("no such step: {other}")),
+            other => return Err(format!("unknown step: {other}")),
         };
         let op = step["op"].as_str().unwrap_or_default();
-        same(&format!("step {i} ({op})"), &got, expect)?;
+        compare(&format!("step {i} ({op})"), &got, expect)?;
     }
     Ok(())
 }
 
-/// Ends the victims on the first by name of the best nodes, and places the pod there.
-fn make_room(
+/// Removes the victims of the best candidate (ties broken by node name), and chooses the pod's
+/// node.
+fn preempt(
     framework: &mut Framework,
     pod: &Arc<PodInfo>,
     cluster: &mut Snapshot,
     got: &mut Value,
 ) -> Option<NodeId> {
-    let why = framework.feasible(pod, cluster).err()?;
-    let rooms = framework.preemption_candidates(pod, cluster, &why);
+    let rejection = framework.feasible(pod, cluster).err()?;
+    let rooms = framework.preemption_candidates(pod, cluster, &rejection);
     let mut best: Vec<_> = Framework::best_candidates(&rooms).collect();
-    best.sort_by_key(|room| cluster.name(room.node));
-    let room = *best.first()?;
-    let names: Vec<_> = best.iter().map(|room| cluster.name(room.node)).collect();
+    best.sort_by_key(|candidate| cluster.name(candidate.node));
+    let candidate = *best.first()?;
+    let names: Vec<_> = best
+        .iter()
+        .map(|candidate| cluster.name(candidate.node))
+        .collect();
     got["candidates"] = rooms.len().into();
     got["nominated"] = names.into();
-    got["preempt"] = room_of(room, cluster);
-    for victim in &room.victims {
-        cluster.remove_pod(&victim.uid, room.node);
+    got["preempt"] = candidate_json(candidate, cluster);
+    for victim in &candidate.victims {
+        cluster.remove_pod(&victim.uid, candidate.node);
     }
-    let nominated = (**pod).clone().with_nominated(cluster.name(room.node));
-    let said = framework.explain(&Arc::new(nominated), cluster);
-    let (now, chosen) = choose(cluster, &said.nodes);
+    let nominated = (**pod).clone().with_nominated(cluster.name(candidate.node));
+    let explanation = framework.explain(&Arc::new(nominated), cluster);
+    let (now, chosen) = choose(cluster, &explanation.nodes);
     got["total"] = now["total"].clone();
     got["chosen"] = now["chosen"].clone();
     chosen
 }
 
-/// As the API has it once it is on its node.
+/// Converts `pod` as it would be after binding to `node`.
 fn bound(mut pod: Pod, node: &str) -> Arc<PodInfo> {
     pod.spec.get_or_insert_default().node_name = Some(node.into());
     Arc::new(pod_info(&pod))
 }
 
-/// The first by name of the nodes with the most points.
-fn choose(cluster: &Snapshot, said: &[(NodeId, Verdict)]) -> (Value, Option<NodeId>) {
-    let (mut fits, mut blamed) = (vec![], vec![]);
-    for (node, verdict) in said {
+/// Chooses the node with the highest score, breaking ties by name.
+fn choose(cluster: &Snapshot, explanation: &[(NodeId, Verdict)]) -> (Value, Option<NodeId>) {
+    let (mut fits, mut rejecting) = (vec![], vec![]);
+    for (node, verdict) in explanation {
         match verdict {
             Verdict::Fits(points) => {
                 let total: i64 = points.iter().map(|(_, p)| p).sum();
                 fits.push((total, *node));
             }
-            Verdict::Refused { plugin, .. } => blamed.push(*plugin),
+            Verdict::Refused { plugin, .. } => rejecting.push(*plugin),
             _ => {}
         }
     }
-    blamed.sort_unstable();
-    blamed.dedup();
-    let Some(most) = fits.iter().map(|(total, _)| *total).max() else {
-        let got = json!({ "feasible": 0, "chosen": "", "unschedulablePlugins": blamed });
+    rejecting.sort_unstable();
+    rejecting.dedup();
+    let Some(max_score) = fits.iter().map(|(total, _)| *total).max() else {
+        let got = json!({ "feasible": 0, "chosen": "", "unschedulablePlugins": rejecting });
         return (got, None);
     };
     let mut best: Vec<_> = fits
         .iter()
-        .filter(|(t, _)| *t == most)
+        .filter(|(t, _)| *t == max_score)
         .map(|(_, n)| *n)
         .collect();
     best.sort_by_key(|n| cluster.name(*n));
     let names: Vec<_> = best.iter().map(|n| cluster.name(*n)).collect();
     let got = json!({
-        "feasible": fits.len(), "best": names, "total": most, "chosen": names[0],
+        "feasible": fits.len(), "best": names, "total": max_score, "chosen": names[0],
     });
     (got, Some(best[0]))
 }

@@ -1,7 +1,7 @@
-//! What the scheduler reads of the API.
+//! The informer caches that the scheduler reads.
 
-use super::session::{Feed, News};
-use crate::{allocating::Allocating, ledger::Ledger, workloads::Workloads};
+use super::session::{CacheUpdate, UpdateStream};
+use crate::{cache::SchedulerCache, device_binding::DeviceCaches, workloads::Workloads};
 use futures::{StreamExt, stream::BoxStream};
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
@@ -14,18 +14,18 @@ use luthier_sched::PodInfo;
 use std::sync::Arc;
 
 #[derive(Debug)]
-pub(crate) struct Caches {
+pub(crate) struct InformerCaches {
     pub(crate) pods: Objects<Pod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) volumes: Objects<PersistentVolume>,
     pub(crate) groups: Option<Objects<PodGroup>>,
-    pub(crate) devices: Allocating,
+    pub(crate) devices: DeviceCaches,
     pub(crate) workloads: Workloads,
     informers: Informers,
 }
 
-impl Caches {
+impl InformerCaches {
     pub(super) fn new(informers: &Informers, pod_groups: bool) -> Self {
         Self {
             pods: informers.all(),
@@ -33,7 +33,7 @@ impl Caches {
             claims: informers.all(),
             volumes: informers.all(),
             groups: pod_groups.then(|| informers.optional()),
-            devices: Allocating::new(informers),
+            devices: DeviceCaches::new(informers),
             workloads: Workloads {
                 services: informers.all(),
                 controllers: informers.all(),
@@ -44,33 +44,33 @@ impl Caches {
         }
     }
 
-    /// All there is, and then each change.
-    pub(super) fn feed(&self) -> Feed {
+    /// Returns a stream of all existing objects, followed by each change.
+    pub(super) fn subscribe(&self) -> UpdateStream {
         let informers = &self.informers;
         let kinds = [
-            news(&self.nodes, Ledger::node_changed),
-            news(&informers.all(), Ledger::namespace_changed),
-            news(&informers.all(), Ledger::budget_changed),
-            news(&self.claims, Ledger::claim_changed),
-            news(&self.volumes, Ledger::volume_changed),
-            news(&informers.all(), Ledger::class_changed),
-            news(&informers.all(), Ledger::pool_changed),
-            news(&informers.all(), Ledger::driver_changed),
-            news(&informers.all(), Ledger::attachment_changed),
-            news(&informers.all(), Ledger::node_drivers_changed),
-            news(&self.devices.classes, Ledger::device_class_changed),
-            news(&self.devices.slices, Ledger::device_slice_changed),
-            news(&self.devices.claims, Ledger::device_claim_changed),
-            news(&self.pods, Ledger::pod_changed),
+            updates(&self.nodes, SchedulerCache::node_changed),
+            updates(&informers.all(), SchedulerCache::namespace_changed),
+            updates(&informers.all(), SchedulerCache::budget_changed),
+            updates(&self.claims, SchedulerCache::claim_changed),
+            updates(&self.volumes, SchedulerCache::volume_changed),
+            updates(&informers.all(), SchedulerCache::class_changed),
+            updates(&informers.all(), SchedulerCache::pool_changed),
+            updates(&informers.all(), SchedulerCache::driver_changed),
+            updates(&informers.all(), SchedulerCache::attachment_changed),
+            updates(&informers.all(), SchedulerCache::node_drivers_changed),
+            updates(&self.devices.classes, SchedulerCache::device_class_changed),
+            updates(&self.devices.slices, SchedulerCache::device_slice_changed),
+            updates(&self.devices.claims, SchedulerCache::device_claim_changed),
+            updates(&self.pods, SchedulerCache::pod_changed),
         ];
         let groups = self
             .groups
             .iter()
-            .map(|groups| news(groups, Ledger::group_changed));
+            .map(|groups| updates(groups, SchedulerCache::group_changed));
         kinds.into_iter().chain(groups).collect()
     }
 
-    /// The API's object, unless the pod has gone.
+    /// Returns the Pod object, unless it was deleted or replaced.
     pub(crate) fn pod(&self, pod: &PodInfo) -> Option<Arc<Pod>> {
         let object = self
             .pods
@@ -79,10 +79,11 @@ impl Caches {
     }
 }
 
-fn news<T: Send + Sync + 'static>(
+fn updates<T: Send + Sync + 'static>(
     objects: &Objects<T>,
-    tell: fn(&mut Ledger, Mono, Delta<T>),
-) -> BoxStream<'static, News> {
-    let news = move |delta| -> News { Box::new(move |ledger, now| tell(ledger, now, delta)) };
-    objects.subscribe().map(news).boxed()
+    apply: fn(&mut SchedulerCache, Mono, Delta<T>),
+) -> BoxStream<'static, CacheUpdate> {
+    let updates =
+        move |delta| -> CacheUpdate { Box::new(move |cache, now| apply(cache, now, delta)) };
+    objects.subscribe().map(updates).boxed()
 }

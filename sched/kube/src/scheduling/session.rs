@@ -1,7 +1,8 @@
-//! A ledger and what feeds it. All of it can be dropped and built again from the caches, as after a restart.
+//! A scheduler cache and its inputs. A session can be dropped and rebuilt from the informer caches,
+//! as after a restart.
 
-use super::{Scheduling, calls::Calls};
-use crate::{ledger::Ledger, order::Order};
+use super::{Scheduling, executor::Executor};
+use crate::{action::Action, cache::SchedulerCache};
 use futures::{
     StreamExt,
     stream::{BoxStream, SelectAll},
@@ -16,32 +17,32 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Something that the ledger is to hear of, and when it does.
-pub(super) type News = Box<dyn FnOnce(&mut Ledger, Mono) + Send>;
+/// An update of the scheduler cache, which is called with the current time.
+pub(super) type CacheUpdate = Box<dyn FnOnce(&mut SchedulerCache, Mono) + Send>;
 
-/// The changes of all kinds, each kind's in their order.
-pub(super) type Feed = SelectAll<BoxStream<'static, News>>;
+/// The merged updates of all kinds. Each kind's updates keep their order.
+pub(super) type UpdateStream = SelectAll<BoxStream<'static, CacheUpdate>>;
 
-/// After so long at reading, and again at deciding, what has been decided is carried out.
-const SLICE: Duration = Duration::from_millis(50);
+/// Maximum time spent on applying updates, and again on deciding, before actions are executed.
+const TIME_SLICE: Duration = Duration::from_millis(50);
 
-/// Says that a session has work.
+/// A signal that a session has work to do.
 #[derive(Debug, Default)]
-pub(super) struct Bell(Notify);
+pub(super) struct Wakeup(Notify);
 
-impl Bell {
-    pub(super) async fn rung(&self) {
+impl Wakeup {
+    pub(super) async fn notified(&self) {
         self.0.notified().await;
     }
 }
 
-impl Wake for Bell {
+impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
     }
 }
 
-/// A call's part in [`Scheduling::MAX_CALLS_IN_FLIGHT`], from when it is counted until this is dropped.
+/// A call's slot in [`Scheduling::MAX_CALLS_IN_FLIGHT`], held from `count` until it is dropped.
 pub(super) struct InFlight {
     all: Weak<()>,
     counted: Option<Arc<()>>,
@@ -54,112 +55,118 @@ impl InFlight {
 }
 
 pub(super) struct Session {
-    pub(super) ledger: Ledger,
-    /// Ends its calls.
-    pub(super) over: Cancel,
-    feed: Feed,
-    /// Of calls that have ended: one each at most.
-    results: Arc<Mutex<Vec<News>>>,
-    /// Each call that is on its way holds a clone.
+    pub(super) cache: SchedulerCache,
+    /// Cancels the session's calls.
+    pub(super) shutdown: Cancel,
+    updates: UpdateStream,
+    /// The results of completed calls, at most one per call.
+    results: Arc<Mutex<Vec<CacheUpdate>>>,
+    /// Each call in flight holds a clone.
     in_flight: Arc<()>,
-    calls: Arc<Calls>,
-    bell: Waker,
+    executor: Arc<Executor>,
+    wakeup: Waker,
 }
 
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.ledger.fmt(f)
+        self.cache.fmt(f)
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.over.cancel();
+        self.shutdown.cancel();
     }
 }
 
 impl Session {
-    pub(super) fn new(calls: Arc<Calls>, bell: Arc<Bell>) -> Self {
+    pub(super) fn new(executor: Arc<Executor>, wakeup: Arc<Wakeup>) -> Self {
         Self {
-            ledger: Ledger::new(&calls.profiles),
-            over: Cancel::new(),
-            feed: calls.caches.feed(),
+            cache: SchedulerCache::new(&executor.profiles),
+            shutdown: Cancel::new(),
+            updates: executor.caches.subscribe(),
             results: Arc::default(),
             in_flight: Arc::default(),
-            calls,
-            bell: bell.into(),
+            executor,
+            wakeup: wakeup.into(),
         }
     }
 
-    /// Tells the ledger what has happened, and has it decide what it can. Rings the bell if work is left.
-    pub(super) fn work(&mut self) -> Vec<Order> {
-        if self.ledger.is_deciding() {
-            self.bell.wake_by_ref();
+    /// Applies pending updates, runs scheduling steps and returns the resulting actions. Signals
+    /// the wakeup if work remains.
+    pub(super) fn work(&mut self) -> Vec<Action> {
+        if self.cache.is_deciding() {
+            self.wakeup.wake_by_ref();
         } else {
             self.read();
         }
-        let Calls { env, caches, .. } = &*self.calls;
+        let Executor { env, caches, .. } = &*self.executor;
         let peers = |pod: &PodInfo| {
             let object = caches.pod(pod);
             object
                 .map(|o| caches.workloads.peers(&o))
                 .unwrap_or_default()
         };
-        let until = env.now() + SLICE;
-        let room =
+        let until = env.now() + TIME_SLICE;
+        let free_slots =
             Scheduling::MAX_CALLS_IN_FLIGHT.saturating_sub(Arc::strong_count(&self.in_flight) - 1);
-        while (self.ledger.orders.len() < room || self.ledger.is_deciding())
-            && !self.over.is_cancelled()
-            && self.ledger.step(env.now(), peers)
+        while (self.cache.actions.len() < free_slots || self.cache.is_deciding())
+            && !self.shutdown.is_cancelled()
+            && self.cache.step(env.now(), peers)
         {
             if env.now() > until {
-                self.bell.wake_by_ref();
+                self.wakeup.wake_by_ref();
                 break;
             }
         }
-        self.ledger.count();
-        self.ledger.orders.drain(..).collect()
+        self.cache.update_gauges();
+        self.cache.actions.drain(..).collect()
     }
 
     fn read(&mut self) {
-        let env = &self.calls.env;
-        let mut tell = |news: News| {
-            self.ledger.progress().step(None);
-            news(&mut self.ledger, env.now());
+        let env = &self.executor.env;
+        let mut apply = |update: CacheUpdate| {
+            self.cache.progress().step(None);
+            update(&mut self.cache, env.now());
         };
-        // Counted first and told last, so that what a call has written is known before its end is
+        // Results are counted first and applied last, so that the cache sees a call's writes before
+        // its completion.
         let results = || self.results.lock().unwrap_or_else(PoisonError::into_inner);
-        let ended = results().len();
-        let until = env.now() + SLICE;
-        while let Poll::Ready(Some(news)) = self
-            .feed
-            .poll_next_unpin(&mut Context::from_waker(&self.bell))
+        let completed = results().len();
+        let until = env.now() + TIME_SLICE;
+        while let Poll::Ready(Some(update)) = self
+            .updates
+            .poll_next_unpin(&mut Context::from_waker(&self.wakeup))
         {
-            tell(news);
+            apply(update);
             if env.now() > until {
-                return self.bell.wake_by_ref();
+                return self.wakeup.wake_by_ref();
             }
         }
-        let ended: Vec<_> = results().drain(..ended).collect();
-        ended.into_iter().for_each(tell);
+        let completed: Vec<_> = results().drain(..completed).collect();
+        completed.into_iter().for_each(apply);
     }
 
-    pub(super) fn carry_out(&self, order: Order) -> impl Future<Output = ()> + use<> {
-        let (calls, results, over) = (self.calls.clone(), self.results.clone(), self.over.clone());
+    pub(super) fn execute(&self, action: Action) -> impl Future<Output = ()> + use<> {
+        let (executor, results, shutdown) = (
+            self.executor.clone(),
+            self.results.clone(),
+            self.shutdown.clone(),
+        );
         let mut in_flight = InFlight {
             all: Arc::downgrade(&self.in_flight),
             counted: None,
         };
-        match &order {
-            // A volume may take minutes, in which others are placed
-            Order::Bind(a) if !a.provisions.is_empty() => self.bell.wake_by_ref(),
+        match &action {
+            // Provisioning may take minutes, and must not block other pods.
+            Action::Bind(a) if !a.provisions.is_empty() => self.wakeup.wake_by_ref(),
             _ => in_flight.count(),
         }
         async move {
             luthier_env::select! {
-                () = over.cancelled() => {}
-                news = Box::pin(calls.carry_out(order, &mut in_flight)) => {
-                    results.lock().unwrap_or_else(PoisonError::into_inner).extend(news);
+                () = shutdown.cancelled() => {}
+                update = Box::pin(executor.execute(action, &mut in_flight)) => {
+                    results.lock().unwrap_or_else(PoisonError::into_inner).extend(update);
                 }
             }
         }

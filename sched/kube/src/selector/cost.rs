@@ -1,4 +1,5 @@
-//! Bounds on the time, memory and stack that an expression takes. Anybody who may make a claim writes one, and the interpreter has no bounds.
+//! Limits on the time, memory and stack of an expression. Any user who can create a claim can write
+//! one, and the interpreter has no limits of its own.
 
 use super::Function;
 use cel::{
@@ -17,24 +18,25 @@ use std::{
     },
 };
 
-/// For one device. Each value that is computed costs its [`size`].
-const MOST_COST: i64 = 100_000;
-/// Of one value, since one call can multiply the sizes of its arguments.
-const MOST_SIZE: i64 = 8_192;
-/// Of compiling a regular expression.
+/// Maximum cost of evaluating one device. Each computed value costs its [`size`].
+const MAX_COST: i64 = 100_000;
+/// Maximum size of one value, because a single call can multiply the sizes of its arguments.
+const MAX_VALUE_SIZE: i64 = 8_192;
+/// The cost of compiling a regular expression.
 const REGEX_COST: i64 = 1_000;
-/// Of the expression with its macros expanded.
-const MOST_DEPTH: usize = 64;
+/// Maximum depth of the expression after macro expansion.
+const MAX_DEPTH: usize = 64;
 
-/// `@charge(value, extra)` is `value`. No source text can name it.
+/// The metering function: `@charge(value, extra)` returns `value`. Source text cannot name it.
 const CHARGE: &str = "@charge";
 
-/// Has every value that `e` computes charged to the [`Meter`]. `variables` are those that macros have bound around it.
+/// Rewrites `e` so that every value it computes is charged to the [`Meter`]. `variables` are the
+/// names that enclosing macros bind.
 pub(super) fn instrument(e: &mut IdedExpr, variables: &[&str], depth: usize) -> Result<(), String> {
     expand_bind(&mut e.expr);
     instrument_parts(&mut e.expr, variables, depth)?;
     let extra = match &e.expr {
-        // Other names may be types or namespaces, which are no values
+        // Other names may be types or namespaces, which are not values.
         Expr::Ident(name) if !variables.contains(&name.as_str()) => return Ok(()),
         Expr::Call(call) if call.func_name == "matches" => REGEX_COST,
         _ => 0,
@@ -49,13 +51,13 @@ pub(super) fn instrument(e: &mut IdedExpr, variables: &[&str], depth: usize) -> 
 }
 
 fn instrument_parts(e: &mut Expr, variables: &[&str], depth: usize) -> Result<(), String> {
-    if depth > MOST_DEPTH {
-        return Err(format!("nested more than {MOST_DEPTH} deep"));
+    if depth > MAX_DEPTH {
+        return Err(format!("nested more than {MAX_DEPTH} deep"));
     }
     let part = |e: &mut IdedExpr| instrument(e, variables, depth + 1);
     match e {
         Expr::Ident(_) | Expr::Literal(_) => Ok(()),
-        // The size of its result is not bounded by that of its arguments
+        // The size of its result is not bounded by the size of its arguments.
         Expr::Call(call) if call.func_name == "format" => Err("format() is not supported".into()),
         Expr::Call(call) => call
             .args
@@ -71,7 +73,8 @@ fn instrument_parts(e: &mut Expr, variables: &[&str], depth: usize) -> Result<()
         Expr::Comprehension(c) => {
             part(&mut c.iter_range)?;
             part(&mut c.accu_init)?;
-            // The interpreter knows `all` and `exists` by the shape of the step, so that stays
+            // The interpreter recognizes `all` and `exists` by the shape of the step, so the step
+            // itself is not wrapped.
             let inner = [variables, &[&c.iter_var]].concat();
             instrument_parts(&mut c.loop_step.expr, &inner, depth + 1)?;
             let inner = [variables, &[&c.accu_var]].concat();
@@ -81,7 +84,8 @@ fn instrument_parts(e: &mut Expr, variables: &[&str], depth: usize) -> Result<()
     }
 }
 
-/// `cel.bind(name, value, body)` is a comprehension over nothing whose accumulator is the variable.
+/// Expands `cel.bind(name, value, body)` to a comprehension over an empty list, with the variable
+/// as its accumulator.
 fn expand_bind(e: &mut Expr) {
     if let Expr::Call(call) = e
         && call.func_name == "bind"
@@ -108,12 +112,12 @@ fn node(expr: Expr) -> IdedExpr {
     IdedExpr { id: 0, expr }
 }
 
-/// What one evaluation has cost.
+/// The accumulated cost of one evaluation.
 #[derive(Clone, Default)]
 pub(super) struct Meter(Arc<AtomicI64>);
 
 impl Meter {
-    /// The function that [`instrument`] has expressions call.
+    /// Returns the metering function that [`instrument`] inserts calls to.
     pub(super) fn function(&self) -> (&'static str, Function) {
         let meter = self.clone();
         let charge: Function = Box::new(move |call| {
@@ -122,8 +126,8 @@ impl Meter {
                 .map_or(0, |n| *n.inner());
             let value = call.args.swap_remove(0);
             let cost = match size(&*value) {
-                size @ ..=MOST_SIZE => size + extra,
-                _ => MOST_COST + 1,
+                size @ ..=MAX_VALUE_SIZE => size + extra,
+                _ => MAX_COST + 1,
             };
             meter.0.fetch_add(cost, Relaxed);
             meter
@@ -136,13 +140,13 @@ impl Meter {
 
     pub(super) fn check(&self) -> Result<(), &'static str> {
         match self.0.load(Relaxed) {
-            ..=MOST_COST => Ok(()),
+            ..=MAX_COST => Ok(()),
             _ => Err("actual cost limit exceeded"),
         }
     }
 }
 
-/// One for the value, and one for each character and each value in it.
+/// Returns the size of a value: 1, plus its characters or the sizes of its elements.
 fn size(value: &dyn Val) -> i64 {
     1 + if let Some(map) = value.downcast_ref::<CelMap>() {
         map.iter().map(|(k, v)| size(k.inner()) + size(&**v)).sum()

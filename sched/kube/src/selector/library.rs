@@ -13,13 +13,13 @@ const NAMES: [&str; 16] = [
     "compareTo", "isLessThan", "isGreaterThan",
 ];
 
-/// In billionths.
+/// A quantity in nano-units.
 #[derive(Debug, PartialEq, Eq)]
 struct Quantity(i128);
 
 const ONE: i128 = Amount::whole(1).to_nano();
 
-/// Without build metadata, which no comparison looks at.
+/// A semantic version without build metadata, which comparisons ignore.
 #[derive(Debug, PartialEq, Eq)]
 struct Semver(semver::Version);
 
@@ -48,7 +48,7 @@ pub(super) fn version(text: &str) -> Result<Value, String> {
     Ok(Value::Opaque(Arc::new(Semver(version))))
 }
 
-/// `v1.02` as `1.2.0`.
+/// Normalizes a version, such as `v1.02` to `1.2.0`.
 fn normalized(text: &str) -> String {
     let parts = text.strip_prefix('v').unwrap_or(text).splitn(3, '.');
     let parts = parts.chain(["0", "0"]).take(3).map(|mut part| {
@@ -73,7 +73,7 @@ pub(super) fn functions() -> impl Iterator<Item = (&'static str, Function)> {
     })
 }
 
-/// The receiver is the first of `args`. `None`: they are of the wrong types.
+/// Calls a function, with the receiver first in `args`. Returns `None` if no overload matches.
 fn apply(name: &str, args: &[Value]) -> Option<Result<Value, String>> {
     let nanos = |v| opaque::<Quantity>(v).map(|q| q.0);
     let semver = |v| opaque::<Semver>(v).map(|v| &v.0);

@@ -1,7 +1,7 @@
 use super::*;
 use serde_json::json;
 
-fn ask(source: &str) -> Result<bool, String> {
+fn matches_gpu(source: &str) -> Result<bool, String> {
     let spec = json!({ "driver": "gpu.io", "devices": [{
         "name": "gpu-0",
         "attributes": {
@@ -15,7 +15,7 @@ fn ask(source: &str) -> Result<bool, String> {
 }
 
 #[test]
-fn expressions_see_the_device_and_the_functions_of_kubernetes() {
+fn expressions_can_use_the_device_and_kubernetes_functions() {
     for source in [
         "device.driver == 'gpu.io' && !device.allowMultipleAllocations",
         "device.attributes['gpu.io'].ecc && device.attributes['pci.io'].bus in [3, 4]",
@@ -36,13 +36,13 @@ fn expressions_see_the_device_and_the_functions_of_kubernetes() {
         "cel.bind(v, semver('v1.02', true), [v.major(), v.minor(), v.patch()] == [1, 2, 0])",
         "semver('1.0.0-rc.1').isLessThan(semver('1.0.0')) && !isSemver('v1.0')",
     ] {
-        assert_eq!(ask(source), Ok(true), "{source}");
-        assert_eq!(ask(&format!("!({source})")), Ok(false), "{source}");
+        assert_eq!(matches_gpu(source), Ok(true), "{source}");
+        assert_eq!(matches_gpu(&format!("!({source})")), Ok(false), "{source}");
     }
 }
 
 #[test]
-fn mistakes_are_errors_and_no_answer() {
+fn invalid_expressions_return_an_error() {
     for (source, error) in [
         ("", "CEL compile error"),
         ("device.driver ==", "CEL compile error"),
@@ -52,13 +52,13 @@ fn mistakes_are_errors_and_no_answer() {
         ("quantity('1').isLessThan(semver('1.0.0'))", "overload"),
         ("isURL('x')", "isURL"),
     ] {
-        let said = ask(source).unwrap_err();
-        assert!(said.contains(error), "{source}: {said}");
+        let message = matches_gpu(source).unwrap_err();
+        assert!(message.contains(error), "{source}: {message}");
     }
 }
 
 #[test]
-fn hostile_expressions_end_with_an_error() {
+fn expressions_over_the_limits_return_an_error() {
     let nested = |open: &str, n| format!("{}true{}", open.repeat(n), ")".repeat(n));
     let growing = |step| format!("cel.bind(s, 'aaaa', {})", nested(step, 20));
     let loops = nested("[0,1,2,3,4,5,6,7,8,9].all(i, ", 12);
@@ -78,7 +78,7 @@ fn hostile_expressions_end_with_an_error() {
         ("a||".repeat(3_000) + "a", "error"),
         ("!".repeat(9_001) + "a", "error"),
     ] {
-        let said = ask(&source).unwrap_err();
-        assert!(said.contains(error), "{source}: {said}");
+        let message = matches_gpu(&source).unwrap_err();
+        assert!(message.contains(error), "{source}: {message}");
     }
 }

@@ -1,4 +1,4 @@
-//! The variable `device`.
+//! The CEL variable `device`.
 
 use super::library;
 use cel::{
@@ -24,7 +24,7 @@ pub(super) fn device(driver: &str, device: &Device) -> Result<Box<dyn Val>, Stri
         ("driver", boxed(driver.into())?),
         ("attributes", attributes),
         ("capacity", capacity),
-        // Devices that allow it are never allocated
+        // Devices that allow multiple allocations are never allocated.
         ("allowMultipleAllocations", boxed(false.into())?),
     ])))
 }
@@ -54,7 +54,7 @@ fn boxed(value: Value) -> Result<Box<dyn Val>, String> {
 
 #[expect(
     clippy::disallowed_types,
-    reason = "the interpreter takes no other map"
+    reason = "the interpreter requires a HashMap"
 )]
 fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Box<dyn Val>)>) -> CelMap<'static> {
     let entries = entries
@@ -63,7 +63,7 @@ fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Box<dyn Val>)>) -> CelMap
     entries.collect::<std::collections::HashMap<_, _>>().into()
 }
 
-/// A map in which an unknown domain is an empty map and no error.
+/// A map that returns an empty map, instead of an error, for an unknown domain.
 #[derive(Clone, Debug)]
 struct Domains(Arc<CelMap<'static>>);
 

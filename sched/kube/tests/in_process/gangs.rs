@@ -1,18 +1,19 @@
-//! PodGroups: all or nothing.
+//! Tests of gang scheduling with PodGroups.
 
-use crate::world::{World, nodes};
+use crate::test_cluster::{TestCluster, nodes};
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use luthier_env::Env;
 use luthier_sched_kube::Profiles;
 use serde_json::{Value, json};
 
-impl World {
+impl TestCluster {
     async fn for_gangs(nodes: &[&str]) -> Self {
-        let w = Self::with(Env::simulated(1), Profiles::default().with_pod_groups(true)).await;
+        let cluster =
+            Self::with(Env::simulated(1), Profiles::default().with_pod_groups(true)).await;
         for node in nodes {
-            w.node(node, "1").await;
+            cluster.node(node, "1").await;
         }
-        w
+        cluster
     }
 
     async fn try_group(&self, name: &str, policy: Value) -> kube::Result<String> {
@@ -24,10 +25,10 @@ impl World {
         .await
     }
 
-    pub(crate) async fn group(&self, name: &str, least: i32) {
-        self.try_group(name, json!({ "gang": { "minCount": least } }))
+    pub(crate) async fn group(&self, name: &str, min_count: i32) {
+        self.try_group(name, json!({ "gang": { "minCount": min_count } }))
             .await
-            .expect("made");
+            .expect("the PodGroup is created");
     }
 
     pub(crate) async fn member(&self, name: &str, cpu: &str) {
@@ -37,85 +38,100 @@ impl World {
     }
 
     async fn group_is(&self, reason: &str) {
-        let said = |group: &PodGroup| {
+        let condition_of = |group: &PodGroup| {
             (group.status.as_ref()?.conditions.as_ref()?[0].reason == reason).then_some(())
         };
-        self.watch(&self.seen.all(), |all| said(all.first()?)).await;
+        self.watch(&self.informers.all(), |all| condition_of(all.first()?))
+            .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gang_waits_for_its_group_its_members_and_room_for_all() {
-    let w = World::for_gangs(&["n1", "n2"]).await;
-    w.member("a", "1").await;
-    w.waits("a", "Unschedulable", "PodGroup \"job\" to be created")
+async fn gang_waits_for_its_pod_group_its_members_and_capacity() {
+    let cluster = TestCluster::for_gangs(&["n1", "n2"]).await;
+    cluster.member("a", "1").await;
+    cluster
+        .failed_scheduling("a", "Unschedulable", "PodGroup \"job\" to be created")
         .await;
-    w.group("job", 3).await;
-    w.member("b", "1").await;
-    w.waits("a", "Unschedulable", "to have 3 pods").await;
-    w.member("c", "1").await;
-    w.waits(
-        "a",
-        "Unschedulable",
-        "needs room for 3 pods, and there is room for 2",
-    )
-    .await;
-    w.group_is("Unschedulable").await;
+    cluster.group("job", 3).await;
+    cluster.member("b", "1").await;
+    cluster
+        .failed_scheduling("a", "Unschedulable", "to have 3 pods")
+        .await;
+    cluster.member("c", "1").await;
+    cluster
+        .failed_scheduling(
+            "a",
+            "Unschedulable",
+            "needs room for 3 pods, and there is room for 2",
+        )
+        .await;
+    cluster.group_is("Unschedulable").await;
 
-    // It holds no room while it waits
-    w.pod("single", "1", json!({})).await;
-    w.bound("single").await;
-    assert_eq!(nodes(&w.pods.list()).values().flatten().count(), 1);
-    w.remove("single").await;
+    // A waiting gang reserves no resources.
+    cluster.pod("single", "1", json!({})).await;
+    cluster.bound("single").await;
+    assert_eq!(nodes(&cluster.pods.list()).values().flatten().count(), 1);
+    cluster.remove("single").await;
 
-    w.node("n3", "1").await;
-    let mut used = [w.bound("a").await, w.bound("b").await, w.bound("c").await];
+    cluster.node("n3", "1").await;
+    let mut used = [
+        cluster.bound("a").await,
+        cluster.bound("b").await,
+        cluster.bound("c").await,
+    ];
     used.sort();
     assert_eq!(used, ["n1", "n2", "n3"]);
-    w.group_is("Scheduled").await;
+    cluster.group_is("Scheduled").await;
 
-    // Those that run count: a replacement goes alone
-    let freed = w.bound("b").await;
-    w.remove("b").await;
-    w.member("d", "1").await;
-    assert_eq!(w.bound("d").await, freed);
+    // Running members count towards minCount, so a replacement is scheduled alone.
+    let freed = cluster.bound("b").await;
+    cluster.remove("b").await;
+    cluster.member("d", "1").await;
+    assert_eq!(cluster.bound("d").await, freed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_min_count_of_its_pods_are_enough() {
-    let w = World::for_gangs(&["n1", "n2"]).await;
-    w.group("job", 2).await;
+async fn gang_is_scheduled_if_any_min_count_members_fit() {
+    let cluster = TestCluster::for_gangs(&["n1", "n2"]).await;
+    cluster.group("job", 2).await;
     for (name, cpu) in [("a", "9"), ("b", "1"), ("c", "1")] {
-        w.member(name, cpu).await;
+        cluster.member(name, cpu).await;
     }
-    assert_ne!(w.bound("b").await, w.bound("c").await);
-    w.waits("a", "Unschedulable", "Insufficient cpu").await;
+    assert_ne!(cluster.bound("b").await, cluster.bound("c").await);
+    cluster
+        .failed_scheduling("a", "Unschedulable", "Insufficient cpu")
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gang_preempts_only_if_all_of_it_then_fits() {
-    let w = World::for_gangs(&["n1"]).await;
-    w.pod("idle", "1", json!({ "nodeName": "n1" })).await;
-    w.group("job", 2).await;
-    w.member("a", "1").await;
-    w.member("b", "1").await;
-    w.waits("a", "Unschedulable", "Insufficient cpu").await;
-    w.group_is("Unschedulable").await;
-    assert!(w.ending().is_empty());
+async fn gang_preempts_only_if_all_members_then_fit() {
+    let cluster = TestCluster::for_gangs(&["n1"]).await;
+    cluster.pod("idle", "1", json!({ "nodeName": "n1" })).await;
+    cluster.group("job", 2).await;
+    cluster.member("a", "1").await;
+    cluster.member("b", "1").await;
+    cluster
+        .failed_scheduling("a", "Unschedulable", "Insufficient cpu")
+        .await;
+    cluster.group_is("Unschedulable").await;
+    assert!(cluster.terminating().is_empty());
 
-    w.node("n2", "1").await;
-    w.event("idle", "Preempted", "on node n1").await;
-    // The empty node is kept for it meanwhile
-    w.pod("late", "1", json!({})).await;
-    w.waits("late", "Unschedulable", "2 Insufficient cpu").await;
-    assert_eq!(nodes(&w.pods.list())["a"], None);
-    w.remove("idle").await;
-    assert_ne!(w.bound("a").await, w.bound("b").await);
+    cluster.node("n2", "1").await;
+    cluster.event("idle", "Preempted", "on node n1").await;
+    // The empty node stays nominated for the gang.
+    cluster.pod("late", "1", json!({})).await;
+    cluster
+        .failed_scheduling("late", "Unschedulable", "2 Insufficient cpu")
+        .await;
+    assert_eq!(nodes(&cluster.pods.list())["a"], None);
+    cluster.remove("idle").await;
+    assert_ne!(cluster.bound("a").await, cluster.bound("b").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_is_checked_and_a_basic_one_holds_nobody_back() {
-    let w = World::for_gangs(&["n1"]).await;
+async fn policy_is_validated_and_basic_policy_blocks_no_pod() {
+    let cluster = TestCluster::for_gangs(&["n1"]).await;
     for (policy, text) in [
         (json!({}), "exactly one of"),
         (
@@ -127,48 +143,59 @@ async fn a_policy_is_checked_and_a_basic_one_holds_nobody_back() {
             "spec.schedulingPolicy.gang.minCount: Invalid value: 0",
         ),
     ] {
-        let error = w.try_group("job", policy).await.unwrap_err().to_string();
+        let error = cluster
+            .try_group("job", policy)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(text), "{error}");
     }
-    w.try_group("job", json!({ "basic": {} })).await.unwrap();
-    w.member("a", "9").await;
-    w.member("b", "1").await;
-    assert_eq!(w.bound("b").await, "n1");
+    cluster
+        .try_group("job", json!({ "basic": {} }))
+        .await
+        .unwrap();
+    cluster.member("a", "9").await;
+    cluster.member("b", "1").await;
+    assert_eq!(cluster.bound("b").await, "n1");
 }
 
-/// Three members of which two are enough, on nodes that are each filled by a pod of the same name.
-async fn two_of_three(full: &[&str], cpu: &str) -> World {
-    let w = World::for_gangs(full).await;
+/// Starts a gang of three with a minCount of two. Each node is filled by a pod of the same name.
+async fn two_of_three(full: &[&str], cpu: &str) -> TestCluster {
+    let cluster = TestCluster::for_gangs(full).await;
     for node in full {
-        w.pod(node, "1", json!({ "nodeName": node })).await;
+        cluster.pod(node, "1", json!({ "nodeName": node })).await;
     }
     for name in ["a", "b", "c"] {
-        w.member(name, cpu).await;
-        w.waits(name, "Unschedulable", "to be created").await;
+        cluster.member(name, cpu).await;
+        cluster
+            .failed_scheduling(name, "Unschedulable", "to be created")
+            .await;
     }
-    w.group("job", 2).await;
-    w
+    cluster.group("job", 2).await;
+    cluster
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_member_is_bound_into_the_room_of_a_victim_that_still_runs() {
-    let w = two_of_three(&["n1"], "300m").await;
-    w.event("n1", "Preempted", "").await;
-    assert_eq!(nodes(&w.pods.list()).values().flatten().count(), 1);
-    w.remove("n1").await;
+async fn no_gang_member_is_bound_before_its_victim_terminates() {
+    let cluster = two_of_three(&["n1"], "300m").await;
+    cluster.event("n1", "Preempted", "").await;
+    assert_eq!(nodes(&cluster.pods.list()).values().flatten().count(), 1);
+    cluster.remove("n1").await;
     for name in ["a", "b", "c"] {
-        w.bound(name).await;
+        cluster.bound(name).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gang_that_waits_for_its_victims_takes_no_further_one() {
-    let w = two_of_three(&["n1", "n2", "n3"], "1").await;
-    let victims = w.until(|_| Some(w.ending()).filter(|v| v.len() == 2)).await;
-    w.remove(&victims[0]).await;
-    // Virtual time, for several more attempts
-    w.env.sleep(std::time::Duration::from_secs(60)).await;
-    assert_eq!(w.ending(), victims[1..]);
-    w.remove(&victims[1]).await;
-    assert_ne!(w.bound("a").await, w.bound("b").await);
+async fn gang_waiting_for_victims_preempts_no_more_pods() {
+    let cluster = two_of_three(&["n1", "n2", "n3"], "1").await;
+    let victims = cluster
+        .until(|_| Some(cluster.terminating()).filter(|v| v.len() == 2))
+        .await;
+    cluster.remove(&victims[0]).await;
+    // Leaves virtual time for several more attempts.
+    cluster.env.sleep(std::time::Duration::from_secs(60)).await;
+    assert_eq!(cluster.terminating(), victims[1..]);
+    cluster.remove(&victims[1]).await;
+    assert_ne!(cluster.bound("a").await, cluster.bound("b").await);
 }

@@ -1,7 +1,8 @@
-//! The scheduler beside an API server in one process; under virtual time, unless a socket or a thread is part of the case.
+//! Tests of the scheduler with an in-process API server. They run in virtual time, unless they need
+//! a socket or a thread.
 
 mod extenders;
 mod faults;
 mod gangs;
-mod placing;
-mod world;
+mod scheduling;
+mod test_cluster;

@@ -15,69 +15,69 @@ use luthier_store::MemoryStore;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc, time::Duration};
 
-/// A request of the scheduler's, which is sent when this is awaited.
+/// A request from the scheduler, which is sent when the future is awaited.
 pub(crate) type Call = BoxFuture<'static, kube::Result<Response<Body>>>;
 
-pub(crate) struct World {
+pub(crate) struct TestCluster {
     pub(crate) env: Env,
     pub(crate) client: Client,
     pub(crate) pods: Objects<Pod>,
-    pub(crate) seen: Informers,
+    pub(crate) informers: Informers,
     server: ApiServer,
 }
 
-/// The profiles of a configuration with these fields.
+/// Builds the profiles of a configuration with these fields.
 pub(crate) fn configured(mut fields: Value) -> Profiles {
     fields["apiVersion"] = "kubescheduler.config.k8s.io/v1".into();
     fields["kind"] = "KubeSchedulerConfiguration".into();
     Configuration::read(&fields)
         .and_then(|c| c.profiles())
-        .expect("valid")
+        .expect("the configuration is valid")
 }
 
-impl World {
-    /// With the default scheduler.
+impl TestCluster {
+    /// Starts an API server and the default scheduler.
     pub(crate) async fn new() -> Self {
         Self::with(Env::simulated(1), Profiles::default()).await
     }
 
     pub(crate) async fn with(env: Env, profiles: Profiles) -> Self {
-        let world = Self::bare(env, |_| true).await;
-        world.schedule(&world.env, profiles, |_, call| call);
-        world
+        let cluster = Self::bare(env, |_| true).await;
+        cluster.schedule(&cluster.env, profiles, |_, call| call);
+        cluster
     }
 
-    /// Without a scheduler, and with some groups of the API.
+    /// Starts an API server without a scheduler, serving the API groups that `groups` accepts.
     pub(crate) async fn bare(env: Env, groups: fn(&str) -> bool) -> Self {
         let store = Arc::new(MemoryStore::new(&env));
         let server = ApiServer::builder(env.clone(), store)
             .with_pod_groups()
             .with_groups(groups);
-        let server = server.build().await.expect("a server over an empty store");
+        let server = server.build().await.expect("the API server starts");
         let client = server.client(Identity::admin());
-        let seen = Informers::new(env.clone(), client.clone());
-        let world = Self {
-            pods: seen.all(),
-            seen,
+        let informers = Informers::new(env.clone(), client.clone());
+        let cluster = Self {
+            pods: informers.all(),
+            informers,
             env,
             client,
             server,
         };
-        // Otherwise a control loop's work
+        // No controller runs to create the default ServiceAccount.
         let account = json!({ "metadata": { "name": "default" } });
-        world
+        cluster
             .post("/api/v1/namespaces/default/serviceaccounts", account)
             .await
-            .expect("made");
+            .expect("the ServiceAccount is created");
         let class = json!({ "metadata": { "name": "urgent" }, "value": 1000 });
-        world
+        cluster
             .post("/apis/scheduling.k8s.io/v1/priorityclasses", class)
             .await
-            .expect("made");
-        world
+            .expect("the PriorityClass is created");
+        cluster
     }
 
-    /// Starts a scheduler whose writes go through `tamper`, with their path.
+    /// Starts a scheduler whose requests are passed to `tamper` with their path.
     pub(crate) fn schedule(
         &self,
         env: &Env,
@@ -100,7 +100,9 @@ impl World {
     pub(crate) async fn post(&self, path: &str, object: Value) -> kube::Result<String> {
         let request = Request::post(path).header("content-type", "application/json");
         let request = request.body(object.to_string().into_bytes());
-        self.client.request_text(request.expect("a request")).await
+        self.client
+            .request_text(request.expect("the request is valid"))
+            .await
     }
 
     pub(crate) async fn node(&self, name: &str, cpu: &str) {
@@ -108,14 +110,16 @@ impl World {
             "metadata": { "name": name, "labels": { "kubernetes.io/hostname": name } },
             "status": { "allocatable": { "cpu": cpu, "memory": "8Gi", "pods": "110" } },
         });
-        self.post("/api/v1/nodes", node).await.expect("made");
-        // It begins as one that is not ready; to see that it is would be a control loop's work
+        self.post("/api/v1/nodes", node)
+            .await
+            .expect("the Node is created");
+        // A new node has the not-ready taint, and no controller runs to remove it.
         let ready = Patch::Merge(json!({ "spec": { "taints": null } }));
         let nodes = Api::<Node>::all(self.client.clone());
         nodes
             .patch(name, &PatchParams::default(), &ready)
             .await
-            .expect("ready");
+            .expect("the taints are removed");
     }
 
     pub(crate) async fn pod(&self, name: &str, cpu: &str, mut spec: Value) {
@@ -126,18 +130,19 @@ impl World {
         let pod = json!({ "metadata": { "name": name }, "spec": spec });
         self.post("/api/v1/namespaces/default/pods", pod)
             .await
-            .expect("made");
+            .expect("the Pod is created");
     }
 
-    /// Removes a pod at once, as its agent would when it has ended.
+    /// Deletes a pod immediately, as the kubelet does once the pod has terminated.
     pub(crate) async fn remove(&self, pod: &str) {
         let pods = Api::<Pod>::namespaced(self.client.clone(), "default");
         pods.delete(pod, &DeleteParams::default().grace_period(0))
             .await
-            .expect("deleted");
+            .expect("the Pod is deleted");
     }
 
-    /// Looks at `objects` at every change until `found` finds what it looks for. It gives up before the queue would try a forgotten pod again.
+    /// Calls `found` on every change of `objects` until it returns a value. Times out before the
+    /// queue would flush an unschedulable pod, so that a missed requeue fails the test.
     pub(crate) async fn watch<K: Debug, T>(
         &self,
         objects: &Objects<K>,
@@ -149,14 +154,14 @@ impl World {
                 if let Some(found) = found(&objects.list()) {
                     return found;
                 }
-                changes.next().await.expect("a cache goes on");
+                changes.next().await.expect("the informer keeps running");
             }
         };
         let found = self.env.timeout(Duration::from_secs(100), look).await;
         let state = |p: &Arc<Pod>| json!([p.metadata.name, p.status]);
         found.unwrap_or_else(|_| {
             panic!(
-                "never: {}",
+                "timed out; pods: {}",
                 self.pods.list().iter().map(state).collect::<Value>()
             )
         })
@@ -181,9 +186,10 @@ impl World {
             .await
     }
 
-    /// Waits until a pod is not scheduled for `reason`, with `text` in the message. Returns the message.
-    pub(crate) async fn waits(&self, name: &str, reason: &str, text: &str) -> String {
-        let said = |pod: &Pod| {
+    /// Waits for a `PodScheduled` condition with `reason` and a message that contains `text`.
+    /// Returns the message.
+    pub(crate) async fn failed_scheduling(&self, name: &str, reason: &str, text: &str) -> String {
+        let condition_of = |pod: &Pod| {
             let mut conditions = pod.status.as_ref()?.conditions.as_ref()?.iter();
             let condition = conditions
                 .find(|c| c.type_ == "PodScheduled" && c.reason.as_deref() == Some(reason))?;
@@ -192,7 +198,7 @@ impl World {
                 .clone()
                 .filter(|message| message.contains(text))
         };
-        self.until_pod(name, said).await
+        self.until_pod(name, condition_of).await
     }
 
     /// Waits for an event about a pod with `text` in its message.
@@ -204,22 +210,24 @@ impl World {
                     .as_ref()
                     .is_some_and(|message| message.contains(text))
         };
-        self.watch(&self.seen.all(), |all| all.iter().find(fits).cloned())
+        self.watch(&self.informers.all(), |all| all.iter().find(fits).cloned())
             .await
     }
 
-    /// The pods that have been asked to end.
-    pub(crate) fn ending(&self) -> Vec<String> {
-        let ending = self
+    /// Returns the names of the terminating pods.
+    pub(crate) fn terminating(&self) -> Vec<String> {
+        let terminating = self
             .pods
             .list()
             .into_iter()
             .filter(|p| p.metadata.deletion_timestamp.is_some());
-        ending.filter_map(|p| p.metadata.name.clone()).collect()
+        terminating
+            .filter_map(|p| p.metadata.name.clone())
+            .collect()
     }
 }
 
-/// The node of each pod.
+/// Returns the node of each pod, by pod name.
 pub(crate) fn nodes(pods: &[Arc<Pod>]) -> BTreeMap<String, Option<String>> {
     let of = |pod: &Arc<Pod>| {
         let node = pod.spec.as_ref().and_then(|s| s.node_name.clone());

@@ -1,9 +1,10 @@
-//! What the API says of devices, as it comes in, and the writes to claims that are on their way.
+//! Applies device events to the cache, and tracks in-flight writes to ResourceClaims.
 //!
-//! Invariant: a device counts as in use from the decision until the claim is seen with it, or no write can give it to the claim any more. The
-//! pod cannot tell that: it may be seen bound, or deleted, before its claim is seen.
+//! Invariant: a device counts as in use from the decision until the claim is observed with it, or
+//! until no write can allocate it to the claim any more. Pod events cannot decide this, because a
+//! pod may be observed as bound or deleted before its claim is updated.
 
-use super::{Ledger, Order};
+use super::{Action, SchedulerCache};
 use crate::devices;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::ResourceExt;
@@ -16,80 +17,83 @@ use luthier_sched::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// A write without an answer is taken for lost after so long: twice what an API server gives a request.
-const LOST_AFTER: Duration = Duration::from_secs(120);
+/// A write without a response counts as lost after this time, twice the API server's request
+/// timeout.
+const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The ledger's ResourceClaims.
+/// The cached ResourceClaims and their in-flight writes.
 #[derive(Debug, Default)]
 pub(super) struct DeviceClaims {
     objects: BTreeMap<ClaimRef, Arc<ResourceClaim>>,
-    writing: BTreeMap<ClaimRef, Writing>,
+    writing: BTreeMap<ClaimRef, PendingWrites>,
 }
 
 #[derive(Debug, Default)]
-struct Writing {
-    /// Each order that may write to the claim has a clone, and holds the lock while it does.
-    writes: Arc<Mutex<Sent>>,
-    /// Since when none has.
+struct PendingWrites {
+    /// Each action that may write the claim has a clone, and holds the lock while it writes.
+    writes: Arc<Mutex<WriteState>>,
+    /// The time since which no action has had a clone.
     idle_since: Option<Mono>,
 }
 
-/// What the writers of a claim know and the ledger may not.
+/// The results of writes to a claim, which the cache may not have observed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Sent {
-    /// A resourceVersion at which it was allocated.
+pub(crate) struct WriteState {
+    /// A resourceVersion at which the claim was allocated.
     allocated_at: u64,
-    /// The resourceVersion that a write of unknown outcome was to replace. Any later one tells the outcome.
-    pub(crate) unanswered: Option<u64>,
+    /// The resourceVersion that a write with an unknown outcome was based on. Any later version
+    /// reveals the outcome.
+    pub(crate) unconfirmed: Option<u64>,
 }
 
-impl Sent {
-    /// The claim was allocated at this resourceVersion.
+impl WriteState {
+    /// Records that the claim was allocated at this resourceVersion.
     pub(crate) fn seen(&mut self, version: u64) {
-        (self.allocated_at, self.unanswered) = (version, None);
+        (self.allocated_at, self.unconfirmed) = (version, None);
     }
 }
 
-/// What a pod's claims must say before it is bound. `None`: it has claims for which nothing was decided.
+/// The claims to reserve before a pod is bound. `None` if the pod has claims that were not
+/// allocated.
 pub(crate) type Reservations = Option<Vec<Reservation>>;
 
-/// A claim to be reserved for a pod. Its devices are kept for it until this is dropped.
+/// A claim to reserve for a pod. Its devices stay in use until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) claim: ClaimRef,
     pub(crate) allocation: Arc<Allocation>,
-    /// The allocation was decided here, and may have to be written.
+    /// Whether this scheduler made the allocation, so that it may still have to be written.
     pub(crate) is_new: bool,
-    pub(crate) writes: Arc<Mutex<Sent>>,
+    pub(crate) writes: Arc<Mutex<WriteState>>,
 }
 
-/// A claim that a pod gives up. Later reservations wait until this is dropped.
+/// A claim that a pod releases. Later reservations of the claim wait until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Deallocation {
     pub(crate) claim: Arc<ResourceClaim>,
-    _turn: OwnedMutexGuard<Sent>,
+    _guard: OwnedMutexGuard<WriteState>,
 }
 
 impl DeviceClaims {
-    fn writes(&mut self, claim: &ClaimRef) -> Arc<Mutex<Sent>> {
+    fn writes(&mut self, claim: &ClaimRef) -> Arc<Mutex<WriteState>> {
         let writing = self.writing.entry(claim.clone()).or_default();
         writing.idle_since = None;
         writing.writes.clone()
     }
 }
 
-impl Writing {
-    /// Whether the claim at resourceVersion `seen` shows all that was and will be written.
+impl PendingWrites {
+    /// Returns whether the claim at resourceVersion `seen` reflects all past and future writes.
     fn is_settled(&mut self, now: Mono, seen: u64) -> bool {
         let Some(sent) = Arc::get_mut(&mut self.writes).map(Mutex::get_mut) else {
             return false;
         };
-        let lost = now - *self.idle_since.get_or_insert(now) >= LOST_AFTER;
-        seen >= sent.allocated_at && sent.unanswered.is_none_or(|before| seen > before || lost)
+        let lost = now - *self.idle_since.get_or_insert(now) >= LOST_WRITE_TIMEOUT;
+        seen >= sent.allocated_at && sent.unconfirmed.is_none_or(|before| seen > before || lost)
     }
 }
 
-impl Ledger {
+impl SchedulerCache {
     pub(crate) fn device_class_changed(&mut self, now: Mono, delta: Delta<DeviceClass>) {
         match delta {
             Delta::Upsert { new, .. } => {
@@ -99,16 +103,16 @@ impl Ledger {
                 self.device_event(now, Event::DevicesChanged);
             }
             Delta::Delete(old) => self.cluster.set_device_class(old.name_any(), None),
-            _ => self.told("device classes"),
+            _ => self.mark_synced("device classes"),
         }
     }
 
     pub(crate) fn device_slice_changed(&mut self, now: Mono, delta: Delta<ResourceSlice>) {
         let (name, slice) = match delta {
             Delta::Upsert { new, .. } => (new.name_any(), Some(devices::slice(&new.spec))),
-            // That may help too: it may have made its pool invalid
+            // A deletion can help too, because the slice may have made its pool invalid.
             Delta::Delete(old) => (old.name_any(), None),
-            _ => return self.told("device slices"),
+            _ => return self.mark_synced("device slices"),
         };
         self.cluster.set_device_slice(name, slice);
         self.device_event(now, Event::DevicesChanged);
@@ -118,7 +122,7 @@ impl Ledger {
         let (id, new) = match delta {
             Delta::Upsert { new, .. } => (devices::claim_ref(&new), Some(new)),
             Delta::Delete(old) => (devices::claim_ref(&old), None),
-            _ => return self.told("device claims"),
+            _ => return self.mark_synced("device claims"),
         };
         let known = self.cluster.devices().claim(&id.namespace, &id.name);
         let known = known.map_or(&id, |claim| &claim.id).clone();
@@ -135,7 +139,7 @@ impl Ledger {
         self.device_event(now, Event::DeviceClaimChanged(id));
     }
 
-    /// What must be written for a pod that has just been reserved on its node.
+    /// Returns the claim writes for a pod that has just been reserved on its node.
     pub(super) fn reservations(&mut self, pod: &PodInfo) -> Reservations {
         if pod.device_claims.is_empty() {
             return Some(vec![]);
@@ -160,20 +164,20 @@ impl Ledger {
         each.collect()
     }
 
-    /// Has a pod that fits nowhere give up a claim that blocks it.
+    /// Deallocates a claim that keeps an unschedulable pod from fitting, if there is one.
     pub(super) fn unblock(&mut self, pod: &Arc<PodInfo>, why: &Rejection) {
         let claims = &mut self.device_claims;
         if let Some(id) = DynamicResources::blocking_claim(pod, why, &self.cluster)
             && let Some(claim) = claims.objects.get(&id).cloned()
-            // Otherwise it is being written, which has the pod tried again
-            && let Ok(_turn) = claims.writes(&id).try_lock_owned()
+            // If it is locked, a write is in flight, and that write requeues the pod.
+            && let Ok(_guard) = claims.writes(&id).try_lock_owned()
         {
-            let (pod, claim) = (pod.clone(), Deallocation { claim, _turn });
-            self.orders.push_back(Order::Deallocate { pod, claim });
+            let (pod, claim) = (pod.clone(), Deallocation { claim, _guard });
+            self.actions.push_back(Action::Deallocate { pod, claim });
         }
     }
 
-    /// Unpins the allocations whose writes are over.
+    /// Unpins the allocations whose writes have settled.
     pub(super) fn settle_devices(&mut self, now: Mono) {
         let DeviceClaims {
             objects, writing, ..

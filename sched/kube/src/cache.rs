@@ -1,11 +1,12 @@
 use crate::{
     Profiles,
+    action::Action,
+    affinity::budget,
     dispatcher::{Dispatcher, Progress},
-    order::Order,
     pod::scheduler_name,
     pod_info,
-    terms::budget,
 };
+use cycle::Cycle;
 use gangs::Gangs;
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, Pod},
@@ -18,7 +19,6 @@ use luthier_kube::key_of;
 use luthier_sched::{
     Event, Interner, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
 };
-use round::Round;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -26,44 +26,46 @@ use std::{
 };
 
 mod conclusion;
+mod cycle;
 pub(crate) mod devices;
 mod gangs;
-mod round;
 mod storage;
 
-/// What the scheduler knows, and what follows from it. No call, no clock, no task.
+/// The scheduler's state machine. It receives API events, keeps the cluster snapshot and the queue,
+/// and emits [`Action`]s. It does no I/O.
 #[derive(Debug)]
-pub(crate) struct Ledger {
-    /// What is to be done, oldest first.
-    pub(crate) orders: VecDeque<Order>,
-    /// Pods that are not to be tried for now.
+pub(crate) struct SchedulerCache {
+    /// The actions to execute, oldest first.
+    pub(crate) actions: VecDeque<Action>,
+    /// Pods that must not be attempted for now, because a plugin hung on them.
     pub(crate) suspended: BTreeSet<PodUid>,
     profiles: Profiles,
     scheduler: Dispatcher,
-    round: Option<Round>,
+    cycle: Option<Cycle>,
     gangs: Gangs,
     interner: Interner,
     cluster: Snapshot,
     queue: Queue,
     placed: BTreeMap<PodUid, Placed>,
-    /// Kinds of which not everything has been read yet.
-    unread: BTreeSet<&'static str>,
-    /// Of each node.
+    /// The kinds whose initial list is incomplete.
+    unsynced: BTreeSet<&'static str>,
+    /// The CSINode of each node, by name.
     drivers: BTreeMap<String, Arc<CSINode>>,
     device_claims: devices::DeviceClaims,
-    /// When pods were last looked through for one that was overlooked.
-    swept: Mono,
+    /// The time of the last flush of unschedulable pods.
+    last_flush: Mono,
 }
 
 #[derive(Debug)]
 struct Placed {
     pod: Arc<PodInfo>,
     node: NodeId,
-    /// Decided, and not yet seen there; it withdraws the binding.
+    /// Set while the pod is assumed: scheduled, but not yet observed as bound. Cancelling it aborts
+    /// the binding.
     assumed: Option<Cancel>,
 }
 
-/// Everything that a decision looks at.
+/// The kinds that must have synced before the first decision.
 const KINDS: [&str; 14] = [
     "pods",
     "nodes",
@@ -81,47 +83,49 @@ const KINDS: [&str; 14] = [
     "device claims",
 ];
 
-/// How often pods are looked through that wait for an event.
-const SWEEP: Duration = Duration::from_secs(30);
+/// The interval between flushes of pods that have been unschedulable for too long.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 
-impl Ledger {
+impl SchedulerCache {
     pub(crate) fn new(profiles: &Profiles) -> Self {
         Self {
-            orders: VecDeque::new(),
+            actions: VecDeque::new(),
             suspended: BTreeSet::new(),
             profiles: profiles.clone(),
             scheduler: Dispatcher::new(profiles),
-            round: None,
+            cycle: None,
             gangs: Gangs::default(),
             interner: Interner::default(),
             cluster: Snapshot::default(),
             queue: Queue::new(profiles.backoff),
             placed: BTreeMap::new(),
-            unread: KINDS
+            unsynced: KINDS
                 .into_iter()
                 .chain(profiles.pod_groups().then_some("groups"))
                 .collect(),
             drivers: BTreeMap::new(),
             device_claims: devices::DeviceClaims::default(),
-            swept: Mono::default(),
+            last_flush: Mono::default(),
         }
     }
 
-    /// Takes one step towards the next [`orders`](Self::orders), and says whether there was one to take. None is before the whole cluster is known.
-    /// `peers` says who does the same work as a pod.
+    /// Runs one scheduling step, which may add to [`actions`](Self::actions). Returns whether there
+    /// was work to do, which is never the case before all kinds have synced.
+    ///
+    /// `peers` returns a pod's default spreading selector.
     pub(crate) fn step(&mut self, now: Mono, peers: impl Fn(&PodInfo) -> PodSelector) -> bool {
-        if !self.unread.is_empty() || self.round.as_ref().is_some_and(Round::is_asking) {
+        if !self.unsynced.is_empty() || self.cycle.as_ref().is_some_and(Cycle::awaits_extenders) {
             return false;
         }
-        if let Some(round) = self.round.take() {
-            self.advance(now, round);
+        if let Some(cycle) = self.cycle.take() {
+            self.advance(now, cycle);
             return true;
         }
         self.settle_devices(now);
         self.queue.flush_backoff(now);
-        if now - self.swept >= SWEEP {
+        if now - self.last_flush >= FLUSH_INTERVAL {
             self.queue.flush_unschedulable(now);
-            self.swept = now;
+            self.last_flush = now;
         }
         let Some(first) = self.queue.pop() else {
             return false;
@@ -130,24 +134,29 @@ impl Ledger {
         true
     }
 
-    /// Whether it is between two steps of one round, where the cluster is to stay as it is.
+    /// Returns whether a cycle is between two steps, during which the snapshot must not change.
     pub(crate) fn is_deciding(&self) -> bool {
-        self.round.as_ref().is_some_and(|round| !round.is_asking())
+        self.cycle
+            .as_ref()
+            .is_some_and(|cycle| !cycle.awaits_extenders())
     }
 
-    /// How long [`step`](Self::step) has nothing to do if nothing happens.
+    /// Returns how long [`step`](Self::step) will have no work unless an event arrives.
     pub(crate) fn idle(&self, now: Mono) -> Duration {
-        // A rest that is over and was not seen to is held up by a call: that is no reason to spin
-        let rested = self.queue.next_backoff_expiry().map(|at| at.max(now) - now);
-        rested.map_or(SWEEP, |left| left.clamp(Duration::from_millis(100), SWEEP))
+        // An expired backoff that was not flushed is waiting for a call. The minimum avoids
+        // spinning.
+        let remaining = self.queue.next_backoff_expiry().map(|at| at.max(now) - now);
+        remaining.map_or(FLUSH_INTERVAL, |left| {
+            left.clamp(Duration::from_millis(100), FLUSH_INTERVAL)
+        })
     }
 
     pub(crate) fn progress(&self) -> &Progress {
         self.scheduler.progress()
     }
 
-    /// Brings the gauges up to date.
-    pub(crate) fn count(&self) {
+    /// Updates the queue and cache size gauges.
+    pub(crate) fn update_gauges(&self) {
         let mut pending = self.queue.pending();
         pending.gated += self.gangs.parked.len();
         self.profiles
@@ -155,16 +164,16 @@ impl Ledger {
             .sizes(pending, self.cluster.nodes().len(), self.placed.len());
     }
 
-    /// All there is of a kind has been told.
-    fn told(&mut self, kind: &str) {
-        self.unread.remove(kind);
+    /// Records that the initial list of a kind is complete.
+    fn mark_synced(&mut self, kind: &str) {
+        self.unsynced.remove(kind);
     }
 
     pub(crate) fn namespace_changed(&mut self, _: Mono, delta: Delta<Namespace>) {
         let (namespace, known) = match delta {
             Delta::Upsert { new, .. } => (new, true),
             Delta::Delete(old) => (old, false),
-            _ => return self.told("namespaces"),
+            _ => return self.mark_synced("namespaces"),
         };
         let labels = namespace.metadata.labels.iter().flatten();
         let labels = labels.map(|(key, value)| (&**key, &**value));
@@ -180,7 +189,7 @@ impl Ledger {
                 self.cluster.set_budget(name, Some(budget(&new)));
             }
             Delta::Delete(old) => self.cluster.set_budget(key_of(&*old).to_string(), None),
-            _ => self.told("budgets"),
+            _ => self.mark_synced("budgets"),
         }
     }
 
@@ -196,7 +205,7 @@ impl Ledger {
                 let event = Event::NodeRemoved(Arc::new(self.node_with_drivers(&old)));
                 self.queue.event(now, event, &self.scheduler);
             }
-            _ => self.told("nodes"),
+            _ => self.mark_synced("nodes"),
         }
     }
 
@@ -205,7 +214,7 @@ impl Ledger {
         let known = self.cluster.node(&new.name);
         let old = known.and_then(|id| self.cluster.info(id)).cloned();
         let event = match old {
-            Some(old) if old == new => return, // a heartbeat
+            Some(old) if old == new => return, // Only a heartbeat.
             Some(old) => Event::NodeChanged {
                 old,
                 new: new.clone(),
@@ -219,9 +228,9 @@ impl Ledger {
     pub(crate) fn pod_changed(&mut self, now: Mono, delta: Delta<Pod>) {
         match delta {
             Delta::Upsert { mut old, new } => {
-                // Deleted and made again under the same name, with nobody looking in between
+                // The pod was deleted and recreated under the same name between two events.
                 if let Some(old) = old.take_if(|old| old.metadata.uid != new.metadata.uid) {
-                    self.gone(now, &uid(&old));
+                    self.forget_pod(now, &uid(&old));
                 }
                 let status = old.as_ref().and_then(|old| old.status.as_ref());
                 self.upsert(
@@ -230,54 +239,55 @@ impl Ledger {
                     status.and_then(|s| s.nominated_node_name.as_deref()),
                 );
             }
-            Delta::Delete(old) => self.gone(now, &uid(&old)),
-            _ => self.told("pods"),
+            Delta::Delete(old) => self.forget_pod(now, &uid(&old)),
+            _ => self.mark_synced("pods"),
         }
     }
 
-    /// `nominated`: by its status before this change.
+    /// Adds or updates a pod. `nominated` is its nominated node before this change.
     fn upsert(&mut self, now: Mono, pod: &Pod, nominated: Option<&str>) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
         let info = self.interner.pod(&pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
-            return self.gone(now, &info.uid);
+            return self.forget_pod(now, &info.uid);
         }
         let ours = self.scheduler.assign(&info.uid, scheduler_name(pod));
         if info.node_name.is_none() && (!ours || pod.metadata.deletion_timestamp.is_some()) {
-            return self.gone(now, &info.uid);
+            return self.forget_pod(now, &info.uid);
         }
-        self.enrol(now, pod, &info);
+        self.update_gang_membership(now, pod, &info);
         if let Some(node) = info.node_name.clone() {
-            self.denominate(now, &info);
+            self.clear_nomination(now, &info);
             self.queue.remove(&info.uid);
             self.gangs.parked.remove(&info.uid);
-            return self.seen(now, info, &node);
+            return self.observe_bound(now, info, &node);
         }
         if let Some(parked) = self.gangs.parked.get_mut(&info.uid) {
             *parked = info;
             return;
         }
-        // The API is followed where it changes: otherwise it may be behind what was decided here
+        // Follows the API's nomination only when it changes, because it may lag behind local
+        // decisions.
         if info.nominated.as_deref() != nominated && !self.placed.contains_key(&info.uid) {
             let kept = self.cluster.nomination(&info.uid);
             if let Some(node) = &info.nominated {
                 let node = self.cluster.slot(node);
                 self.cluster.nominate(&info, Some(node));
             } else if kept.map(|node| self.cluster.name(node)) == nominated {
-                self.denominate(now, &info);
+                self.clear_nomination(now, &info);
             }
         }
         self.queue.put(now, info, &self.scheduler);
     }
 
-    /// A pod is on a node, whoever put it there.
-    fn seen(&mut self, now: Mono, pod: Arc<PodInfo>, node: &str) {
+    /// Records that a pod is bound to a node, by any scheduler.
+    fn observe_bound(&mut self, now: Mono, pod: Arc<PodInfo>, node: &str) {
         if self
             .placed
             .get(&pod.uid)
             .is_some_and(|p| self.cluster.name(p.node) != node)
         {
-            self.leave(now, &pod.uid);
+            self.release_pod(now, &pod.uid);
         }
         let before = self.placed.get(&pod.uid);
         let event = match before {
@@ -303,25 +313,25 @@ impl Ledger {
         self.queue.event(now, event, &self.scheduler);
     }
 
-    fn gone(&mut self, now: Mono, pod: &PodUid) {
+    fn forget_pod(&mut self, now: Mono, pod: &PodUid) {
         if let Some(pod) = self.queue.remove(pod) {
-            self.denominate(now, &pod);
+            self.clear_nomination(now, &pod);
         }
-        self.leave(now, pod);
+        self.release_pod(now, pod);
         self.gangs.leave(pod);
         self.scheduler.forget(pod);
     }
 
-    /// Ends the nomination of a pod that is about to take room on `node`.
-    fn arrive(&mut self, now: Mono, pod: &Arc<PodInfo>, node: NodeId) {
+    /// Clears the nomination of a pod that is about to be assumed on, or nominated for, `node`.
+    fn clear_nomination_for(&mut self, now: Mono, pod: &Arc<PodInfo>, node: NodeId) {
         match self.cluster.nomination(&pod.uid) == Some(node) {
             true => self.cluster.nominate(pod, None),
-            false => self.denominate(now, pod),
+            false => self.clear_nomination(now, pod),
         }
     }
 
-    /// Gives the room that was kept for a pod to whoever waits.
-    fn denominate(&mut self, now: Mono, pod: &Arc<PodInfo>) {
+    /// Clears a pod's nomination, and requeues the pods that may fit as a result.
+    fn clear_nomination(&mut self, now: Mono, pod: &Arc<PodInfo>) {
         if self.cluster.nomination(&pod.uid).is_some() {
             self.cluster.nominate(pod, None);
             self.queue
@@ -329,20 +339,21 @@ impl Ledger {
         }
     }
 
-    fn leave(&mut self, now: Mono, pod: &PodUid) {
+    fn release_pod(&mut self, now: Mono, pod: &PodUid) {
         if let Some(p) = self.placed.remove(pod) {
             p.assumed.iter().for_each(Cancel::cancel);
             self.scheduler.release(pod, p.node, &mut self.cluster);
             self.queue
                 .event(now, Event::PodRemoved(p.pod), &self.scheduler);
-            self.hand_over(p.node);
+            self.activate_nominees(p.node);
         }
     }
 
-    /// Once the last victim has left a node, its nominees go first: each open nomination makes every other decision dearer.
-    fn hand_over(&mut self, node: NodeId) {
+    /// Activates a node's nominated pods once its last victim is gone. They go first, because each
+    /// open nomination makes every other decision more expensive.
+    fn activate_nominees(&mut self, node: NodeId) {
         if !self.cluster.pods(node).iter().any(|pod| pod.giving_way) {
-            // A gang needs all of its nodes
+            // A gang has to wait for all of its nodes.
             let single = self
                 .cluster
                 .nominees(node)
@@ -352,7 +363,7 @@ impl Ledger {
     }
 }
 
-pub(crate) fn node_gone(name: &str) -> String {
+pub(crate) fn node_deleted_message(name: &str) -> String {
     format!("node \"{name}\" was deleted before the pod was bound to it")
 }
 

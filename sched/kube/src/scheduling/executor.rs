@@ -1,17 +1,17 @@
-//! What the scheduler writes to the API.
+//! Executes the scheduler's actions against the API server and the extenders.
 
 use super::{
-    caches::Caches,
-    session::{InFlight, News},
+    caches::InformerCaches,
+    session::{CacheUpdate, InFlight},
 };
 use crate::{
     Profiles,
-    allocating::deallocate,
-    ledger::node_gone,
-    metrics::Ended,
-    order::{Assignment, Notice, Order, Preemption},
+    action::{Action, BindRequest, Preemption, SchedulingFailure},
+    cache::node_deleted_message,
+    device_binding::deallocate,
+    metrics::AttemptResult,
     pod::{PREEMPTED, scheduler_name},
-    provisioning::provision,
+    volume_binding::provision,
 };
 use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
 use kube::{
@@ -25,26 +25,31 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use std::{fmt, sync::Arc, time::Duration};
 
-/// A call that has no answer by then has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A call without a response after this time fails.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Calls {
+pub(super) struct Executor {
     pub(super) env: Env,
-    pub(super) caches: Caches,
+    pub(super) caches: InformerCaches,
     pub(super) profiles: Profiles,
     client: Client,
-    /// By profile.
+    /// The event recorder of each profile.
     events: Vec<Recorder>,
 }
 
-impl fmt::Debug for Calls {
+impl fmt::Debug for Executor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.profiles.names()).finish()
     }
 }
 
-impl Calls {
-    pub(super) fn new(env: &Env, client: Client, caches: Caches, profiles: Profiles) -> Self {
+impl Executor {
+    pub(super) fn new(
+        env: &Env,
+        client: Client,
+        caches: InformerCaches,
+        profiles: Profiles,
+    ) -> Self {
         let recorder = |name| Recorder::new(env, client.clone(), name, "");
         Self {
             events: profiles.names().map(recorder).collect(),
@@ -55,70 +60,87 @@ impl Calls {
         }
     }
 
-    /// Returns what the ledger must hear of it.
-    pub(super) async fn carry_out(&self, order: Order, in_flight: &mut InFlight) -> Option<News> {
-        let told = match order {
-            Order::Bind(assignment) => {
+    /// Executes an action. Returns the update that reports its result to the cache, if any.
+    pub(super) async fn execute(
+        &self,
+        action: Action,
+        in_flight: &mut InFlight,
+    ) -> Option<CacheUpdate> {
+        let updated = match action {
+            Action::Bind(assignment) => {
                 let why = self.assign(&assignment, in_flight).await.err()?;
                 let pod = assignment.attempt.pod;
-                return Some(Box::new(move |ledger, now| ledger.unbound(now, &pod, why)));
-            }
-            Order::Preempt(all) => {
-                let result = self.in_time(self.preempt(&all)).await;
-                let result = result.map_err(|e| format!("preemption failed: {e}"));
-                return Some(Box::new(move |ledger, now| {
-                    ledger.preempted(now, all, result);
+                return Some(Box::new(move |cache, now| {
+                    cache.binding_failed(now, &pod, why);
                 }));
             }
-            Order::Ask(question) => {
+            Action::Preempt(all) => {
+                let result = self.with_timeout(self.preempt(&all)).await;
+                let result = result.map_err(|e| format!("preemption failed: {e}"));
+                return Some(Box::new(move |cache, now| {
+                    cache.preemption_finished(now, all, result);
+                }));
+            }
+            Action::CallExtenders(request) => {
                 let answer = self
                     .profiles
                     .extenders
-                    .answer(&self.env, &self.caches, *question)
+                    .call(&self.env, &self.caches, *request)
                     .await;
-                return Some(Box::new(move |ledger, _| ledger.answered(answer)));
+                return Some(Box::new(move |cache, _| cache.extenders_responded(answer)));
             }
-            Order::Deallocate { pod, claim } => {
-                self.in_time(deallocate(&self.client, &pod, claim)).await
+            Action::Deallocate { pod, claim } => {
+                self.with_timeout(deallocate(&self.client, &pod, claim))
+                    .await
             }
-            Order::Tell(notice) => self.in_time(self.tell(&notice)).await,
-            Order::TellGang(group, result) => self.in_time(self.tell_gang(&group, result)).await,
+            Action::ReportFailure(failure) => {
+                self.with_timeout(self.report_failure(&failure)).await
+            }
+            Action::ReportGangResult(group, result) => {
+                self.with_timeout(self.report_gang_result(&group, result))
+                    .await
+            }
         };
-        if let Err(e) = told {
-            tracing::warn!("a status was not written: {e}");
+        if let Err(e) = updated {
+            tracing::warn!("cannot update a status: {e}");
         }
         None
     }
 
-    async fn in_time<T>(&self, call: impl Future<Output = kube::Result<T>>) -> Result<T, String> {
-        match self.env.timeout(PATIENCE, call).await {
+    async fn with_timeout<T>(
+        &self,
+        call: impl Future<Output = kube::Result<T>>,
+    ) -> Result<T, String> {
+        match self.env.timeout(CALL_TIMEOUT, call).await {
             Ok(Err(kube::Error::Api(status))) => Err(status.message),
             Ok(result) => result.map_err(|e| e.to_string()),
-            Err(_) => Err(format!("no answer within {PATIENCE:?}")),
+            Err(_) => Err(format!("no response within {CALL_TIMEOUT:?}")),
         }
     }
 
     async fn assign(
         &self,
-        assignment: &Assignment,
+        assignment: &BindRequest,
         in_flight: &mut InFlight,
     ) -> Result<(), String> {
-        let Assignment {
+        let BindRequest {
             attempt,
-            begun,
+            started,
             node,
-            withdrawn,
+            aborted,
             ..
         } = assignment;
         let object = self.caches.pod(&attempt.pod).ok_or("the pod was deleted")?;
         let result = luthier_env::select! {
-            // If it was the pod that went, nobody reads this
-            () = withdrawn.cancelled() => Err(node_gone(node)),
+            // If the pod was deleted instead of the node, this error is discarded.
+            () = aborted.cancelled() => Err(node_deleted_message(node)),
             result = self.bind(assignment, &object, in_flight) => result,
         };
         let (metrics, now) = (self.profiles.metrics(), self.env.now());
-        let ended = result.as_ref().map_or(Ended::Error, |()| Ended::Scheduled);
-        metrics.attempted(scheduler_name(&object), ended, now - *begun);
+        let ended = result
+            .as_ref()
+            .map_or(AttemptResult::Error, |()| AttemptResult::Scheduled);
+        metrics.attempted(scheduler_name(&object), ended, now - *started);
         result?;
         metrics.bound(attempt.number, now - attempt.added);
         let PodInfo {
@@ -131,18 +153,18 @@ impl Calls {
 
     async fn bind(
         &self,
-        assignment: &Assignment,
+        assignment: &BindRequest,
         object: &Pod,
         in_flight: &mut InFlight,
     ) -> Result<(), String> {
         let (pod, node) = (&assignment.attempt.pod, &assignment.node);
-        let patience = self.profiles.each[self.profile(object)].volume_timeout;
+        let volume_timeout = self.profiles.each[self.profile(object)].volume_timeout;
         provision(
             &self.env,
             &self.client,
             &self.caches,
             &assignment.provisions,
-            patience,
+            volume_timeout,
         )
         .await?;
         in_flight.count();
@@ -150,9 +172,10 @@ impl Calls {
             .caches
             .devices
             .reserve(&self.client, pod, &assignment.reservations);
-        let reserved = self.env.timeout(PATIENCE, reserved).await;
-        reserved
-            .map_err(|_| format!("reserving resourceclaims: no answer within {PATIENCE:?}"))??;
+        let reserved = self.env.timeout(CALL_TIMEOUT, reserved).await;
+        reserved.map_err(|_| {
+            format!("reserving resourceclaims: no response within {CALL_TIMEOUT:?}")
+        })??;
         if let Some(extender) = self.profiles.extenders.binder(pod) {
             return extender.bind(&self.env, pod, node).await;
         }
@@ -163,34 +186,38 @@ impl Calls {
             "target": { "kind": "Node", "name": node },
         });
         let (pods, params) = (self.pods(pod), PostParams::default());
-        let posted = self.in_time(pods.create_subresource("binding", &pod.name, &params, &binding));
+        let posted =
+            self.with_timeout(pods.create_subresource("binding", &pod.name, &params, &binding));
         let IgnoredAny = posted.await.map_err(|e| format!("binding rejected: {e}"))?;
         Ok(())
     }
 
-    /// Says by an event and in the pod's status why it waits, unless it no longer does. Returns when the cache has it.
-    async fn tell(&self, notice: &Notice) -> kube::Result<()> {
+    /// Reports a scheduling failure as an event and in the pod's status, unless the pod is no
+    /// longer pending. Returns once the informer cache has observed the write.
+    async fn report_failure(&self, failure: &SchedulingFailure) -> kube::Result<()> {
         let pending = || {
-            let pod = self.caches.pod(&notice.pod);
+            let pod = self.caches.pod(&failure.pod);
             pod.filter(|pod| pod.spec.as_ref().is_some_and(|s| s.node_name.is_none()))
         };
         if let Some(pod) = pending() {
-            self.events[self.profile(&pod)].warning(&*pod, "FailedScheduling", &notice.message);
+            self.events[self.profile(&pod)].warning(&*pod, "FailedScheduling", &failure.message);
         }
         while let Some(pod) = pending() {
-            let Some(patch) = self.status_for(&pod, notice) else {
+            let Some(patch) = self.status_for(&pod, failure) else {
                 break;
             };
-            let (pods, params) = (self.pods(&notice.pod), PatchParams::default());
-            match pods.patch_status(&notice.pod.name, &params, &patch).await {
+            let (pods, params) = (self.pods(&failure.pod), PatchParams::default());
+            match pods.patch_status(&failure.pod.name, &params, &patch).await {
                 Ok(written) => {
                     self.caches.pods.observed(version_of(&written)).await;
                     break;
                 }
-                Err(e) if e.reason() == "Conflict" => match pods.get_opt(&notice.pod.name).await? {
-                    Some(newer) => self.caches.pods.observed(version_of(&newer)).await,
-                    None => break,
-                },
+                Err(e) if e.reason() == "Conflict" => {
+                    match pods.get_opt(&failure.pod.name).await? {
+                        Some(newer) => self.caches.pods.observed(version_of(&newer)).await,
+                        None => break,
+                    }
+                }
                 Err(e) if e.is_not_found() => break,
                 Err(e) => return Err(e),
             }
@@ -198,8 +225,12 @@ impl Calls {
         Ok(())
     }
 
-    /// `None`: the status says so already.
-    fn status_for(&self, pod: &Pod, notice: &Notice) -> Option<Patch<serde_json::Value>> {
+    /// Returns the status patch for a failure, or `None` if the status is already up to date.
+    fn status_for(
+        &self,
+        pod: &Pod,
+        failure: &SchedulingFailure,
+    ) -> Option<Patch<serde_json::Value>> {
         let mut conditions = pod
             .status
             .iter()
@@ -209,33 +240,37 @@ impl Calls {
             .status
             .as_ref()
             .and_then(|s| s.nominated_node_name.as_deref());
-        // It takes back only a nomination that it knew of: a newer one is of a later decision
-        let wanted = notice
+        // Clears only the nomination that the attempt saw. A newer one comes from a later decision.
+        let wanted = failure
             .nominated
             .as_deref()
-            .or(nominated.filter(|_| notice.pod.nominated.as_deref() != nominated));
-        let said = old.map(|c| (c.reason.as_deref(), c.message.as_deref(), nominated));
-        if said == Some((Some(notice.reason), Some(&notice.message), wanted)) {
+            .or(nominated.filter(|_| failure.pod.nominated.as_deref() != nominated));
+        let current = old.map(|c| (c.reason.as_deref(), c.message.as_deref(), nominated));
+        if current == Some((Some(failure.reason), Some(&failure.message), wanted)) {
             return None;
         }
         let since = old.and_then(|c| c.last_transition_time.clone());
         let condition = json!({
             "type": "PodScheduled",
             "status": "False",
-            "reason": notice.reason,
-            "message": notice.message,
+            "reason": failure.reason,
+            "message": failure.message,
             "observedGeneration": pod.metadata.generation,
             "lastProbeTime": null,
             "lastTransitionTime": since.unwrap_or_else(|| time(self.env.wall())),
         });
         Some(Patch::Strategic(json!({
-            // A pod that was bound meanwhile must not be called unscheduled
+            // The precondition keeps a pod that was just bound from being marked unscheduled.
             "metadata": { "resourceVersion": pod.metadata.resource_version },
             "status": { "conditions": [condition], "nominatedNodeName": wanted },
         })))
     }
 
-    async fn tell_gang(&self, key: &ObjectKey, result: Result<(), String>) -> kube::Result<()> {
+    async fn report_gang_result(
+        &self,
+        key: &ObjectKey,
+        result: Result<(), String>,
+    ) -> kube::Result<()> {
         const CONDITION: &str = "PodGroupScheduled";
         let Some((cache, group)) = self
             .caches
@@ -273,17 +308,18 @@ impl Calls {
         Ok(())
     }
 
-    /// Nominates first: a scheduler that takes over in between then knows for whom the victims end.
+    /// Nominates the pods and then deletes the victims. In this order, a new leader can see for
+    /// which pod the victims terminate.
     async fn preempt(&self, all: &[Preemption]) -> kube::Result<()> {
         for Preemption { pod, node, why, .. } in all {
-            let mut notice = Notice::unschedulable(pod.clone(), why.to_string());
-            notice.nominated = Some(node.clone());
-            self.tell(&notice).await?;
+            let mut failure = SchedulingFailure::unschedulable(pod.clone(), why.to_string());
+            failure.nominated = Some(node.clone());
+            self.report_failure(&failure).await?;
         }
         for preemption in all {
             for victim in &preemption.victims {
-                match self.end(victim, preemption).await {
-                    // It has gone by itself, or another has its name
+                match self.evict(victim, preemption).await {
+                    // The victim is already deleted, or another pod has its name.
                     Err(e) if e.is_not_found() || self.caches.pod(victim).is_none() => {}
                     ended => ended?,
                 }
@@ -292,8 +328,8 @@ impl Calls {
         Ok(())
     }
 
-    /// Deletes a victim with its grace period, after saying in its status why.
-    async fn end(
+    /// Sets a victim's `DisruptionTarget` condition, and deletes it with its grace period.
+    async fn evict(
         &self,
         victim: &Arc<PodInfo>,
         Preemption { pod, node, .. }: &Preemption,
@@ -312,7 +348,7 @@ impl Calls {
         let patch = Patch::Strategic(
             json!({ "metadata": { "uid": uid }, "status": { "conditions": [condition] } }),
         );
-        let told = pods
+        let updated = pods
             .patch_status(&victim.name, &PatchParams::default(), &patch)
             .await?;
         let params = DeleteParams::default().preconditions(Preconditions {
@@ -321,16 +357,16 @@ impl Calls {
         });
         let ending = pods.delete(&victim.name, &params).await?.left();
         let note = format!("Preempted by pod {} on node {node}", pod.uid.0);
-        self.events[self.profile(&preemptor)].normal(&told, "Preempted", note);
+        self.events[self.profile(&preemptor)].normal(&updated, "Preempted", note);
         self.caches
             .pods
-            .observed(version_of(&ending.unwrap_or(told)))
+            .observed(version_of(&ending.unwrap_or(updated)))
             .await;
         Ok(())
     }
 
-    fn pods(&self, beside: &PodInfo) -> Api<Pod> {
-        Api::namespaced(self.client.clone(), &beside.namespace)
+    fn pods(&self, pod: &PodInfo) -> Api<Pod> {
+        Api::namespaced(self.client.clone(), &pod.namespace)
     }
 
     fn profile(&self, pod: &Pod) -> usize {

@@ -1,7 +1,7 @@
-//! What must be true of a pod's claims before the pod is bound.
+//! Binds or provisions a pod's PersistentVolumeClaims before the pod is bound (PreBind).
 
 use crate::{
-    scheduling::caches::Caches,
+    scheduling::caches::InformerCaches,
     storage::{SELECTED_NODE, claim},
 };
 use futures::StreamExt;
@@ -17,23 +17,26 @@ use luthier_sched::{ClaimBinding, ClaimRef};
 use serde_json::json;
 use std::time::Duration;
 
-/// Carries out what was decided for a pod's claims, and waits for whoever gives them their volumes.
+/// Starts binding or provisioning each claim, and waits until all are bound.
 ///
 /// # Errors
-/// When a volume went to another claim meanwhile, none could be made, or it takes longer than `patience`.
+/// If another claim took a volume, provisioning failed, or a claim is still unbound after
+/// `timeout`.
 pub(crate) async fn provision(
     env: &Env,
     client: &Client,
-    Caches {
+    InformerCaches {
         claims, volumes, ..
-    }: &Caches,
+    }: &InformerCaches,
     provisions: &[ClaimBinding],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     for provision in provisions {
         let done = match provision {
-            ClaimBinding::Bind { claim, volume } => give(client, volumes, claim, volume).await,
-            ClaimBinding::Make { claim, node } => ask(client, claim, node).await,
+            ClaimBinding::Bind { claim, volume } => {
+                set_claim_ref(client, volumes, claim, volume).await
+            }
+            ClaimBinding::Make { claim, node } => set_selected_node(client, claim, node).await,
             _ => continue,
         };
         done.map_err(|e| format!("binding volumes: {e}"))?;
@@ -44,21 +47,28 @@ pub(crate) async fn provision(
             ClaimBinding::Make { claim, node } => (claim, Some(&**node)),
             _ => continue,
         };
-        let met = env.timeout(patience, met(claims, of, node)).await;
-        met.map_err(|_| format!("binding volumes: {} has none after {patience:?}", of.name))??;
+        let wait_until_bound = env
+            .timeout(timeout, wait_until_bound(claims, of, node))
+            .await;
+        wait_until_bound.map_err(|_| {
+            format!(
+                "binding volumes: {} is not bound after {timeout:?}",
+                of.name
+            )
+        })??;
     }
     Ok(())
 }
 
-/// Writes the claim into its volume; a control loop does the rest.
-async fn give(
+/// Sets the volume's `claimRef`. The PersistentVolume controller completes the binding.
+async fn set_claim_ref(
     client: &Client,
     volumes: &Objects<PersistentVolume>,
     claim: &ClaimRef,
     volume: &str,
 ) -> Result<(), String> {
     let known = volumes.get(&ObjectKey::new("", volume));
-    let known = known.ok_or_else(|| format!("persistentvolume \"{volume}\" is gone"))?;
+    let known = known.ok_or_else(|| format!("persistentvolume \"{volume}\" was deleted"))?;
     let mut new = (*known).clone();
     let spec = new.spec.get_or_insert_default();
     let name = |of: &ObjectReference| (of.namespace.clone(), of.name.clone());
@@ -71,7 +81,7 @@ async fn give(
             "persistentvolume \"{volume}\" belongs to another claim"
         ));
     }
-    let promised = spec.claim_ref.is_some();
+    let prebound = spec.claim_ref.is_some();
     spec.claim_ref = Some(ObjectReference {
         api_version: Some("v1".into()),
         kind: Some("PersistentVolumeClaim".into()),
@@ -80,18 +90,18 @@ async fn give(
         uid: Some(claim.uid.to_string()),
         ..ObjectReference::default()
     });
-    if !promised {
+    if !prebound {
         let by = "pv.kubernetes.io/bound-by-controller";
         new.annotations_mut().insert(by.into(), "yes".into());
     }
-    // It carries the version that was decided on: whoever was faster wins
+    // The update has the cached resourceVersion, so it fails if another writer was first.
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let written = volumes.replace(volume, &PostParams::default(), &new).await;
     written.map(drop).map_err(|e| e.to_string())
 }
 
-/// Names the node that a new volume must be near.
-async fn ask(client: &Client, claim: &ClaimRef, node: &str) -> Result<(), String> {
+/// Sets the claim's selected-node annotation, which triggers provisioning.
+async fn set_selected_node(client: &Client, claim: &ClaimRef, node: &str) -> Result<(), String> {
     let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &claim.namespace);
     let uid = &*claim.uid;
     let patch = Patch::Merge(json!({
@@ -102,33 +112,33 @@ async fn ask(client: &Client, claim: &ClaimRef, node: &str) -> Result<(), String
     written.map(drop).map_err(|e| e.to_string())
 }
 
-/// Waits until a claim has its volume. `node`: for which one is being made.
-async fn met(
+/// Waits until a claim is bound. `node` is the selected node if a volume is being provisioned.
+async fn wait_until_bound(
     claims: &Objects<PersistentVolumeClaim>,
     of: &ClaimRef,
     node: Option<&str>,
 ) -> Result<(), String> {
     let mut changes = claims.subscribe_index("namespace", &of.namespace);
-    let mut asked = false;
+    let mut node_selected = false;
     while let Some(change) = changes.next().await {
-        let now = match change {
+        let current = match change {
             Delta::Upsert { new, .. } => claim(&new),
             Delta::Delete(old) if of.refers_to(&claim(&old)) => {
-                return Err(format!("persistentvolumeclaim \"{}\" is gone", of.name));
+                return Err(format!("persistentvolumeclaim \"{}\" was deleted", of.name));
             }
             _ => continue,
         };
-        if !of.refers_to(&now) {
+        if !of.refers_to(&current) {
             continue;
         }
-        if now.bound && now.volume.is_some() {
+        if current.bound && current.volume.is_some() {
             return Ok(());
         }
-        // Who could not make one takes the node away again
-        asked |= now.node.is_some();
-        if asked && now.node.as_deref() != node {
+        // A provisioner signals failure by removing the selected node.
+        node_selected |= current.node.is_some();
+        if node_selected && current.node.as_deref() != node {
             return Err(format!("provisioning failed for PVC \"{}\"", of.name));
         }
     }
-    Err("the cluster's claims are no longer watched".into())
+    Err("the watch of PersistentVolumeClaims has ended".into())
 }

@@ -1,6 +1,6 @@
-//! Pods that start together or not at all: PodGroups (KEP-4671).
+//! Gang scheduling: the pods of a PodGroup are scheduled together or not at all (KEP-4671).
 
-use super::Ledger;
+use super::SchedulerCache;
 use k8s_openapi::api::{core::v1::Pod, scheduling::v1alpha2::PodGroup};
 use luthier_core::Delta;
 use luthier_env::Mono;
@@ -21,19 +21,19 @@ pub(super) struct Gangs {
 
 #[derive(Debug, Default)]
 pub(super) struct Gang {
-    /// So many must run, or none. `None`: the PodGroup is not there.
+    /// The minimum number of pods to schedule together. `None` if the PodGroup does not exist.
     pub(super) min_count: Option<usize>,
-    /// Those that are placed or could be: not gated, not ending.
+    /// The pods that are bound or schedulable, that is, neither gated nor terminating.
     pub(super) members: BTreeSet<PodUid>,
 }
 
 impl Gang {
-    /// Why it cannot be tried yet.
+    /// Returns the reason why the gang cannot be attempted yet, if any.
     pub(super) fn incomplete(&self, name: &str) -> Option<String> {
         match self.min_count {
             None => Some(format!("waiting for PodGroup \"{name}\" to be created")),
-            Some(least) if self.members.len() < least => Some(format!(
-                "waiting for PodGroup \"{name}\" to have {least} pods (minCount)"
+            Some(min) if self.members.len() < min => Some(format!(
+                "waiting for PodGroup \"{name}\" to have {min} pods (minCount)"
             )),
             Some(_) => None,
         }
@@ -62,16 +62,16 @@ impl Gangs {
     }
 }
 
-impl Ledger {
+impl SchedulerCache {
     pub(crate) fn group_changed(&mut self, now: Mono, delta: Delta<PodGroup>) {
         let (group, min_count) = match delta {
             Delta::Upsert { new, .. } => {
                 let gang = new.spec.scheduling_policy.gang.as_ref();
-                let least = gang.map_or(1, |gang| gang.min_count.max(1).unsigned_abs());
-                (key_of(&*new), Some(least as usize))
+                let min = gang.map_or(1, |gang| gang.min_count.max(1).unsigned_abs());
+                (key_of(&*new), Some(min as usize))
             }
             Delta::Delete(old) => (key_of(&*old), None),
-            _ => return self.told("groups"),
+            _ => return self.mark_synced("groups"),
         };
         let before = self.gangs.change(&group, |gang| {
             std::mem::replace(&mut gang.min_count, min_count)
@@ -81,8 +81,8 @@ impl Ledger {
         }
     }
 
-    /// Counts a pod among the members of its group, or no longer.
-    pub(super) fn enrol(&mut self, now: Mono, pod: &Pod, info: &PodInfo) {
+    /// Adds a pod to the members of its group, or removes it if it is gated or terminating.
+    pub(super) fn update_gang_membership(&mut self, now: Mono, pod: &Pod, info: &PodInfo) {
         let group = pod.spec.as_ref().and_then(|s| s.scheduling_group.as_ref());
         let name = group.and_then(|g| g.pod_group_name.as_deref());
         let Some(name) = name.filter(|_| self.profiles.pod_groups()) else {

@@ -1,6 +1,6 @@
 use crate::{
-    DEFAULT_SCHEDULER, Profiles, devices, dispatcher::Dispatcher, node_info, pod::scheduler_name,
-    pod_info, storage, terms::budget, workloads::Workloads,
+    DEFAULT_SCHEDULER, Profiles, affinity::budget, devices, dispatcher::Dispatcher, node_info,
+    pod::scheduler_name, pod_info, storage, workloads::Workloads,
 };
 use futures::{future::BoxFuture, try_join};
 use k8s_openapi::api::{
@@ -19,29 +19,30 @@ use luthier_sched::{NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
-/// A cluster as a scheduler would see it now, taken from any API server: to ask what would be, with nothing touched.
+/// A point-in-time copy of a cluster's scheduling state, read from any API server. Use it to
+/// explain or simulate decisions without changing the cluster.
 ///
 /// ```no_run
 /// use luthier_sched::{SimulatedChange, plugins, simulate};
 /// use luthier_sched_kube::ClusterSnapshot;
 ///
 /// # async fn ask(client: kube::Client) -> Result<(), kube::Error> {
-/// let picture = ClusterSnapshot::take(&client).await?;
+/// let snapshot = ClusterSnapshot::take(&client).await?;
 /// let drained = [SimulatedChange::Drained("node-1".into())];
-/// let got = simulate(&mut plugins::kubernetes(), picture.cluster(), drained);
+/// let got = simulate(&mut plugins::kubernetes(), snapshot.cluster(), drained);
 /// println!("{} pods would move, {} would wait", got.placed.len(), got.pending.len());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 pub struct ClusterSnapshot {
     cluster: Snapshot,
-    /// With the node that it is on.
+    /// Each pod, with the node that it is bound to.
     pods: BTreeMap<ObjectKey, (Arc<PodInfo>, Option<NodeId>)>,
-    /// Of the pods that name another than the default.
+    /// The `schedulerName` of each pod that does not use the default.
     scheduler_names: BTreeMap<PodUid, String>,
 }
 
-/// Everything that a scheduler looks at, as the API lists it.
+/// The listed API objects that affect scheduling.
 #[derive(Debug, Default)]
 pub(crate) struct Lists {
     pub(crate) nodes: Vec<Node>,
@@ -58,7 +59,7 @@ pub(crate) struct Lists {
     pub(crate) devices: devices::DeviceLists,
 }
 
-/// All objects of a kind. A server that does not know the kind has none.
+/// Lists all objects of a kind. The list is empty if the server does not serve the kind.
 async fn list<K>(client: &Client) -> Result<Vec<K>, kube::Error>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
@@ -86,7 +87,8 @@ where
 }
 
 impl ClusterSnapshot {
-    /// Like [`take`](Self::take), for a question about one pod. `None`: there is no such pod, and nothing else was read.
+    /// Takes a snapshot like [`take`](Self::take) if the given pod exists. Otherwise returns `None`
+    /// without listing anything.
     ///
     /// # Errors
     /// As [`take`](Self::take).
@@ -102,15 +104,15 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Reads everything that counts.
+    /// Takes a snapshot by listing every kind that affects scheduling.
     ///
     /// # Errors
-    /// When the server does not answer, or does not let this client read it all.
+    /// If a request fails, or the client is not allowed to list one of the kinds.
     pub async fn take(client: &Client) -> Result<Self, kube::Error> {
         Self::read_boxed(client).await
     }
 
-    /// An `async fn` is compiled in each crate that awaits it; a boxed future only in this one.
+    /// Boxes the future so that it is compiled only here, and not in each crate that awaits it.
     #[inline(never)]
     fn read_boxed(client: &Client) -> BoxFuture<'_, Result<Self, kube::Error>> {
         Box::pin(Self::read(client))
@@ -149,10 +151,10 @@ impl ClusterSnapshot {
             node_drivers,
             devices: try_join!(list(client), list(client), list(client))?,
         };
-        Ok(lists.picture(|pod| pod_info(pod).with_peers(workloads.peers(pod))))
+        Ok(lists.snapshot(|pod| pod_info(pod).with_peers(workloads.peers(pod))))
     }
 
-    /// The nodes with their pods, and all the rest.
+    /// Returns the scheduler's view of the nodes, pods, storage and devices.
     pub fn cluster(&self) -> &Snapshot {
         &self.cluster
     }
@@ -162,7 +164,8 @@ impl ClusterSnapshot {
         self.cluster
     }
 
-    /// A scheduler that judges each pod by its own among `profiles`, and those of unknown schedulers by the first. It asks no extender.
+    /// Returns a scheduler that evaluates each pod with its own profile, or with the first profile
+    /// if its `schedulerName` is unknown. It calls no extender.
     pub fn scheduler(&self, profiles: &Profiles) -> impl Scheduler + use<> {
         self.dispatcher(profiles)
     }
@@ -181,7 +184,7 @@ impl ClusterSnapshot {
             .map_or(DEFAULT_SCHEDULER, |name| name)
     }
 
-    /// A pod, and where it is.
+    /// Returns a pod, and the node that it is bound to.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<(&Arc<PodInfo>, Option<NodeId>)> {
         let (pod, node) = self.pods.get(&ObjectKey::new(namespace, name))?;
         Some((pod, *node))
@@ -189,8 +192,8 @@ impl ClusterSnapshot {
 }
 
 impl Lists {
-    /// `info` says what a pod is to the scheduler.
-    pub(crate) fn picture(&self, info: impl Fn(&Pod) -> PodInfo) -> ClusterSnapshot {
+    /// Builds a snapshot, converting each pod with `info`.
+    pub(crate) fn snapshot(&self, info: impl Fn(&Pod) -> PodInfo) -> ClusterSnapshot {
         let mut cluster = Snapshot::default();
         let drivers = self.node_drivers.iter().map(|d| (&d.metadata.name, d));
         let drivers: BTreeMap<_, _> = drivers.collect();

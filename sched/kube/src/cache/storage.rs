@@ -1,6 +1,6 @@
-//! What the API says of storage, as it comes in.
+//! Applies storage events to the cache.
 
-use super::Ledger;
+use super::SchedulerCache;
 use crate::{node_info, storage};
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
@@ -13,21 +13,21 @@ use luthier_kube::key_of;
 use luthier_sched::{Event, NodeInfo};
 use std::sync::Arc;
 
-impl Ledger {
+impl SchedulerCache {
     pub(crate) fn claim_changed(&mut self, now: Mono, delta: Delta<PersistentVolumeClaim>) {
-        let (claim, there) = match delta {
+        let (claim, exists) = match delta {
             Delta::Upsert { new, .. } => (storage::claim(&new), true),
             Delta::Delete(old) => (storage::claim(&old), false),
-            _ => return self.told("claims"),
+            _ => return self.mark_synced("claims"),
         };
         let known = self.cluster.storage();
         let known = known.claim(&claim.namespace, &claim.name);
-        if there && known.is_some_and(|k| **k == claim) {
+        if exists && known.is_some_and(|k| **k == claim) {
             return;
         }
         let (namespace, name) = (claim.namespace.clone(), claim.name.clone());
-        let now_is = there.then(|| claim.clone());
-        self.cluster.set_claim(namespace, name, now_is);
+        let current = exists.then(|| claim.clone());
+        self.cluster.set_claim(namespace, name, current);
         let event = Event::ClaimChanged(Arc::new(claim));
         self.queue.event(now, event, &self.scheduler);
     }
@@ -43,7 +43,7 @@ impl Ledger {
                 }
             }
             Delta::Delete(old) => self.cluster.set_volume(old.name_any(), None),
-            _ => self.told("volumes"),
+            _ => self.mark_synced("volumes"),
         }
     }
 
@@ -56,7 +56,7 @@ impl Ledger {
                 self.storage_changed(now);
             }
             Delta::Delete(old) => self.cluster.set_storage_class(old.name_any(), None),
-            _ => self.told("classes"),
+            _ => self.mark_synced("classes"),
         }
     }
 
@@ -71,21 +71,21 @@ impl Ledger {
             Delta::Delete(old) => self
                 .cluster
                 .set_storage_capacity(key_of(&*old).to_string(), None),
-            _ => self.told("pools"),
+            _ => self.mark_synced("pools"),
         }
     }
 
     pub(crate) fn driver_changed(&mut self, now: Mono, delta: Delta<CSIDriver>) {
-        let (driver, measured) = match delta {
+        let (driver, tracks_capacity) = match delta {
             Delta::Upsert { new, .. } => {
-                let measured = new.spec.storage_capacity == Some(true);
-                (new, measured)
+                let tracks_capacity = new.spec.storage_capacity == Some(true);
+                (new, tracks_capacity)
             }
             Delta::Delete(old) => (old, false),
-            _ => return self.told("drivers"),
+            _ => return self.mark_synced("drivers"),
         };
         self.cluster
-            .set_capacity_tracking(driver.name_any(), measured);
+            .set_capacity_tracking(driver.name_any(), tracks_capacity);
         self.storage_changed(now);
     }
 
@@ -100,11 +100,11 @@ impl Ledger {
                 self.cluster.detach(&old.name_any(), &old.spec.node_name);
                 self.storage_changed(now);
             }
-            _ => self.told("attachments"),
+            _ => self.mark_synced("attachments"),
         }
     }
 
-    /// What a node's drivers say is part of what the node says.
+    /// Applies a CSINode event. Its attach limits are part of the node's `NodeInfo`.
     pub(crate) fn node_drivers_changed(&mut self, now: Mono, delta: Delta<CSINode>) {
         let name = match delta {
             Delta::Upsert { new, .. } => {
@@ -117,7 +117,7 @@ impl Ledger {
                 self.drivers.remove(&name);
                 name
             }
-            _ => return self.told("node drivers"),
+            _ => return self.mark_synced("node drivers"),
         };
         let node = self.cluster.node(&name);
         if let Some(old) = node.and_then(|id| self.cluster.info(id)).cloned() {
@@ -127,7 +127,7 @@ impl Ledger {
         }
     }
 
-    /// A node with what is known of its drivers.
+    /// Converts a node, with the attach limits of its CSINode.
     pub(super) fn node_with_drivers(&self, node: &Node) -> NodeInfo {
         self.with_drivers(node_info(node))
     }

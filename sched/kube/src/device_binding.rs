@@ -1,8 +1,9 @@
-//! What is written to a pod's ResourceClaims before the pod is bound (PreBind), or when one blocks it (PostFilter).
+//! Writes to a pod's ResourceClaims: reservation before binding (PreBind), and deallocation of a
+//! claim that blocks the pod (PostFilter).
 
 use crate::{
+    cache::devices::{Deallocation, Reservation, Reservations, WriteState},
     devices,
-    ledger::devices::{Deallocation, Reservation, Reservations, Sent},
 };
 use k8s_openapi::api::{
     core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod},
@@ -16,15 +17,15 @@ use kube::{Api, Client, ResourceExt, api::PostParams};
 use luthier_kube::{ApiError, Informers, ObjectKey, Objects, version_of};
 use luthier_sched::{PodInfo, Requirement, devices::Allocation};
 
-/// Keeps an allocated claim until a control loop has deallocated it.
+/// The finalizer that protects an allocated claim until a controller deallocates it.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 
-/// How often a claim is read again because another writer was faster, before the pod is queued again.
-const CONFLICTS: usize = 4;
+/// Maximum number of retries after a write conflict. After that the pod is requeued.
+const MAX_CONFLICT_RETRIES: usize = 4;
 
-/// The caches of resource.k8s.io.
+/// The informer caches of `resource.k8s.io`.
 #[derive(Clone, Debug)]
-pub(crate) struct Allocating {
+pub(crate) struct DeviceCaches {
     pub(crate) classes: Objects<DeviceClass>,
     pub(crate) slices: Objects<ResourceSlice>,
     pub(crate) claims: Objects<ResourceClaim>,
@@ -35,10 +36,10 @@ enum Failure {
     #[error(transparent)]
     Api(#[from] kube::Error),
     #[error("{0}")]
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
-impl Allocating {
+impl DeviceCaches {
     pub(crate) fn new(informers: &Informers) -> Self {
         Self {
             classes: informers.optional(),
@@ -47,11 +48,14 @@ impl Allocating {
         }
     }
 
-    /// Writes finalizer, allocation and `reservedFor` to each claim of a pod. What is written stays if a later step fails: the pod uses it in
-    /// its next attempt, or gives it up by [`deallocate`].
+    /// Writes the finalizer, the allocation and `reservedFor` to each claim of a pod.
+    ///
+    /// Completed writes are kept if a later step fails. The pod uses them in its next attempt, or
+    /// releases them through [`deallocate`].
     ///
     /// # Errors
-    /// When a claim is no longer as it was at the decision, or cannot be written. The pod must not be bound then.
+    /// If a claim has changed since the scheduling decision, or cannot be written. The pod must not
+    /// be bound in that case.
     pub(crate) async fn reserve(
         &self,
         client: &Client,
@@ -63,11 +67,15 @@ impl Allocating {
             .ok_or("the pod's ResourceClaims were not allocated by DynamicResources")?;
         for reservation in reservations {
             let claims = Api::namespaced(client.clone(), &pod.namespace);
-            let mut sent = reservation.writes.lock().await;
+            let mut write_state = reservation.writes.lock().await;
             for conflicts in 0.. {
-                match self.write(&claims, pod, reservation, &mut sent).await {
+                match self
+                    .write(&claims, pod, reservation, &mut write_state)
+                    .await
+                {
                     Ok(()) => break,
-                    Err(Failure::Api(e)) if e.is_conflict() && conflicts < CONFLICTS => {}
+                    Err(Failure::Api(e)) if e.is_conflict() && conflicts < MAX_CONFLICT_RETRIES => {
+                    }
                     Err(e) => {
                         return Err(format!(
                             "reserving resourceclaim \"{}\": {e}",
@@ -85,23 +93,23 @@ impl Allocating {
         claims: &Api<ResourceClaim>,
         pod: &PodInfo,
         decided: &Reservation,
-        sent: &mut Sent,
+        write_state: &mut WriteState,
     ) -> Result<(), Failure> {
         let (name, params) = (&*decided.claim.name, PostParams::default());
         let mut claim = claims.get(name).await?;
         if devices::claim_ref(&claim) != decided.claim
             || claim.metadata.deletion_timestamp.is_some()
         {
-            return Err(Failure::Refused("it was deleted meanwhile"));
+            return Err(Failure::Rejected("the claim was deleted during binding"));
         }
         let mut status = claim.status.clone().unwrap_or_default();
         match &status.allocation {
             Some(has) if devices::allocation(has) == *decided.allocation => {
                 let mut results = has.devices.iter().flat_map(|d| &d.results).flatten();
                 if results.any(|r| r.binding_conditions.iter().any(|c| !c.is_empty())) {
-                    return Err(Failure::Refused("bindingConditions are not supported"));
+                    return Err(Failure::Rejected("bindingConditions are not supported"));
                 }
-                sent.seen(version_of(&claim));
+                write_state.seen(version_of(&claim));
             }
             None if decided.is_new => {
                 status.allocation = Some(self.result(&claim, &decided.allocation)?);
@@ -110,7 +118,7 @@ impl Allocating {
                     claim = claims.replace(name, &params, &claim).await?;
                 }
             }
-            _ => return Err(Failure::Refused("its allocation changed meanwhile")),
+            _ => return Err(Failure::Rejected("the allocation changed during binding")),
         }
         let consumers = status.reserved_for.get_or_insert_default();
         if consumers.iter().any(|c| *c.uid == *pod.uid.0) {
@@ -123,18 +131,21 @@ impl Allocating {
             uid: pod.uid.0.to_string(),
         });
         claim.status = Some(status);
-        // Noted first: this future may be dropped while the write is on its way
-        let earlier = sent.unanswered.replace(version_of(&claim));
+        // Recorded first, because this future may be dropped while the write is in flight.
+        let earlier = write_state.unconfirmed.replace(version_of(&claim));
         let written = claims.replace_status(name, &params, &claim).await;
         match &written {
-            Ok(claim) => sent.seen(version_of(claim)),
-            Err(kube::Error::Api(e)) if e.code < 500 && e.code != 408 => sent.unanswered = earlier,
+            Ok(claim) => write_state.seen(version_of(claim)),
+            Err(kube::Error::Api(e)) if e.code < 500 && e.code != 408 => {
+                write_state.unconfirmed = earlier;
+            }
             Err(_) => {}
         }
         Ok(written.map(drop)?)
     }
 
-    /// An allocation as the API has it, with the configuration of the classes and then that of the claim.
+    /// Converts an allocation to its API form, with the configuration of the device classes
+    /// followed by that of the claim.
     fn result(
         &self,
         claim: &ResourceClaim,
@@ -143,7 +154,7 @@ impl Allocating {
         let spec = claim.spec.devices.clone().unwrap_or_default();
         let mut results = vec![];
         let mut classes: Vec<(String, Vec<String>)> = vec![];
-        for (name, asked) in spec
+        for (name, request) in spec
             .requests
             .iter()
             .flatten()
@@ -157,11 +168,11 @@ impl Allocating {
                 pool: d.id.pool.to_string(),
                 device: d.id.name.to_string(),
                 admin_access: d.admin_access.then_some(true),
-                tolerations: asked.tolerations.clone(),
+                tolerations: request.tolerations.clone(),
                 ..Default::default()
             }));
             if results.len() > before {
-                let class = asked.device_class_name;
+                let class = request.device_class_name;
                 match classes.iter_mut().find(|(known, _)| *known == class) {
                     Some((_, requests)) => requests.push(name),
                     None => classes.push((class, vec![name])),
@@ -178,16 +189,17 @@ impl Allocating {
         };
         for (class, requests) in classes {
             let class = self.classes.get(&ObjectKey::new("", class));
-            let class = class.ok_or(Failure::Refused("its device class was deleted meanwhile"))?;
+            let class = class.ok_or(Failure::Rejected("the device class was deleted"))?;
             for c in class.spec.config.iter().flatten() {
                 add("FromClass", Some(requests.clone()), c.opaque.clone());
             }
         }
-        // Every request is met, but not every subrequest
-        let met = |name: &String| !name.contains('/') || results.iter().any(|r| r.request == *name);
+        // Every request is allocated, but only the chosen subrequests are.
+        let is_allocated =
+            |name: &String| !name.contains('/') || results.iter().any(|r| r.request == *name);
         for c in spec.config.into_iter().flatten() {
             let requests = c.requests.as_deref().unwrap_or_default();
-            if requests.is_empty() || requests.iter().any(met) {
+            if requests.is_empty() || requests.iter().any(is_allocated) {
                 add("FromClaim", c.requests, c.opaque);
             }
         }
@@ -212,7 +224,7 @@ impl Allocating {
 fn requirements(of: &[Requirement]) -> Option<Vec<NodeSelectorRequirement>> {
     let each = of.iter().map(|r| NodeSelectorRequirement {
         key: r.key.to_string(),
-        // The operators have the API's names
+        // The variants of `Operator` have the same names as in the API.
         operator: format!("{:?}", r.operator),
         values: non_empty(r.values.iter().map(ToString::to_string).collect()),
     });
@@ -223,15 +235,16 @@ fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-/// Removes a pod's reservation from a claim, and the allocation if no other is left. A claim that has changed since is left alone: the change
-/// has the pod tried again.
+/// Removes a pod's reservation from a claim, and also the allocation if no reservation remains.
+///
+/// A claim that has changed in the meantime is left alone, because the change requeues the pod.
 pub(crate) async fn deallocate(
     client: &Client,
     pod: &PodInfo,
     of: Deallocation,
 ) -> kube::Result<()> {
     let write = async {
-        // A binding that seemed to fail may have arrived
+        // A binding that appeared to fail may have succeeded.
         let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
         let spec = pods.get(&pod.name).await?.spec.unwrap_or_default();
         if spec.node_name.is_some_and(|node| !node.is_empty()) {

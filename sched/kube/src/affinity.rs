@@ -1,4 +1,5 @@
-//! What a pod says of other pods.
+//! Converts label selectors, inter-pod affinity, topology spread constraints and disruption
+//! budgets.
 
 use k8s_openapi::{
     api::{
@@ -12,7 +13,7 @@ use luthier_sched::{
     WeightedAffinityTerm,
 };
 
-/// A selector that is not there means nothing; an empty one means all.
+/// Converts a label selector. A missing selector matches nothing, and an empty one matches all.
 pub(crate) fn selector(selector: Option<&LabelSelector>) -> PodSelector {
     let Some(selector) = selector else {
         return PodSelector::none();
@@ -59,13 +60,13 @@ fn spread(constraint: &TopologySpreadConstraint, pod: &Pod) -> SpreadConstraint 
     spread_by(constraint, pods)
 }
 
-/// A constraint that holds for pods which name none; whom it counts depends on the pod.
+/// Converts a default constraint, for pods that have none. Its selector is derived for each pod.
 pub(crate) fn default_spread(constraint: &TopologySpreadConstraint) -> SpreadConstraint {
     spread_by(constraint, PodSelector::default())
 }
 
 fn spread_by(constraint: &TopologySpreadConstraint, pods: PodSelector) -> SpreadConstraint {
-    let heeds = |policy: &Option<String>, default| match policy.as_deref() {
+    let honors = |policy: &Option<String>, default| match policy.as_deref() {
         Some(policy) => policy == "Honor",
         None => default,
     };
@@ -73,58 +74,63 @@ fn spread_by(constraint: &TopologySpreadConstraint, pods: PodSelector) -> Spread
         .with_required(constraint.when_unsatisfiable == "DoNotSchedule")
         .with_min_domains(constraint.min_domains.unwrap_or(1).max(0) as usize)
         .with_node_inclusion(
-            heeds(&constraint.node_affinity_policy, true),
-            heeds(&constraint.node_taints_policy, false),
+            honors(&constraint.node_affinity_policy, true),
+            honors(&constraint.node_taints_policy, false),
         )
 }
 
-/// How many pods may be ended to make room for others.
+/// Converts a PodDisruptionBudget.
 pub(crate) fn budget(of: &PodDisruptionBudget) -> DisruptionBudget {
     let spec = of.spec.as_ref().and_then(|s| s.selector.as_ref());
     let status = of.status.as_ref();
-    let ending = status.and_then(|s| s.disrupted_pods.as_ref());
-    let ending = ending
+    let disrupted = status.and_then(|s| s.disrupted_pods.as_ref());
+    let disrupted = disrupted
         .into_iter()
         .flatten()
         .map(|(name, _)| (&**name).into());
     let allowed = status.and_then(|s| s.disruptions_allowed).unwrap_or(0);
     let namespace = of.metadata.namespace.as_deref().unwrap_or_default();
-    DisruptionBudget::new(namespace, selector(spec), allowed.into()).with_disrupted_pods(ending)
+    DisruptionBudget::new(namespace, selector(spec), allowed.into()).with_disrupted_pods(disrupted)
 }
 
-/// Adds what `spec` says of other pods.
-pub(crate) fn with_others(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodInfo {
+/// Adds the pod's affinity, anti-affinity and spread constraints, and whether it is terminating.
+pub(crate) fn with_pod_constraints(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodInfo {
     let namespace = info.namespace.clone();
     let affinity = spec.affinity.as_ref();
-    if let Some(near) = affinity.and_then(|a| a.pod_affinity.as_ref()) {
-        let required = near
+    if let Some(pod_affinity) = affinity.and_then(|a| a.pod_affinity.as_ref()) {
+        let required = pod_affinity
             .required_during_scheduling_ignored_during_execution
             .iter();
         for t in required.flatten() {
             info = info.with_affinity(term(t, &namespace));
         }
-        let preferred = near
+        let preferred = pod_affinity
             .preferred_during_scheduling_ignored_during_execution
             .iter();
         for t in preferred.flatten() {
-            let wished = term(&t.pod_affinity_term, &namespace);
-            info = info.with_preferred_affinity(WeightedAffinityTerm::new(t.weight.into(), wished));
+            let preferred_term = term(&t.pod_affinity_term, &namespace);
+            info = info.with_preferred_affinity(WeightedAffinityTerm::new(
+                t.weight.into(),
+                preferred_term,
+            ));
         }
     }
-    if let Some(apart) = affinity.and_then(|a| a.pod_anti_affinity.as_ref()) {
-        let required = apart
+    if let Some(anti_affinity) = affinity.and_then(|a| a.pod_anti_affinity.as_ref()) {
+        let required = anti_affinity
             .required_during_scheduling_ignored_during_execution
             .iter();
         for t in required.flatten() {
             info = info.with_anti_affinity(term(t, &namespace));
         }
-        let preferred = apart
+        let preferred = anti_affinity
             .preferred_during_scheduling_ignored_during_execution
             .iter();
         for t in preferred.flatten() {
-            let wished = term(&t.pod_affinity_term, &namespace);
-            info = info
-                .with_preferred_affinity(WeightedAffinityTerm::new(-i64::from(t.weight), wished));
+            let preferred_term = term(&t.pod_affinity_term, &namespace);
+            info = info.with_preferred_affinity(WeightedAffinityTerm::new(
+                -i64::from(t.weight),
+                preferred_term,
+            ));
         }
     }
     for constraint in spec.topology_spread_constraints.iter().flatten() {
