@@ -1,3 +1,5 @@
+//! Indexed in-memory caches with change subscriptions.
+
 use crate::Key;
 use futures::{
     Stream, StreamExt,
@@ -14,103 +16,127 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// A change of a cache as a subscriber sees it. Several changes of one key that were not yet taken are one.
+/// A change to a cache, as delivered to a subscriber. Undelivered changes to one key are coalesced.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Delta<T> {
-    /// It came into being, or changed from `old`.
+    /// An object was added or updated.
     Upsert {
-        /// What this subscriber saw before, if anything.
+        /// The previous state delivered to this subscriber, if any.
         old: Option<Arc<T>>,
-        /// What is there now.
+        /// The current state.
         new: Arc<T>,
     },
-    /// It is gone.
+    /// An object was deleted. Holds its last delivered state.
     Delete(Arc<T>),
-    /// Everything that was there at the beginning has been told.
+    /// All objects of the initial list have been delivered.
     Synced,
 }
 
-/// Shared objects that loops read: one copy a process, held as `Arc<dyn Cache<K, T>>`.
+/// Read access to an indexed set of objects, like client-go's `IndexFn`.
+///
+/// Loops share one copy per process, as `Arc<dyn Cache<K, T>>`.
+///
+/// ```
+/// use luthier_core::{Cache, MemoryCache};
+///
+/// let pods = MemoryCache::<u32, String>::synced().with_index("node", |node| vec![node.clone()]);
+/// pods.put(1, "node-a".to_owned());
+/// pods.put(2, "node-b".to_owned());
+/// assert_eq!(pods.by_index("node", "node-a").len(), 1);
+/// ```
 pub trait Cache<K, T>: Debug + Send + Sync {
-    /// One object.
+    /// Returns the object with `key`, if any.
     fn get(&self, key: &K) -> Option<Arc<T>>;
-    /// All objects, in the order of their keys.
+    /// Returns all objects, sorted by key.
     fn list(&self) -> Vec<Arc<T>>;
-    /// Those that an index files under `value`, in the order of their keys; none if there is no such index.
+    /// Returns the objects that `index` maps to `value`, sorted by key. An unknown index yields
+    /// none.
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>>;
-    /// What is there, then [`Delta::Synced`], then each change. Slow subscribers hold up nobody and miss no key.
+    /// Streams the current objects, then [`Delta::Synced`], then every change. A slow subscriber
+    /// blocks no writer and misses no key.
     fn subscribe(&self) -> BoxStream<'static, Delta<T>>;
-    /// The same for the objects that an index files under `value`. One that leaves the index is told as deleted.
+    /// Subscribes to the objects that `index` maps to `value`. An object that stops matching is
+    /// delivered as a deletion.
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<T>>;
-    /// Waits until the first complete picture is there.
+    /// Waits until the cache has completed its initial sync.
     fn ready(&self) -> BoxFuture<'static, ()>;
-    /// Waits until the cache has seen `version`: what one has written oneself is then in it.
+    /// Waits until the cache has caught up with `version`, so that callers can read their own
+    /// writes.
     fn observed(&self, version: u64) -> BoxFuture<'static, ()>;
 }
 
-type Indexer<T> = Arc<dyn Fn(&T) -> Vec<String> + Send + Sync>;
+type IndexFn<T> = Arc<dyn Fn(&T) -> Vec<String> + Send + Sync>;
 
-/// The cache that one fills by hand, or that an informer fills.
-pub struct Shared<K, T> {
+/// An in-memory [`Cache`], filled directly or by an informer.
+///
+/// ```
+/// use luthier_core::{Cache, MemoryCache};
+///
+/// let cache = MemoryCache::synced();
+/// cache.put("replicas", 3);
+/// assert_eq!(cache.get(&"replicas").as_deref(), Some(&3));
+/// ```
+#[doc(alias = "Indexer")]
+pub struct MemoryCache<K, T> {
     state: Arc<Mutex<State<K, T>>>,
 }
 
 struct State<K, T> {
     objects: BTreeMap<K, Arc<T>>,
-    indexes: BTreeMap<&'static str, (Indexer<T>, BTreeMap<String, BTreeSet<K>>)>,
-    everyone: Vec<Weak<Subscriber<K, T>>>,
-    some: BTreeMap<(&'static str, String), Vec<Weak<Subscriber<K, T>>>>,
+    indexes: BTreeMap<&'static str, (IndexFn<T>, BTreeMap<String, BTreeSet<K>>)>,
+    all_subscribers: Vec<Weak<Subscriber<K, T>>>,
+    index_subscribers: BTreeMap<(&'static str, String), Vec<Weak<Subscriber<K, T>>>>,
     synced: bool,
     version: u64,
-    /// Those who wait for a version. Each is woken once: with thousands of them, waking all at each change would cost more than
-    /// the changes.
-    waiting: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
+    /// Waiters by the version they need. Each is woken once: with thousands of waiters, waking all
+    /// of them on every change would cost more than the change.
+    waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
 }
 
-impl<K, T> Debug for Shared<K, T> {
+impl<K, T> Debug for MemoryCache<K, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = lock(&self.state);
         write!(
             f,
-            "Shared({} objects, version {})",
+            "MemoryCache({} objects, version {})",
             state.objects.len(),
             state.version
         )
     }
 }
 
-impl<K: Key, T: Send + Sync + 'static> Default for Shared<K, T> {
+impl<K: Key, T: Send + Sync + 'static> Default for MemoryCache<K, T> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
-    /// An empty cache that is not complete before [`set_synced`](Self::set_synced).
+impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
+    /// Creates an empty cache that is not ready until [`set_synced`](Self::set_synced) is called.
     pub fn new() -> Self {
         let state = State {
             objects: BTreeMap::new(),
             indexes: BTreeMap::new(),
-            everyone: vec![],
-            some: BTreeMap::new(),
+            all_subscribers: vec![],
+            index_subscribers: BTreeMap::new(),
             synced: false,
             version: 0,
-            waiting: BTreeMap::new(),
+            waiters: BTreeMap::new(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
         }
     }
 
-    /// An empty cache that is complete from the beginning.
+    /// Creates an empty cache that is already synced.
     pub fn synced() -> Self {
         let cache = Self::new();
         cache.set_synced();
         cache
     }
 
-    /// Adds an index: the values under which an object is filed.
+    /// Adds the index `name`. `values` returns the index values of an object.
     pub fn with_index(
         self,
         name: &'static str,
@@ -118,48 +144,48 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
     ) -> Self {
         {
             let mut state = lock(&self.state);
-            let mut filed: BTreeMap<String, BTreeSet<K>> = BTreeMap::new();
+            let mut indexed: BTreeMap<String, BTreeSet<K>> = BTreeMap::new();
             for (key, object) in &state.objects {
                 for value in values(object) {
-                    filed.entry(value).or_default().insert(key.clone());
+                    indexed.entry(value).or_default().insert(key.clone());
                 }
             }
-            state.indexes.insert(name, (Arc::new(values), filed));
+            state.indexes.insert(name, (Arc::new(values), indexed));
         }
         self
     }
 
-    /// Puts an object in place of the one before.
+    /// Inserts or replaces an object.
     pub fn put(&self, key: K, object: T) {
         self.put_arc(key, Arc::new(object));
     }
 
-    /// The same for one that is shared already.
+    /// Inserts or replaces an object that is already in an `Arc`.
     pub fn put_arc(&self, key: K, object: Arc<T>) {
         self.change(key, Some(object));
     }
 
-    /// Removes an object if it is there.
+    /// Removes the object with `key`, if any.
     pub fn remove(&self, key: &K) {
         self.change(key.clone(), None);
     }
 
-    /// Removes what is not in `keys`: after a new complete list, what vanished meanwhile.
+    /// Removes all objects not in `keys`. Call it after a relist to drop deleted objects.
     pub fn retain(&self, keys: &BTreeSet<K>) {
-        let gone: Vec<K> = lock(&self.state)
+        let deleted: Vec<K> = lock(&self.state)
             .objects
             .keys()
             .filter(|k| !keys.contains(k))
             .cloned()
             .collect();
-        for key in gone {
+        for key in deleted {
             self.change(key, None);
         }
     }
 
-    /// Says that everything there is has been put.
+    /// Marks the initial sync as complete.
     pub fn set_synced(&self) {
-        let (woken, waited) = {
+        let (woken, released) = {
             let mut state = lock(&self.state);
             if std::mem::replace(&mut state.synced, true) {
                 return;
@@ -167,33 +193,33 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
             (state.subscribers(), state.reached())
         };
         for s in woken {
-            s.push(Note::Synced);
+            s.push(Notification::Synced);
         }
-        wake(waited);
+        wake(released);
     }
 
-    /// Says that all changes up to `version` are in.
+    /// Records that all changes up to `version` have been applied.
     pub fn advance(&self, version: u64) {
-        let waited = {
+        let released = {
             let mut state = lock(&self.state);
             state.version = state.version.max(version);
             state.reached()
         };
-        wake(waited);
+        wake(released);
     }
 
-    /// Sets the version back to `version`, for a source that has lost its latest changes. Everyone
-    /// who waits in [`Cache::observed`] is released, because their writes may be among the lost.
+    /// Sets the version back to `version`, for a source that has lost its latest changes. Releases
+    /// all waiters in [`Cache::observed`], because their writes may have been lost.
     pub fn rewind(&self, version: u64) {
-        let waited = {
+        let released = {
             let mut state = lock(&self.state);
             state.version = version;
             if !state.synced {
                 return;
             }
-            std::mem::take(&mut state.waiting)
+            std::mem::take(&mut state.waiters)
         };
-        wake(waited);
+        wake(released);
     }
 
     fn change(&self, key: K, new: Option<Arc<T>>) {
@@ -205,14 +231,18 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
         if old.is_none() && new.is_none() {
             return;
         }
-        let mut told: Vec<(Arc<Subscriber<K, T>>, Option<Arc<T>>, Option<Arc<T>>)> = vec![];
-        state.everyone.retain(|w| {
+        let mut deliveries: Vec<(Arc<Subscriber<K, T>>, Option<Arc<T>>, Option<Arc<T>>)> = vec![];
+        state.all_subscribers.retain(|w| {
             w.upgrade()
-                .map(|s| told.push((s, old.clone(), new.clone())))
+                .map(|s| deliveries.push((s, old.clone(), new.clone())))
                 .is_some()
         });
-        let State { indexes, some, .. } = &mut *state;
-        for (&name, (values, filed)) in indexes.iter_mut() {
+        let State {
+            indexes,
+            index_subscribers,
+            ..
+        } = &mut *state;
+        for (&name, (values, indexed)) in indexes.iter_mut() {
             let before: BTreeSet<String> = old
                 .as_deref()
                 .map(|o| values(o))
@@ -226,80 +256,83 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
                 .into_iter()
                 .collect();
             for value in before.difference(&after) {
-                if let Some(keys) = filed.get_mut(value) {
+                if let Some(keys) = indexed.get_mut(value) {
                     keys.remove(&key);
                     if keys.is_empty() {
-                        filed.remove(value);
+                        indexed.remove(value);
                     }
                 }
             }
             for value in after.difference(&before) {
-                filed.entry(value.clone()).or_default().insert(key.clone());
+                indexed
+                    .entry(value.clone())
+                    .or_default()
+                    .insert(key.clone());
             }
-            if some.is_empty() {
+            if index_subscribers.is_empty() {
                 continue;
             }
             for value in before.union(&after) {
-                let place = (name, value.clone());
-                let Some(list) = some.get_mut(&place) else {
+                let index_key = (name, value.clone());
+                let Some(list) = index_subscribers.get_mut(&index_key) else {
                     continue;
                 };
                 let (was, is) = (before.contains(value), after.contains(value));
                 list.retain(|w| {
                     let Some(s) = w.upgrade() else { return false };
-                    told.push((s, old.clone().filter(|_| was), new.clone().filter(|_| is)));
+                    deliveries.push((s, old.clone().filter(|_| was), new.clone().filter(|_| is)));
                     true
                 });
                 if list.is_empty() {
-                    some.remove(&place);
+                    index_subscribers.remove(&index_key);
                 }
             }
         }
-        // Under the lock, so that two changes of a key reach a subscriber in their order.
-        for (s, old, new) in told {
-            s.push(Note::Changed(key.clone(), old, new));
+        // Push while holding the lock, so that subscribers receive the changes to a key in order.
+        for (s, old, new) in deliveries {
+            s.push(Notification::Changed(key.clone(), old, new));
         }
     }
 
-    /// The keys of what changes, after those that are there; `None` once these have been told.
+    /// Streams the current keys, then `None` to mark the initial sync, then each changed key.
     pub(crate) fn changed_keys(&self) -> impl Stream<Item = Option<K>> + Send + use<K, T> {
-        self.follow(None).map(|(key, _)| key)
+        self.subscription(None).map(|(key, _)| key)
     }
 
-    fn follow(&self, only: Option<(&'static str, &str)>) -> Following<K, T> {
+    fn subscription(&self, only: Option<(&'static str, &str)>) -> Subscription<K, T> {
         let s = Arc::new(Subscriber {
             pending: Mutex::default(),
             waker: AtomicWaker::new(),
         });
         let mut state = lock(&self.state);
-        let place = only.map(|(index, value)| (index, value.to_owned()));
-        let there: Vec<(K, Arc<T>)> = match &place {
+        let index_key = only.map(|(index, value)| (index, value.to_owned()));
+        let initial: Vec<(K, Arc<T>)> = match &index_key {
             None => state
                 .objects
                 .iter()
                 .map(|(k, o)| (k.clone(), o.clone()))
                 .collect(),
             Some((index, value)) => state
-                .filed(index, value)
+                .indexed(index, value)
                 .map(|(k, o)| (k.clone(), o.clone()))
                 .collect(),
         };
-        for (key, object) in there {
-            s.push(Note::Changed(key, None, Some(object)));
+        for (key, object) in initial {
+            s.push(Notification::Changed(key, None, Some(object)));
         }
         if state.synced {
-            s.push(Note::Synced);
+            s.push(Notification::Synced);
         }
-        match place {
-            None => state.everyone.push(Arc::downgrade(&s)),
-            Some(place) => state
-                .some
-                .entry(place)
+        match index_key {
+            None => state.all_subscribers.push(Arc::downgrade(&s)),
+            Some(index_key) => state
+                .index_subscribers
+                .entry(index_key)
                 .or_default()
                 .push(Arc::downgrade(&s)),
         }
-        // The cache is kept alive by its subscribers: a stream that ends would look like a quiet one.
-        Following {
+        // Subscribers keep the cache alive, because an ended stream would look like an idle one.
+        Subscription {
             subscriber: s,
             _cache: self.state.clone(),
         }
@@ -307,35 +340,35 @@ impl<K: Key, T: Send + Sync + 'static> Shared<K, T> {
 }
 
 impl<K: Key, T> State<K, T> {
-    /// Takes out those whose version is there.
+    /// Removes and returns the waiters whose version has been reached.
     fn reached(&mut self) -> BTreeMap<u64, Vec<oneshot::Sender<()>>> {
         if !self.synced {
             return BTreeMap::new();
         }
-        let later = self.waiting.split_off(&self.version.saturating_add(1));
-        std::mem::replace(&mut self.waiting, later)
+        let later = self.waiters.split_off(&self.version.saturating_add(1));
+        std::mem::replace(&mut self.waiters, later)
     }
 
     fn subscribers(&self) -> Vec<Arc<Subscriber<K, T>>> {
-        self.everyone
+        self.all_subscribers
             .iter()
-            .chain(self.some.values().flatten())
+            .chain(self.index_subscribers.values().flatten())
             .filter_map(Weak::upgrade)
             .collect()
     }
 
-    fn filed(&self, index: &str, value: &str) -> impl Iterator<Item = (&K, &Arc<T>)> {
+    fn indexed(&self, index: &str, value: &str) -> impl Iterator<Item = (&K, &Arc<T>)> {
         let keys = self
             .indexes
             .get(index)
-            .and_then(|(_, filed)| filed.get(value));
+            .and_then(|(_, indexed)| indexed.get(value));
         keys.into_iter()
             .flatten()
             .filter_map(|k| self.objects.get_key_value(k))
     }
 }
 
-impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for Shared<K, T> {
+impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
     fn get(&self, key: &K) -> Option<Arc<T>> {
         lock(&self.state).objects.get(key).cloned()
     }
@@ -346,17 +379,17 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for Shared<K, T> {
 
     fn by_index(&self, index: &str, value: &str) -> Vec<Arc<T>> {
         lock(&self.state)
-            .filed(index, value)
+            .indexed(index, value)
             .map(|(_, o)| o.clone())
             .collect()
     }
 
     fn subscribe(&self) -> BoxStream<'static, Delta<T>> {
-        self.follow(None).map(|(_, delta)| delta).boxed()
+        self.subscription(None).map(|(_, delta)| delta).boxed()
     }
 
     fn subscribe_index(&self, index: &'static str, value: &str) -> BoxStream<'static, Delta<T>> {
-        self.follow(Some((index, value)))
+        self.subscription(Some((index, value)))
             .map(|(_, delta)| delta)
             .boxed()
     }
@@ -366,7 +399,8 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for Shared<K, T> {
     }
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
-        let state = self.state.clone(); // kept alive, so that an end is not taken for an answer
+        // Keep the state alive: a dropped sender would be mistaken for reaching the version.
+        let state = self.state.clone();
         Box::pin(async move {
             let reached = {
                 let mut state = lock(&state);
@@ -374,7 +408,7 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for Shared<K, T> {
                     return;
                 }
                 let (wake, reached) = oneshot::channel();
-                state.waiting.entry(version).or_default().push(wake);
+                state.waiters.entry(version).or_default().push(wake);
                 reached
             };
             let _ = reached.await;
@@ -382,9 +416,9 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for Shared<K, T> {
     }
 }
 
-fn wake(waiting: BTreeMap<u64, Vec<oneshot::Sender<()>>>) {
-    for one in waiting.into_values().flatten() {
-        let _ = one.send(()); // it may have given up
+fn wake(waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>) {
+    for one in waiters.into_values().flatten() {
+        let _ = one.send(()); // the waiter may have been dropped
     }
 }
 
@@ -392,7 +426,7 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-enum Note<K, T> {
+enum Notification<K, T> {
     Changed(K, Option<Arc<T>>, Option<Arc<T>>),
     Synced,
 }
@@ -402,7 +436,8 @@ struct Subscriber<K, T> {
     waker: AtomicWaker,
 }
 
-/// At most one entry a key, in the order in which they first changed. `None` stands for Synced.
+/// A subscriber's undelivered changes: at most one per key, in order of first change. `None` in
+/// `order` represents [`Delta::Synced`].
 struct Pending<K, T> {
     order: VecDeque<Option<K>>,
     changes: BTreeMap<K, (Option<Arc<T>>, Option<Arc<T>>)>,
@@ -418,12 +453,12 @@ impl<K, T> Default for Pending<K, T> {
 }
 
 impl<K: Key, T> Subscriber<K, T> {
-    fn push(&self, note: Note<K, T>) {
+    fn push(&self, notification: Notification<K, T>) {
         {
             let mut p = lock(&self.pending);
-            match note {
-                Note::Synced => p.order.push_back(None),
-                Note::Changed(key, old, new) => match p.changes.get_mut(&key) {
+            match notification {
+                Notification::Synced => p.order.push_back(None),
+                Notification::Changed(key, old, new) => match p.changes.get_mut(&key) {
                     Some((_, newest)) => *newest = new,
                     None => {
                         p.changes.insert(key.clone(), (old, new));
@@ -444,22 +479,22 @@ impl<K: Key, T> Subscriber<K, T> {
             match p
                 .changes
                 .remove(&key)
-                .expect("what is in order has changed")
+                .expect("a queued key should have a pending change")
             {
                 (old, Some(new)) => return Some((Some(key), Delta::Upsert { old, new })),
                 (Some(old), None) => return Some((Some(key), Delta::Delete(old))),
-                (None, None) => {} // came and went unseen
+                (None, None) => {} // added and deleted before delivery
             }
         }
     }
 }
 
-struct Following<K, T> {
+struct Subscription<K, T> {
     subscriber: Arc<Subscriber<K, T>>,
     _cache: Arc<Mutex<State<K, T>>>,
 }
 
-impl<K: Key, T> Stream for Following<K, T> {
+impl<K: Key, T> Stream for Subscription<K, T> {
     type Item = (Option<K>, Delta<T>);
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.subscriber.waker.register(cx.waker());
@@ -470,7 +505,7 @@ impl<K: Key, T> Stream for Following<K, T> {
     }
 }
 
-/// A cache that is empty for good, for parts that are left out.
+/// A permanently empty cache, to stand in for a disabled component.
 impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for () {
     fn get(&self, _: &K) -> Option<Arc<T>> {
         None
@@ -507,8 +542,8 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_key_that_nobody_took_are_one() {
-        let c = Shared::<u8, u32>::synced();
+    fn undelivered_changes_to_one_key_are_coalesced() {
+        let c = MemoryCache::<u8, u32>::synced();
         c.put(1, 10);
         let mut s = c.subscribe();
         assert!(matches!(next(&mut s), Some(Delta::Upsert { old: None, new }) if *new == 10));
@@ -520,14 +555,18 @@ mod tests {
         assert!(
             matches!(next(&mut s), Some(Delta::Upsert { old: Some(o), new }) if *o == 10 && *new == 12)
         );
-        assert!(next(&mut s).is_none(), "what came and went was never there");
+        assert!(
+            next(&mut s).is_none(),
+            "an object added and deleted before delivery should be skipped"
+        );
         c.remove(&1);
         assert!(matches!(next(&mut s), Some(Delta::Delete(o)) if *o == 12));
     }
 
     #[test]
-    fn an_index_follows_its_objects() {
-        let c = Shared::<u8, u32>::synced().with_index("parity", |n| vec![(n % 2).to_string()]);
+    fn index_and_its_subscribers_track_updates() {
+        let c =
+            MemoryCache::<u8, u32>::synced().with_index("parity", |n| vec![(n % 2).to_string()]);
         c.put(1, 10);
         c.put(2, 12);
         let mut s = c.subscribe_index("parity", "0");
@@ -544,7 +583,7 @@ mod tests {
 
     #[tokio::test]
     async fn observed_waits_for_the_version() {
-        let c = Shared::<u8, u32>::synced();
+        let c = MemoryCache::<u8, u32>::synced();
         let mut seen = c.observed(5);
         assert!((&mut seen).now_or_never().is_none());
         c.advance(4);

@@ -1,45 +1,55 @@
+//! The [`ControlLoop`] trait and the types of a reconcile.
+
 use crate::runner::Children;
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env, Rng};
 use std::{fmt::Debug, hash::Hash, sync::Arc, time::Duration};
 
-/// What a loop's work is told apart by.
+/// The identifier of a unit of work in a control loop. Implemented for all suitable types.
 pub trait Key: Ord + Hash + Clone + Debug + Send + Sync + 'static {}
 impl<T: Ord + Hash + Clone + Debug + Send + Sync + 'static> Key for T {}
 
-/// Something that regulates for ever: level-triggered, keyed, idempotent.
+/// A level-triggered controller that reconciles one key at a time.
+///
+/// Add it to a [`Runner`](crate::Runner), which provides the work queue, retries and concurrency
+/// limits. The [crate documentation](crate) has a complete example.
 ///
 /// # Guarantees
-/// One key is never reconciled twice at once. A deletion is a key like any other. An event that arrives while a key runs makes it run again.
+/// A key is never reconciled concurrently. Deleted objects are reconciled like any other. An event
+/// that arrives during a reconcile requeues the key.
 ///
 /// # Assumptions
-/// `reconcile` may be dropped at any await (time limit, lost leadership, shutdown) and must be right when it starts over. It decides and
-/// starts; what takes long (a download, a grace period) is a [child](Ctx::child).
+/// `reconcile` is idempotent and cancel safe: its future may be dropped at any await on timeout,
+/// loss of leadership or shutdown. Long operations, such as a download or a grace period, run as a
+/// [child task](Ctx::child).
 ///
 /// # Errors
-/// An error puts the key into back-off unless [`on_error`](Self::on_error) says otherwise.
+/// A failed key is retried with exponential backoff unless [`on_error`](Self::on_error) overrides
+/// it.
 #[async_trait]
 pub trait ControlLoop: Send + Sync + 'static {
-    /// What is reconciled.
+    /// The key that identifies an object to reconcile.
     type Key: Key;
-    /// What may go wrong.
+    /// The error returned by [`reconcile`](Self::reconcile).
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// The loop's name in logs and metrics.
+    /// Returns the loop's name, for logs and metrics.
     fn name(&self) -> &'static str;
 
-    /// Says where keys come from. Called once at each start.
+    /// Registers the caches and streams whose events enqueue keys. Called once per start.
     fn sources(&self, sources: &mut Sources<Self::Key>);
 
-    /// Brings what `key` stands for nearer to what is wanted.
+    /// Moves the object identified by `key` towards its desired state. The object may have been
+    /// deleted.
     async fn reconcile(&self, cx: &Ctx, key: &Self::Key) -> Result<Next, Self::Error>;
 
-    /// When to try again.
+    /// Returns the retry policy for a failed reconcile.
     fn on_error(&self, _key: &Self::Key, _error: &Self::Error) -> Retry {
         Retry::Backoff
     }
 
-    /// Higher goes first; one step is worth 1,000 places in the queue, so that nothing starves.
+    /// Returns the priority of `key`. Each step moves the key ahead of at most 1,000 queued keys,
+    /// so low priorities do not starve.
     fn priority(&self, _key: &Self::Key) -> i32 {
         0
     }
@@ -47,37 +57,38 @@ pub trait ControlLoop: Send + Sync + 'static {
 
 use crate::Sources;
 
-/// What follows a successful reconcile.
+/// The action to take after a successful reconcile.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "Action")]
 pub enum Next {
     /// Wait for the next event.
     Done,
-    /// Run again after so long, or at an event if one comes first.
+    /// Requeue after this delay, or earlier if an event arrives.
     After(Duration),
 }
 
-/// What follows an error.
+/// The retry policy after a failed reconcile.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retry {
-    /// After the key's back-off, which doubles with each failure in a row. Events do not shorten it.
+    /// Retry after a delay that doubles with each consecutive failure. Events do not shorten it.
     Backoff,
-    /// After so long, or at an event if one comes first.
+    /// Retry after this delay, or earlier if an event arrives.
     After(Duration),
-    /// Only when an event says that something changed.
+    /// Do not retry until the next event.
     Terminal,
 }
 
-/// What a reconcile is given.
+/// The context passed to [`ControlLoop::reconcile`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Ctx {
-    /// Time, chance and tasks.
+    /// The environment: clock, random numbers and tasks.
     pub env: Env,
     /// Cancelled at shutdown and when leadership is lost.
     pub cancel: Cancel,
-    /// Failures of this key in a row before this run.
+    /// The number of consecutive failures of this key before this attempt.
     pub attempt: u32,
     pub(crate) name: String,
     pub(crate) slot: u32,
@@ -85,13 +96,16 @@ pub struct Ctx {
 }
 
 impl Ctx {
-    /// Chance told apart by loop, key and attempt: the same whatever else runs beside.
+    /// Returns a random stream determined by the loop, key and attempt, regardless of concurrent
+    /// work.
     pub fn rng(&self) -> Rng {
         self.env.rng(&self.name)
     }
 
-    /// Starts long work that belongs to the key: at most one of each name at a time; its end queues the key again.
-    /// It is dropped at shutdown and when leadership is lost. Returns whether it was started.
+    /// Spawns a long-running child task of this key, and returns whether it was started.
+    ///
+    /// A key has at most one child of each name. The key is requeued when the child finishes. The
+    /// child is aborted on shutdown and on loss of leadership.
     pub fn child(
         &self,
         name: impl Into<String>,
@@ -100,12 +114,12 @@ impl Ctx {
         self.children.start(self, name.into(), work)
     }
 
-    /// Whether a child of this name still runs.
+    /// Returns whether this key has a running child task called `name`.
     pub fn running(&self, name: &str) -> bool {
         self.children.running(self.slot, name)
     }
 
-    /// Drops a child where it stands; the key is queued again. Nothing happens if there is none.
+    /// Aborts the child task `name`, if there is one.
     pub fn stop_child(&self, name: &str) {
         self.children.stop(self.slot, name);
     }

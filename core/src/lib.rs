@@ -1,16 +1,18 @@
-//! Control loops: the part of an orchestrator that looks at what is, compares it with what is wanted, and acts.
+//! Control loops: the part of an orchestrator that moves actual state towards desired state.
 //!
-//! A [`ControlLoop`] reconciles one key at a time. The [`Runner`] decides when: it feeds the loop's [`Sources`] into a
-//! keyed queue with priorities and back-off, bounds how much runs at once, sets a time limit, contains panics, and stops
-//! in order. [`Shared`] caches hold what loops read. Nothing here knows a store or Kubernetes; `luthier-kube` adds that.
+//! A [`ControlLoop`] reconciles one key at a time. The [`Runner`] feeds the loop's [`Sources`] into
+//! a work queue with priorities and exponential backoff. It limits concurrency, enforces a timeout,
+//! catches panics and shuts down gracefully. Loops read objects from a [`Cache`], such as
+//! [`MemoryCache`]. This crate is independent of any store and of Kubernetes; `luthier-kube`
+//! connects it to the Kubernetes API.
 //!
 //! ```
-//! use luthier_core::{Cache, ControlLoop, Ctx, Next, Options, Runner, Shared, Sources};
+//! use luthier_core::{Cache, ControlLoop, Ctx, MemoryCache, Next, Options, Runner, Sources};
 //! use luthier_env::{Cancel, Env};
 //! use std::{convert::Infallible, sync::Arc};
 //!
-//! /// Keeps `have` at twice of what `want` says.
-//! struct Double { want: Arc<Shared<String, u32>>, have: Arc<Shared<String, u32>> }
+//! /// Keeps each value in `have` at twice the value in `want`.
+//! struct Double { want: Arc<MemoryCache<String, u32>>, have: Arc<MemoryCache<String, u32>> }
 //!
 //! #[async_trait::async_trait]
 //! impl ControlLoop for Double {
@@ -21,15 +23,16 @@
 //!     async fn reconcile(&self, _: &Ctx, key: &String) -> Result<Next, Infallible> {
 //!         match self.want.get(key) {
 //!             Some(n) => self.have.put(key.clone(), *n * 2),
-//!             None => self.have.remove(key), // a deletion is a key like any other
+//!             None => self.have.remove(key), // deleted objects are reconciled too
 //!         }
 //!         Ok(Next::Done)
 //!     }
 //! }
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+//! # tokio::runtime::Builder::new_current_thread().enable_time()
+//! #     .start_paused(true).build().unwrap().block_on(async {
 //! let (env, stop) = (Env::simulated(1), Cancel::new());
-//! let (want, have) = (Arc::new(Shared::synced()), Arc::new(Shared::synced()));
+//! let (want, have) = (Arc::new(MemoryCache::synced()), Arc::new(MemoryCache::synced()));
 //! let mut runner = Runner::new(env.clone());
 //! runner.add(Double { want: want.clone(), have: have.clone() }, Options::default());
 //! let done = env.spawn("loops", runner.run(stop.clone()));
@@ -42,21 +45,23 @@
 //! ```
 //!
 //! # Invariants
-//! - One key is never reconciled twice at the same time by one runner.
-//! - What changes while a key is reconciled makes it run again.
+//! - A runner never reconciles the same key concurrently.
+//! - An event that arrives while a key is being reconciled requeues the key.
 //! - A key that keeps failing for 5 s is logged at `warn` with its cause, and fails the advisory
 //!   health check `reconcile` of [`Env::health`](luthier_env::Env::health) until it succeeds.
-//! - Everything is bounded: a subscriber holds at most one pending change a key, a loop at most
-//!   [`Options::workers`] reconciles, and each of these at most [`Options::limit`] of time.
+//! - Resource use is bounded: a subscriber holds at most one pending change per key, a loop runs at
+//!   most [`Options::workers`] reconciles at once, and each times out after [`Options::limit`].
 //!
 //! # Caveats
-//! - A reconcile that reaches its limit is dropped at the await where it stands, and comes again: whatever it does must bear
-//!   being done half, and twice.
-//! - Nothing is remembered over a restart. All keys come again; what a loop must know belongs into what it reconciles.
+//! - A reconcile that times out is dropped at its current await point and retried, so it must be
+//!   cancel safe and idempotent.
+//! - The queue is not persisted. After a restart all keys are reconciled again, so a loop must keep
+//!   its state in the objects it reconciles.
 
 mod cache;
+mod compat;
 mod control_loop;
-mod elect;
+mod election;
 mod failure;
 mod metrics;
 mod queue;
@@ -65,10 +70,12 @@ mod sources;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-pub use cache::{Cache, Delta, Shared};
+pub use cache::{Cache, Delta, MemoryCache};
+#[allow(deprecated)]
+pub use compat::{Outcome, Reconciled, Report, Shared};
 pub use control_loop::{ControlLoop, Ctx, Key, Next, Retry};
-pub use elect::{Elector, Leadership, lead};
+pub use election::{Elector, Leadership, lead};
 pub use failure::{error_chain, panic_message};
 pub use metrics::{LoopMetrics, Metrics};
-pub use runner::{Observer, Options, Outcome, Reconciled, Report, Runner};
+pub use runner::{Observer, Options, ReconcileEvent, ReconcileOutcome, Runner, ShutdownReport};
 pub use sources::Sources;

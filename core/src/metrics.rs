@@ -1,4 +1,6 @@
-use crate::runner::{Outcome, Reconciled};
+//! Reconcile counters and queue depths.
+
+use crate::runner::{ReconcileEvent, ReconcileOutcome};
 use std::{
     collections::BTreeMap,
     fmt::{self, Display, Write},
@@ -6,30 +8,31 @@ use std::{
     time::Duration,
 };
 
-/// Counts of all loops of a process. Clones share them; [`Display`] writes them in Prometheus' text format.
+/// Metrics for all loops of a process. Clones share the counters. [`Display`] writes the Prometheus
+/// text format.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics(Arc<Mutex<BTreeMap<&'static str, LoopMetrics>>>);
 
-/// What one loop has done so far.
+/// The metrics of one loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LoopMetrics {
-    /// Reconciles that succeeded.
+    /// Number of reconciles that succeeded.
     pub done: u64,
-    /// Those that returned an error.
+    /// Number of reconciles that returned an error.
     pub errors: u64,
-    /// Those that panicked.
+    /// Number of reconciles that panicked.
     pub panics: u64,
-    /// Those that reached their time limit.
+    /// Number of reconciles that timed out.
     pub timeouts: u64,
-    /// Time spent in reconciles.
+    /// Total time spent in reconciles.
     pub busy: Duration,
-    /// Keys that are ready and wait for a worker.
+    /// Number of keys that are ready and waiting for a worker.
     pub depth: usize,
 }
 
 impl Metrics {
-    /// The counts of each loop by its name.
+    /// Returns the current metrics of each loop, by loop name.
     pub fn snapshot(&self) -> BTreeMap<&'static str, LoopMetrics> {
         self.0
             .lock()
@@ -37,14 +40,14 @@ impl Metrics {
             .clone()
     }
 
-    pub(crate) fn record(&self, r: &Reconciled<'_>, depth: usize) {
+    pub(crate) fn record(&self, r: &ReconcileEvent<'_>, depth: usize) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let m = all.entry(r.name).or_default();
         match r.outcome {
-            Outcome::Done => m.done += 1,
-            Outcome::Error(_) => m.errors += 1,
-            Outcome::Panic(_) => m.panics += 1,
-            Outcome::TimeLimit => m.timeouts += 1,
+            ReconcileOutcome::Done => m.done += 1,
+            ReconcileOutcome::Error(_) => m.errors += 1,
+            ReconcileOutcome::Panic(_) => m.panics += 1,
+            ReconcileOutcome::TimeLimit => m.timeouts += 1,
         }
         m.busy += r.took;
         m.depth = depth;

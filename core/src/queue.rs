@@ -1,18 +1,19 @@
-//! The work queue: pure, clockless, of small numbers that stand for keys, so that it is compiled once for all loops.
+//! The work queue. It does no I/O and reads no clock. Keys are represented by integer slot ids, so
+//! the queue is compiled once for all loops.
 
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-/// One step of priority is worth so many places.
-const PLACES: i64 = 1000;
+/// Number of queue positions that one step of priority skips.
+const POSITIONS_PER_PRIORITY: i64 = 1000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     ready: BTreeSet<(i64, u32)>,
-    later: BTreeSet<(Mono, u32)>,
+    delayed: BTreeSet<(MonotonicTime, u32)>,
     slots: BTreeMap<u32, Slot>,
     added: i64,
 }
@@ -20,94 +21,101 @@ pub(crate) struct Queue {
 #[derive(Debug, Default)]
 struct Slot {
     rank: Option<i64>,
-    due: Option<Mono>,
-    /// Until then events wait too.
-    blocked: Option<Mono>,
+    due: Option<MonotonicTime>,
+    /// The end of the backoff. Events do not make the slot ready before then.
+    backoff_until: Option<MonotonicTime>,
     running: bool,
-    again: bool,
+    dirty: bool,
     failures: u32,
     priority: i32,
 }
 
-/// What the queue is told at the end of a run.
+/// The requeue decision at the end of a reconcile.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum End {
+pub(crate) enum Requeue {
     Done,
     After(Duration),
-    /// Like `After`, but the failures stay counted.
+    /// Like `After`, but does not reset the failure count.
     RetryAfter(Duration),
     Terminal,
     Backoff,
 }
 
 impl Queue {
-    /// An event for a slot, and what its key's priority is now.
+    /// Enqueues a slot and updates its priority.
     pub(crate) fn add(&mut self, id: u32, priority: i32) {
         self.slots.entry(id).or_default().priority = priority;
-        self.again(id);
+        self.enqueue(id);
     }
 
-    /// The same without a word on priority.
-    pub(crate) fn again(&mut self, id: u32) {
+    /// Enqueues a slot at its current priority. A running slot is marked dirty instead.
+    pub(crate) fn enqueue(&mut self, id: u32) {
         let slot = self.slots.entry(id).or_default();
         if slot.running {
-            slot.again = true;
-        } else if slot.blocked.is_none() && slot.rank.is_none() {
+            slot.dirty = true;
+        } else if slot.backoff_until.is_none() && slot.rank.is_none() {
             self.added += 1;
-            let rank = self.added - i64::from(slot.priority) * PLACES;
+            let rank = self.added - i64::from(slot.priority) * POSITIONS_PER_PRIORITY;
             slot.rank = Some(rank);
             self.ready.insert((rank, id));
         }
     }
 
-    /// The next to run, with its failures in a row.
+    /// Starts the next ready slot, and returns its id and its count of consecutive failures.
     pub(crate) fn pop(&mut self) -> Option<(u32, u32)> {
         let (_, id) = self.ready.pop_first()?;
-        let slot = self.slots.get_mut(&id).expect("what is ready has a slot");
+        let slot = self
+            .slots
+            .get_mut(&id)
+            .expect("a ready id should have a slot");
         (slot.rank, slot.running) = (None, true);
         if let Some(due) = slot.due.take() {
-            self.later.remove(&(due, id));
+            self.delayed.remove(&(due, id));
         }
         Some((id, slot.failures))
     }
 
-    /// Ends a run. Returns whether the slot holds nothing any more and may be given to another key.
+    /// Finishes a reconcile. Returns whether the slot is now idle and may be reused for another
+    /// key.
     pub(crate) fn end(
         &mut self,
         id: u32,
-        end: End,
-        now: Mono,
+        end: Requeue,
+        now: MonotonicTime,
         backoff: (Duration, Duration),
     ) -> bool {
-        let slot = self.slots.get_mut(&id).expect("what ran has a slot");
+        let slot = self
+            .slots
+            .get_mut(&id)
+            .expect("a running id should have a slot");
         slot.running = false;
         let due = match end {
-            End::Done | End::After(_) => {
+            Requeue::Done | Requeue::After(_) => {
                 slot.failures = 0;
-                if let End::After(d) = end {
+                if let Requeue::After(d) = end {
                     Some(now + d)
                 } else {
                     None
                 }
             }
-            End::Terminal => None,
-            End::RetryAfter(d) => Some(now + d),
-            End::Backoff => {
+            Requeue::Terminal => None,
+            Requeue::RetryAfter(d) => Some(now + d),
+            Requeue::Backoff => {
                 let wait = backoff
                     .0
                     .saturating_mul(1 << slot.failures.min(24))
                     .min(backoff.1);
                 slot.failures = slot.failures.saturating_add(1);
-                slot.blocked = Some(now + wait);
-                slot.blocked
+                slot.backoff_until = Some(now + wait);
+                slot.backoff_until
             }
         };
         if let Some(at) = due {
             slot.due = Some(at);
-            self.later.insert((at, id));
+            self.delayed.insert((at, id));
         }
-        if std::mem::take(&mut slot.again) {
-            self.again(id);
+        if std::mem::take(&mut slot.dirty) {
+            self.enqueue(id);
         }
         let slot = &self.slots[&id];
         let idle = slot.rank.is_none() && slot.due.is_none() && slot.failures == 0;
@@ -117,21 +125,24 @@ impl Queue {
         idle
     }
 
-    /// Makes ready what is due, and says when the next will be.
-    pub(crate) fn due(&mut self, now: Mono) -> Option<Mono> {
-        while let Some(&(at, id)) = self.later.first() {
+    /// Enqueues the slots whose delay has elapsed, and returns when the next one is due.
+    pub(crate) fn due(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
+        while let Some(&(at, id)) = self.delayed.first() {
             if at > now {
                 return Some(at);
             }
-            self.later.pop_first();
-            let slot = self.slots.get_mut(&id).expect("what is due has a slot");
-            (slot.due, slot.blocked) = (None, None);
-            self.again(id);
+            self.delayed.pop_first();
+            let slot = self
+                .slots
+                .get_mut(&id)
+                .expect("a delayed id should have a slot");
+            (slot.due, slot.backoff_until) = (None, None);
+            self.enqueue(id);
         }
         None
     }
 
-    /// How many are ready.
+    /// Returns the number of ready slots.
     pub(crate) fn depth(&self) -> usize {
         self.ready.len()
     }
@@ -142,64 +153,64 @@ mod tests {
     use super::*;
 
     const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
-    fn at(ms: u64) -> Mono {
-        Mono(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
     }
 
     #[test]
-    fn an_event_during_a_run_makes_one_more_run() {
+    fn events_during_reconcile_cause_one_requeue() {
         let mut q = Queue::default();
         q.add(1, 0);
         assert_eq!(q.pop(), Some((1, 0)));
         q.add(1, 0);
         q.add(1, 0);
-        assert_eq!(q.pop(), None, "never twice at once");
-        assert!(!q.end(1, End::Done, at(0), BACKOFF));
+        assert_eq!(q.pop(), None, "a running slot was popped again");
+        assert!(!q.end(1, Requeue::Done, at(0), BACKOFF));
         assert_eq!(q.pop(), Some((1, 0)));
-        assert!(q.end(1, End::Done, at(0), BACKOFF));
+        assert!(q.end(1, Requeue::Done, at(0), BACKOFF));
         assert_eq!(q.pop(), None);
     }
 
     #[test]
-    fn events_neither_shorten_a_back_off_nor_are_lost_in_it() {
+    fn event_during_backoff_is_delayed_and_not_lost() {
         let mut q = Queue::default();
         q.add(1, 0);
         q.pop();
-        q.end(1, End::Backoff, at(0), BACKOFF);
+        q.end(1, Requeue::Backoff, at(0), BACKOFF);
         q.add(1, 0);
         assert_eq!(q.pop(), None);
         assert_eq!(q.due(at(4)), Some(at(5)));
         assert_eq!(q.due(at(5)), None);
         assert_eq!(q.pop(), Some((1, 1)));
-        q.end(1, End::Backoff, at(5), BACKOFF);
-        assert_eq!(q.due(at(5)), Some(at(15)), "doubled");
+        q.end(1, Requeue::Backoff, at(5), BACKOFF);
+        assert_eq!(q.due(at(5)), Some(at(15)), "the backoff should double");
     }
 
     #[test]
-    fn priority_goes_first_and_starves_nobody() {
+    fn high_priority_runs_first_without_starving_others() {
         let mut q = Queue::default();
         q.add(0, 0);
-        for id in 1..=PLACES as u32 + 1 {
+        for id in 1..=POSITIONS_PER_PRIORITY as u32 + 1 {
             q.add(id, 1);
         }
         let before = std::iter::from_fn(|| q.pop())
             .take_while(|(id, _)| *id != 0)
             .count();
-        assert_eq!(before, PLACES as usize - 1);
+        assert_eq!(before, POSITIONS_PER_PRIORITY as usize - 1);
     }
 
     #[test]
-    fn an_event_comes_before_a_timer() {
+    fn event_preempts_requeue_timer() {
         let mut q = Queue::default();
         q.add(1, 0);
         q.pop();
-        q.end(1, End::After(Duration::from_secs(9)), at(0), BACKOFF);
+        q.end(1, Requeue::After(Duration::from_secs(9)), at(0), BACKOFF);
         q.add(1, 0);
         assert_eq!(q.pop(), Some((1, 0)));
         assert_eq!(
             q.due(at(20_000)),
             None,
-            "the run that came first replaces the timer"
+            "an earlier reconcile should cancel the timer"
         );
     }
 }

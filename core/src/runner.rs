@@ -1,6 +1,8 @@
+//! The [`Runner`]: drives control loops and services, and shuts them down.
+
 use crate::{
     ControlLoop, Ctx, Metrics, Next, Retry, Sources, error_chain, panic_message,
-    queue::{End, Queue},
+    queue::{Queue, Requeue},
     sources::Trigger,
 };
 use futures::{
@@ -22,17 +24,25 @@ use std::{
 use tokio::sync::mpsc;
 
 /// The health check under which failing keys are reported.
-const CHECK: &str = "reconcile";
+const CHECK_NAME: &str = "reconcile";
 
-/// How one loop is run.
+/// Concurrency, timeout and backoff settings for one control loop.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let options = luthier_core::Options::default().with_workers(16);
+/// assert_eq!((options.workers, options.limit), (16, Duration::from_secs(30)));
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Reconciles at the same time; at least 1. Default 4.
+    /// Maximum number of concurrent reconciles. At least 1; the default is 4.
     pub workers: usize,
-    /// The time one reconcile may take. Default 30 s.
+    /// The reconcile timeout. The default is 30 s.
+    #[doc(alias = "reconcile_timeout")]
     pub limit: Duration,
-    /// First and longest wait after failures in a row. Default 5 ms and 30 s.
+    /// Initial and maximum retry delay after consecutive failures. The defaults are 5 ms and 30 s.
     pub backoff: (Duration, Duration),
 }
 
@@ -67,58 +77,75 @@ impl Options {
     }
 }
 
-/// How a reconcile ended.
+/// The outcome of one reconcile.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Outcome {
-    /// It succeeded.
+pub enum ReconcileOutcome {
+    /// The reconcile succeeded.
     Done,
-    /// It returned this error.
+    /// The reconcile returned this error, formatted with its sources.
     Error(String),
-    /// It panicked with this message.
+    /// The reconcile panicked with this message.
     Panic(String),
-    /// It took longer than [`Options::limit`] and was dropped.
+    /// The reconcile exceeded [`Options::limit`] and was dropped.
+    #[doc(alias = "Timeout")]
     TimeLimit,
 }
 
-/// One reconcile as an [`Observer`] sees it.
+/// A finished reconcile, as passed to an [`Observer`].
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Reconciled<'a> {
-    /// The loop.
+pub struct ReconcileEvent<'a> {
+    /// The name of the loop.
     pub name: &'static str,
-    /// The key.
+    /// The reconciled key.
     pub key: &'a dyn Debug,
-    /// How it ended.
-    pub outcome: &'a Outcome,
-    /// How long it took.
+    /// The outcome of the reconcile.
+    pub outcome: &'a ReconcileOutcome,
+    /// The duration of the reconcile.
     pub took: Duration,
 }
 
-/// Is told of every reconcile.
-pub type Observer = Arc<dyn Fn(&Reconciled<'_>) + Send + Sync>;
+/// A callback that is invoked after every reconcile.
+pub type Observer = Arc<dyn Fn(&ReconcileEvent<'_>) + Send + Sync>;
 
-/// What a runner leaves behind.
+/// The result of shutting down a [`Runner`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Report {
-    /// The loops and services that had not ended by the deadline and were dropped.
+pub struct ShutdownReport {
+    /// Names of the loops and services that missed the shutdown deadline and were aborted.
     pub stragglers: Vec<String>,
 }
 
-/// Runs loops and services together until it is told to stop.
+/// A supervisor that runs control loops and services until it is cancelled.
 ///
-/// Shutdown goes in this order: no new reconcile starts; running ones and services end, or are dropped at the deadline; child tasks are dropped.
+/// On shutdown, no new reconcile starts. Running reconciles finish first and their loop's child
+/// tasks are aborted, then services stop. Anything still running at the [deadline](Self::deadline)
+/// is aborted.
+///
+/// ```
+/// use luthier_core::Runner;
+/// use luthier_env::{Cancel, Env};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let (mut runner, stop) = (Runner::new(Env::simulated(1)), Cancel::new());
+/// runner.service("graceful", |_, cancel| cancel.cancelled());
+/// runner.service("stuck", |_, _| std::future::pending::<()>());
+/// stop.cancel();
+/// assert_eq!(runner.run(stop).await.stragglers, ["stuck"]);
+/// # });
+/// ```
 pub struct Runner {
     env: Env,
-    loops: Vec<(&'static str, Start)>,
-    services: Vec<(&'static str, Start)>,
+    loops: Vec<(&'static str, StartFn)>,
+    services: Vec<(&'static str, StartFn)>,
     observer: Option<Observer>,
     metrics: Metrics,
     deadline: Duration,
 }
 
-type Start = Box<dyn FnOnce(Env, Cancel, Watching) -> BoxFuture<'static, ()> + Send>;
+type StartFn = Box<dyn FnOnce(Env, Cancel, Instrumentation) -> BoxFuture<'static, ()> + Send>;
 
 impl Debug for Runner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -134,7 +161,7 @@ impl Debug for Runner {
 }
 
 impl Runner {
-    /// A runner with nothing to run.
+    /// Creates an empty runner.
     pub fn new(env: Env) -> Self {
         let deadline = Duration::from_secs(10);
         Self {
@@ -150,14 +177,15 @@ impl Runner {
     /// Adds a loop.
     pub fn add<L: ControlLoop>(&mut self, control: L, options: Options) -> &mut Self {
         let name = control.name();
-        let start: Start = Box::new(move |env, cancel, watching| {
-            Box::pin(run(control, options, env, cancel, watching))
+        let start: StartFn = Box::new(move |env, cancel, instrumentation| {
+            Box::pin(run(control, options, env, cancel, instrumentation))
         });
         self.loops.push((name, start));
         self
     }
 
-    /// Adds something that runs beside the loops and ends soon after its [`Cancel`] says so: a server, an elector.
+    /// Adds a service, such as a server or an elector, that runs alongside the loops. It must stop
+    /// promptly when its [`Cancel`] is cancelled.
     pub fn service<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         name: &'static str,
@@ -170,26 +198,28 @@ impl Runner {
         self
     }
 
-    /// Tells `observer` of every reconcile.
+    /// Calls `observer` after every reconcile.
     pub fn observe(&mut self, observer: Observer) -> &mut Self {
         self.observer = Some(observer);
         self
     }
 
-    /// Counts into `metrics`, which may be shared with other runners.
+    /// Records metrics in `metrics`, which may be shared with other runners.
+    #[doc(alias = "with_metrics")]
     pub fn count_into(&mut self, metrics: Metrics) -> &mut Self {
         self.metrics = metrics;
         self
     }
 
-    /// How long shutdown may take. Default 10 s.
+    /// Sets the graceful shutdown timeout. The default is 10 s.
     pub fn deadline(&mut self, deadline: Duration) -> &mut Self {
         self.deadline = deadline;
         self
     }
 
-    /// Runs everything until `cancel`, then stops in order. Dropping the future drops all at once.
-    pub fn run(self, cancel: Cancel) -> impl Future<Output = Report> + Send + 'static {
+    /// Runs all loops and services until `cancel` is cancelled, then shuts down gracefully.
+    /// Dropping the future aborts them all.
+    pub fn run(self, cancel: Cancel) -> impl Future<Output = ShutdownReport> + Send + 'static {
         let Self {
             env,
             loops,
@@ -199,17 +229,20 @@ impl Runner {
             deadline,
         } = self;
         async move {
-            let watching = Watching { observer, metrics };
-            // Services outlive the loops: these still need them while they end.
+            let instrumentation = Instrumentation { observer, metrics };
+            // Services stop after the loops, which may need them while shutting down.
             let (stop_loops, stop_services) = (cancel.child(), Cancel::new());
-            let start = |parts: Vec<(&'static str, Start)>,
+            let start = |parts: Vec<(&'static str, StartFn)>,
                          cancel: &Cancel|
-             -> Vec<(&'static str, Kept)> {
+             -> Vec<(&'static str, AbortOnDrop)> {
                 let each = parts.into_iter();
                 each.map(|(n, start)| {
                     (
                         n,
-                        Kept(env.spawn(n, start(env.clone(), cancel.clone(), watching.clone()))),
+                        AbortOnDrop(env.spawn(
+                            n,
+                            start(env.clone(), cancel.clone(), instrumentation.clone()),
+                        )),
                     )
                 })
                 .collect()
@@ -227,37 +260,38 @@ impl Runner {
                     }
                 }
             }
-            Report { stragglers }
+            ShutdownReport { stragglers }
         }
     }
 }
 
-/// A task that ends with its owner.
+/// A task that is aborted when this handle is dropped.
 #[derive(Debug)]
-struct Kept(Task<()>);
+struct AbortOnDrop(Task<()>);
 
-impl Drop for Kept {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 #[derive(Clone)]
-struct Watching {
+struct Instrumentation {
     observer: Option<Observer>,
     metrics: Metrics,
 }
 
-/// Long work that belongs to keys. A child leaves the map when the loop hears of its end, so a slot with children is never given away.
+/// The child tasks of a loop, by slot and name. A child stays in the map until the loop has
+/// received its completion, so a slot with children is never reused.
 #[derive(Debug)]
 pub(crate) struct Children {
-    tasks: Mutex<BTreeMap<(u32, String), (u64, Kept)>>,
+    tasks: Mutex<BTreeMap<(u32, String), (u64, AbortOnDrop)>>,
     ended: mpsc::Sender<(u32, String, u64)>,
     started: AtomicU64,
 }
 
 impl Children {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(u32, String), (u64, Kept)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(u32, String), (u64, AbortOnDrop)>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -277,9 +311,9 @@ impl Children {
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 tracing::error!(child = end.1, "child task panicked");
             }
-            let _ = ended.send(end).await; // fails only when the loop is gone
+            let _ = ended.send(end).await; // fails only if the loop has stopped
         });
-        tasks.insert((cx.slot, name), (id, Kept(task)));
+        tasks.insert((cx.slot, name), (id, AbortOnDrop(task)));
         true
     }
 
@@ -291,15 +325,15 @@ impl Children {
         self.lock().remove(&(slot, name.to_owned()));
     }
 
-    /// Whether this end was news: a stopped child's is not.
+    /// Removes a finished child. Returns `false` if it was already stopped or replaced.
     fn end(&self, slot: u32, name: String, id: u64) -> bool {
         let mut tasks = self.lock();
-        let place = (slot, name);
-        let news = tasks.get(&place).is_some_and(|(i, _)| *i == id);
-        if news {
-            tasks.remove(&place);
+        let child_key = (slot, name);
+        let is_current = tasks.get(&child_key).is_some_and(|(i, _)| *i == id);
+        if is_current {
+            tasks.remove(&child_key);
         }
-        news
+        is_current
     }
 
     fn any(&self, slot: u32) -> bool {
@@ -310,12 +344,12 @@ impl Children {
     }
 }
 
-struct Running<L: ControlLoop> {
+struct LoopState<L: ControlLoop> {
     control: Arc<L>,
     options: Options,
     env: Env,
     cancel: Cancel,
-    watching: Watching,
+    instrumentation: Instrumentation,
     queue: Queue,
     slots: HashMap<L::Key, u32>,
     keys: Vec<Option<L::Key>>,
@@ -325,10 +359,10 @@ struct Running<L: ControlLoop> {
     failing: BTreeMap<u32, Check>,
 }
 
-struct Ended {
+struct Completion {
     slot: u32,
-    end: End,
-    outcome: Outcome,
+    end: Requeue,
+    outcome: ReconcileOutcome,
     took: Duration,
 }
 
@@ -337,21 +371,21 @@ async fn run<L: ControlLoop>(
     options: Options,
     env: Env,
     cancel: Cancel,
-    watching: Watching,
+    instrumentation: Instrumentation,
 ) {
-    // Lists the check before anything has failed.
-    let _listed = env.check(CHECK, control.name(), Impact::Advisory);
+    // Register the check now, so that it is listed before any failure.
+    let _listed = env.check(CHECK_NAME, control.name(), Impact::Advisory);
     let mut sources = Sources::new();
     control.sources(&mut sources);
     let mut unsynced = sources.unsynced;
     let mut triggers: SelectAll<_> = sources.streams.into_iter().collect();
     let (ended, mut children) = mpsc::channel(64);
-    let mut me = Running {
+    let mut state = LoopState {
         control: Arc::new(control),
         options,
         env,
         cancel,
-        watching,
+        instrumentation,
         queue: Queue::default(),
         slots: HashMap::default(),
         keys: vec![],
@@ -365,38 +399,38 @@ async fn run<L: ControlLoop>(
     };
     let mut jobs = FuturesUnordered::new();
     loop {
-        let due = me.queue.due(me.env.now());
-        while unsynced == 0 && jobs.len() < me.options.workers && !me.cancel.is_cancelled() {
-            let Some((slot, failures)) = me.queue.pop() else {
+        let due = state.queue.due(state.env.now());
+        while unsynced == 0 && jobs.len() < state.options.workers && !state.cancel.is_cancelled() {
+            let Some((slot, failures)) = state.queue.pop() else {
                 break;
             };
-            jobs.push(me.job(slot, failures));
+            jobs.push(state.job(slot, failures));
         }
         let timer = async {
             match due {
-                Some(at) => me.env.sleep_until(at).await,
+                Some(at) => state.env.sleep_until(at).await,
                 None => std::future::pending().await,
             }
         };
         luthier_env::select! {
-            () = me.cancel.cancelled() => break,
-            Some(ended) = jobs.next(), if !jobs.is_empty() => me.end(ended),
-            Some((slot, name, id)) = children.recv() => if me.children.end(slot, name, id) {
-                me.queue.again(slot);
+            () = state.cancel.cancelled() => break,
+            Some(ended) = jobs.next(), if !jobs.is_empty() => state.end(ended),
+            Some((slot, name, id)) = children.recv() => if state.children.end(slot, name, id) {
+                state.queue.enqueue(slot);
             },
             Some(trigger) = triggers.next(), if !triggers.is_empty() => match trigger {
                 Trigger::Synced => unsynced = unsynced.saturating_sub(1),
-                Trigger::Keys(keys) => keys.into_iter().for_each(|key| me.add(key)),
+                Trigger::Keys(keys) => keys.into_iter().for_each(|key| state.add(key)),
             },
             () = timer => {}
         }
     }
     while let Some(ended) = jobs.next().await {
-        me.end(ended);
+        state.end(ended);
     }
 }
 
-impl<L: ControlLoop> Running<L> {
+impl<L: ControlLoop> LoopState<L> {
     fn add(&mut self, key: L::Key) {
         let priority = self.control.priority(&key);
         let slot = match self.slots.get(&key) {
@@ -414,10 +448,10 @@ impl<L: ControlLoop> Running<L> {
         self.queue.add(slot, priority);
     }
 
-    fn job(&self, slot: u32, attempt: u32) -> impl Future<Output = Ended> + Send + use<L> {
+    fn job(&self, slot: u32, attempt: u32) -> impl Future<Output = Completion> + Send + use<L> {
         let key = self.keys[slot as usize]
             .clone()
-            .expect("what is queued has a key");
+            .expect("a queued slot should have a key");
         let cx = Ctx {
             env: self.env.clone(),
             cancel: self.cancel.clone(),
@@ -426,56 +460,60 @@ impl<L: ControlLoop> Running<L> {
             slot,
             children: self.children.clone(),
         };
-        let (control, limit, begun) = (self.control.clone(), self.options.limit, self.env.now());
+        let (control, limit, started_at) =
+            (self.control.clone(), self.options.limit, self.env.now());
         async move {
             let work = AssertUnwindSafe(control.reconcile(&cx, &key)).catch_unwind();
             let (end, outcome) = match cx.env.timeout(limit, work).await {
-                Ok(Ok(Ok(Next::Done))) => (End::Done, Outcome::Done),
-                Ok(Ok(Ok(Next::After(d)))) => (End::After(d), Outcome::Done),
+                Ok(Ok(Ok(Next::Done))) => (Requeue::Done, ReconcileOutcome::Done),
+                Ok(Ok(Ok(Next::After(d)))) => (Requeue::After(d), ReconcileOutcome::Done),
                 Ok(Ok(Err(e))) => {
                     let end = match control.on_error(&key, &e) {
-                        Retry::Backoff => End::Backoff,
-                        Retry::After(d) => End::RetryAfter(d),
-                        Retry::Terminal => End::Terminal,
+                        Retry::Backoff => Requeue::Backoff,
+                        Retry::After(d) => Requeue::RetryAfter(d),
+                        Retry::Terminal => Requeue::Terminal,
                     };
-                    (end, Outcome::Error(error_chain(&e)))
+                    (end, ReconcileOutcome::Error(error_chain(&e)))
                 }
-                Ok(Err(panic)) => (End::Backoff, Outcome::Panic(panic_message(&*panic))),
-                Err(_) => (End::Backoff, Outcome::TimeLimit),
+                Ok(Err(panic)) => (
+                    Requeue::Backoff,
+                    ReconcileOutcome::Panic(panic_message(&*panic)),
+                ),
+                Err(_) => (Requeue::Backoff, ReconcileOutcome::TimeLimit),
             };
-            Ended {
+            Completion {
                 slot,
                 end,
                 outcome,
-                took: cx.env.now() - begun,
+                took: cx.env.now() - started_at,
             }
         }
     }
 
     fn end(
         &mut self,
-        Ended {
+        Completion {
             slot,
             end,
             outcome,
             took,
-        }: Ended,
+        }: Completion,
     ) {
         let key = self.keys[slot as usize]
             .clone()
-            .expect("what ran has a key");
+            .expect("a running slot should have a key");
         let name = self.control.name();
         self.report(slot, &key, end, &outcome);
-        let reconciled = Reconciled {
+        let reconciled = ReconcileEvent {
             name,
             key: &key,
             outcome: &outcome,
             took,
         };
-        self.watching
+        self.instrumentation
             .metrics
             .record(&reconciled, self.queue.depth());
-        if let Some(observer) = &self.watching.observer {
+        if let Some(observer) = &self.instrumentation.observer {
             observer(&reconciled);
         }
         let idle = self
@@ -488,37 +526,37 @@ impl<L: ControlLoop> Running<L> {
         }
     }
 
-    /// Logs the outcome, and keeps the key's health check. One key must not fail the process, so
-    /// the check is advisory.
-    fn report(&mut self, slot: u32, key: &L::Key, end: End, outcome: &Outcome) {
+    /// Logs the outcome and updates the key's health check. The check is advisory, because one key
+    /// must not make the process unhealthy.
+    fn report(&mut self, slot: u32, key: &L::Key, end: Requeue, outcome: &ReconcileOutcome) {
         let name = self.control.name();
         let cause = match outcome {
-            Outcome::Done => {
+            ReconcileOutcome::Done => {
                 tracing::trace!(name, ?key, "reconciled");
                 if let Some(check) = self.failing.remove(&slot) {
                     check.passed();
                 }
                 return;
             }
-            Outcome::Error(error) => format!("reconcile failed: {error}"),
-            Outcome::Panic(message) => {
+            ReconcileOutcome::Error(error) => format!("reconcile failed: {error}"),
+            ReconcileOutcome::Panic(message) => {
                 tracing::error!(name, ?key, "reconcile panicked: {message}");
                 format!("reconcile panicked: {message}")
             }
-            Outcome::TimeLimit => {
+            ReconcileOutcome::TimeLimit => {
                 let limit = self.options.limit;
-                format!("reconcile reached its time limit of {limit:?}")
+                format!("reconcile timed out after {limit:?}")
             }
         };
         let subject = || format!("{name} {key:?}");
-        let new = || self.env.check(CHECK, subject(), Impact::Advisory);
-        if let End::Terminal = end {
-            // No retry follows, and the slot may go to another key.
+        let new = || self.env.check(CHECK_NAME, subject(), Impact::Advisory);
+        if let Requeue::Terminal = end {
+            // No retry follows, and the slot may be reused for another key.
             self.failing.remove(&slot);
             return new().with_grace(Duration::ZERO).failed(cause);
         }
         let check = self.failing.entry(slot).or_insert_with(|| match outcome {
-            Outcome::TimeLimit => new().with_grace(Duration::ZERO),
+            ReconcileOutcome::TimeLimit => new().with_grace(Duration::ZERO),
             _ => new(),
         });
         check.failed(cause);
@@ -528,44 +566,44 @@ impl<L: ControlLoop> Running<L> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Cache, Shared};
+    use crate::{Cache, MemoryCache};
     use async_trait::async_trait;
     use std::sync::atomic::AtomicUsize;
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct Oops(&'static str);
+    struct TestError(&'static str);
 
-    /// Does what the value of its key says.
-    struct Actor {
-        orders: Arc<Shared<String, &'static str>>,
-        done: Arc<Shared<String, u32>>,
-        most: Arc<AtomicUsize>,
+    /// A loop whose behaviour for each key is selected by the key's value in `commands`.
+    struct ScriptedLoop {
+        commands: Arc<MemoryCache<String, &'static str>>,
+        done: Arc<MemoryCache<String, u32>>,
+        peak_concurrency: Arc<AtomicUsize>,
         busy: AtomicUsize,
     }
 
     #[async_trait]
-    impl ControlLoop for Actor {
+    impl ControlLoop for ScriptedLoop {
         type Key = String;
-        type Error = Oops;
+        type Error = TestError;
         fn name(&self) -> &'static str {
             "actor"
         }
         fn sources(&self, s: &mut Sources<String>) {
-            s.keys(&*self.orders);
+            s.keys(&*self.commands);
         }
-        async fn reconcile(&self, cx: &Ctx, key: &String) -> Result<Next, Oops> {
+        async fn reconcile(&self, cx: &Ctx, key: &String) -> Result<Next, TestError> {
             let busy = self.busy.fetch_add(1, Ordering::SeqCst) + 1;
-            self.most.fetch_max(busy, Ordering::SeqCst);
-            let order = self.orders.get(key).as_deref().copied().unwrap_or("gone");
-            let result = match order {
+            self.peak_concurrency.fetch_max(busy, Ordering::SeqCst);
+            let command = self.commands.get(key).as_deref().copied().unwrap_or("gone");
+            let result = match command {
                 "panic" if cx.attempt == 0 => {
                     self.busy.fetch_sub(1, Ordering::SeqCst);
-                    panic!("as told")
+                    panic!("injected failure")
                 }
-                "fail" if cx.attempt < 3 => Err(Oops("as told")),
-                "never" => Err(Oops("never")),
-                "always" => Err(Oops("the cause")),
+                "fail" if cx.attempt < 3 => Err(TestError("injected failure")),
+                "never" => Err(TestError("never")),
+                "always" => Err(TestError("the cause")),
                 "child" if self.done.get(key).is_none() => {
                     let (env, done, key) = (cx.env.clone(), self.done.clone(), key.clone());
                     cx.child("long", async move {
@@ -588,7 +626,7 @@ mod tests {
             }
             result
         }
-        fn on_error(&self, _: &String, e: &Oops) -> Retry {
+        fn on_error(&self, _: &String, e: &TestError) -> Retry {
             if e.0 == "never" {
                 Retry::Terminal
             } else {
@@ -597,40 +635,40 @@ mod tests {
         }
     }
 
-    struct Stage {
+    struct Harness {
         env: Env,
         stop: Cancel,
-        orders: Arc<Shared<String, &'static str>>,
-        done: Arc<Shared<String, u32>>,
-        most: Arc<AtomicUsize>,
+        commands: Arc<MemoryCache<String, &'static str>>,
+        done: Arc<MemoryCache<String, u32>>,
+        peak_concurrency: Arc<AtomicUsize>,
         metrics: Metrics,
-        end: Task<Report>,
+        end: Task<ShutdownReport>,
     }
 
-    fn stage() -> Stage {
+    fn harness() -> Harness {
         let (env, stop, metrics) = (Env::simulated(1), Cancel::new(), Metrics::default());
-        let (orders, done, most) = (
-            Arc::new(Shared::synced()),
-            Arc::new(Shared::synced()),
+        let (commands, done, peak_concurrency) = (
+            Arc::new(MemoryCache::synced()),
+            Arc::new(MemoryCache::synced()),
             Arc::default(),
         );
         let mut runner = Runner::new(env.clone());
-        let actor = Actor {
-            orders: orders.clone(),
+        let actor = ScriptedLoop {
+            commands: commands.clone(),
             done: done.clone(),
-            most: Arc::clone(&most),
+            peak_concurrency: Arc::clone(&peak_concurrency),
             busy: AtomicUsize::new(0),
         };
         runner
             .add(actor, Options::default())
             .count_into(metrics.clone());
         let end = env.spawn("runner", runner.run(stop.clone()));
-        Stage {
+        Harness {
             env,
             stop,
-            orders,
+            commands,
             done,
-            most,
+            peak_concurrency,
             metrics,
             end,
         }
@@ -638,9 +676,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn panics_and_errors_are_retried_and_counted() {
-        let s = stage();
-        for order in ["panic", "fail", "never"] {
-            s.orders.put(order.to_owned(), order);
+        let s = harness();
+        for command in ["panic", "fail", "never"] {
+            s.commands.put(command.to_owned(), command);
         }
         s.env.sleep(Duration::from_secs(1)).await;
         assert_eq!(s.done.get(&"panic".to_owned()).as_deref(), Some(&1));
@@ -657,22 +695,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn key_that_keeps_failing_fails_only_the_reconcile_check_until_it_succeeds() {
-        let s = stage();
-        s.orders.put("k".to_owned(), "always");
+        let s = harness();
+        s.commands.put("k".to_owned(), "always");
         s.env.sleep(Duration::from_secs(6)).await;
         let health = s.env.health();
         let expected = r#"actor "k": reconcile failed: the cause"#;
-        assert_eq!(health.failure(CHECK).as_deref(), Some(expected));
+        assert_eq!(health.failure(CHECK_NAME).as_deref(), Some(expected));
         assert_eq!(health.respond("/healthz", "", false).unwrap().0, 200);
-        s.orders.remove(&"k".to_owned());
+        s.commands.remove(&"k".to_owned());
         s.env.sleep(Duration::from_secs(30)).await;
-        assert_eq!(health.failure(CHECK), None);
+        assert_eq!(health.failure(CHECK_NAME), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_child_outlives_the_reconcile_and_its_end_queues_the_key() {
-        let s = stage();
-        s.orders.put("k".to_owned(), "child");
+    async fn child_task_outlives_reconcile_and_requeues_key() {
+        let s = harness();
+        s.commands.put("k".to_owned(), "child");
         s.env.sleep(Duration::from_secs(99)).await;
         assert!(s.done.get(&"k".to_owned()).is_none());
         s.env.sleep(Duration::from_secs(2)).await;
@@ -680,16 +718,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_workers_than_allowed_and_shutdown_waits_for_them() {
-        let s = stage();
+    async fn concurrency_is_limited_and_shutdown_waits_for_reconciles() {
+        let s = harness();
         for i in 0..20 {
-            s.orders.put(i.to_string(), "slow");
+            s.commands.put(i.to_string(), "slow");
         }
         s.env.sleep(Duration::from_millis(500)).await;
         s.stop.cancel();
-        assert_eq!(s.end.await.expect("ends"), Report::default());
+        assert_eq!(
+            s.end.await.expect("the runner should not panic"),
+            ShutdownReport::default()
+        );
         assert_eq!(s.done.list().len(), 4);
-        assert_eq!(s.most.load(Ordering::SeqCst), 4);
+        assert_eq!(s.peak_concurrency.load(Ordering::SeqCst), 4);
         assert!(s.env.stragglers().is_empty());
     }
 }

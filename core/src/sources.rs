@@ -1,4 +1,6 @@
-use crate::{Cache, Delta, Key, Shared};
+//! Event sources that enqueue keys for a control loop.
+
+use crate::{Cache, Delta, Key, MemoryCache};
 use futures::{
     Stream, StreamExt,
     stream::{self, BoxStream},
@@ -10,7 +12,7 @@ pub(crate) enum Trigger<K> {
     Synced,
 }
 
-/// Where a loop's keys come from. A loop starts when each of its caches has told what it holds.
+/// The event sources of a control loop. Reconciling starts once all its caches have synced.
 pub struct Sources<K> {
     pub(crate) streams: Vec<BoxStream<'static, Trigger<K>>>,
     pub(crate) unsynced: usize,
@@ -30,7 +32,9 @@ impl<K: Key> Sources<K> {
         }
     }
 
-    /// Each change gives the keys that `map` finds in the old and in the new object, so that an owner that lost a child is told too.
+    /// Enqueues the keys that `map` returns for each changed object.
+    ///
+    /// Both the old and the new state are mapped, so an owner that lost a child is enqueued too.
     pub fn watch<C, Id, T>(
         &mut self,
         cache: &C,
@@ -44,7 +48,8 @@ impl<K: Key> Sources<K> {
         self.deltas(cache.subscribe(), map)
     }
 
-    /// The same for a subscription of one's own making, for instance of one index value.
+    /// Enqueues keys like [`watch`](Self::watch), from a given subscription such as
+    /// [`Cache::subscribe_index`].
     pub fn deltas<T: Send + Sync + 'static>(
         &mut self,
         deltas: BoxStream<'static, Delta<T>>,
@@ -68,21 +73,22 @@ impl<K: Key> Sources<K> {
         self
     }
 
-    /// Anything else: a timer, a directory, another store's watch. It does not hold up the start.
+    /// Enqueues the keys of any stream, such as a timer or another store's watch. It does not delay
+    /// the start of the loop.
     pub fn stream(&mut self, keys: impl Stream<Item = Vec<K>> + Send + 'static) -> &mut Self {
         self.streams.push(keys.map(Trigger::Keys).boxed());
         self
     }
 
-    /// A key that is there from the start, for loops that have only one.
+    /// Enqueues `key` once at startup, for loops with a single key.
     pub fn once(&mut self, key: K) -> &mut Self {
         self.stream(stream::iter([vec![key]]))
     }
 }
 
 impl<K: Key> Sources<K> {
-    /// The keys of a [`Shared`] cache itself.
-    pub fn keys<T: Send + Sync + 'static>(&mut self, cache: &Shared<K, T>) -> &mut Self {
+    /// Enqueues the key of each changed object in a [`MemoryCache`].
+    pub fn keys<T: Send + Sync + 'static>(&mut self, cache: &MemoryCache<K, T>) -> &mut Self {
         self.unsynced += 1;
         self.streams.push(
             cache

@@ -1,15 +1,19 @@
-//! What every [`ControlLoop`] must do, as functions that any of them can be run through.
+//! Contract tests for implementations of [`ControlLoop`].
 //!
-//! Write a [`Fixture`] that makes a small world with work for your loop, and have [`run`] try every clause on it. Use paused time:
+//! Implement a [`Fixture`] that sets up work for your loop, and pass it to [`verify`] under paused
+//! tokio time:
 //!
 //! ```
-//! use luthier_core::{Cache, ControlLoop, Ctx, Next, Shared, Sources, testing};
+//! use luthier_core::{Cache, ControlLoop, Ctx, MemoryCache, Next, Sources, testing};
 //! use luthier_env::Env;
 //! use std::{convert::Infallible, sync::{Arc, Mutex}};
 //!
 //! /// Counts the letters of each word.
 //! #[derive(Clone, Debug)]
-//! struct Lengths { words: Arc<Shared<u32, String>>, lengths: Arc<Shared<u32, usize>> }
+//! struct Lengths {
+//!     words: Arc<MemoryCache<u32, String>>,
+//!     lengths: Arc<MemoryCache<u32, usize>>,
+//! }
 //!
 //! #[async_trait::async_trait]
 //! impl ControlLoop for Lengths {
@@ -32,7 +36,10 @@
 //! impl testing::Fixture for Words {
 //!     type Loop = Lengths;
 //!     async fn open(&self, _: &Env) -> Lengths {
-//!         let new = Lengths { words: Arc::new(Shared::synced()), lengths: Arc::new(Shared::synced()) };
+//!         let new = Lengths {
+//!             words: Arc::new(MemoryCache::synced()),
+//!             lengths: Arc::new(MemoryCache::synced()),
+//!         };
 //!         new.words.put(1, "cello".into());
 //!         *self.0.lock().unwrap() = Some(new.clone());
 //!         new
@@ -50,17 +57,19 @@
 //!     fn nobody(&self) -> u32 { 99 }
 //! }
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
-//! for outcome in testing::run(&Env::simulated(1), &Words::default()).await {
-//!     assert!(outcome.result.is_ok(), "{outcome}");
-//! }
+//! # tokio::runtime::Builder::new_current_thread().enable_time()
+//! #     .start_paused(true).build().unwrap().block_on(async {
+//! testing::verify(&Words::default()).await.assert_passed();
 //! # });
 //! ```
 
 use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use luthier_env::{Cancel, Env};
+use luthier_env::{
+    Cancel, Env,
+    contract::{Report, Status},
+};
 use std::{
     collections::BTreeMap,
     fmt::{self, Debug},
@@ -72,195 +81,216 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// A small world for one loop. All but [`open`](Self::open) is about the one that was opened last.
+#[allow(deprecated)]
+pub use crate::compat::testing::{Clause, Outcome, clauses};
+
+/// The test environment of one loop. All methods refer to the environment most recently created by
+/// [`open`](Self::open).
 #[async_trait]
 pub trait Fixture: Debug + Send + Sync {
-    /// What is tested.
+    /// The loop under test.
     type Loop: ControlLoop;
 
-    /// The loop in a new world where there is work for it.
+    /// Creates a fresh environment with pending work, and returns a loop for it.
     async fn open(&self, env: &Env) -> Self::Loop;
 
-    /// Wants something else, so that there is work again.
+    /// Changes the desired state, so that the loop has work again.
     async fn change(&self);
 
-    /// Whether what is there is what is wanted.
+    /// Returns whether the actual state matches the desired state.
     async fn settled(&self) -> bool;
 
-    /// What the loop has made, as text that is the same as long as nothing is written.
+    /// Returns the loop's output as text, which must be stable while nothing is written.
     async fn state(&self) -> String;
 
-    /// A key that stands for nothing, as that of something long gone.
+    /// Returns a key for which no object exists.
+    #[doc(alias = "missing_key")]
     fn nobody(&self) -> <Self::Loop as ControlLoop>::Key;
 }
 
-/// One thing that must hold.
-pub struct Clause<F> {
-    /// What must hold, in words.
+/// One test of the contract.
+pub struct TestCase<F> {
+    /// A description of the required behaviour.
     pub name: &'static str,
     check: for<'a> fn(&'a Env, &'a F) -> BoxFuture<'a, Result<(), String>>,
 }
 
-impl<F> Debug for Clause<F> {
+impl<F> Debug for TestCase<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
     }
 }
 
-impl<F: Fixture> Clause<F> {
-    /// Tries it: `Err` says what did not hold.
+impl<F: Fixture> TestCase<F> {
+    /// Runs the test.
     ///
     /// # Errors
-    /// What did not hold.
+    /// Returns a description of the violation.
     pub async fn check(&self, env: &Env, fixture: &F) -> Result<(), String> {
         (self.check)(env, fixture).await
     }
 }
 
-/// How one clause went.
+/// The result of one [`TestCase`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Outcome {
-    /// What must hold.
+pub struct TestResult {
+    /// The name of the test.
     pub name: &'static str,
-    /// What did not hold, if something did not.
+    /// The description of the violation, if the test failed.
     pub result: Result<(), String>,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for TestResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
-            Ok(()) => write!(f, "holds: {}", self.name),
-            Err(why) => write!(f, "BROKEN: {}: {why}", self.name),
+            Ok(()) => write!(f, "passed: {}", self.name),
+            Err(message) => write!(f, "FAILED: {}: {message}", self.name),
         }
     }
 }
 
-/// Everything that must hold.
-pub fn clauses<F: Fixture>() -> Vec<Clause<F>> {
+/// Runs all tests of the contract in a simulated [`Env`] and returns the report.
+///
+/// Call it under paused tokio time: a failing test waits for ten minutes.
+pub async fn verify<F: Fixture>(fixture: &F) -> Report {
+    let results = run(&Env::simulated(1), fixture).await;
+    let status =
+        |result: Result<(), String>| result.map_or_else(Status::Failed, |()| Status::Passed);
+    results
+        .into_iter()
+        .map(|test| (test.name, status(test.result)))
+        .collect()
+}
+
+/// Returns all tests of the contract.
+pub fn test_cases<F: Fixture>() -> Vec<TestCase<F>> {
     vec![
-        Clause {
-            name: "what is wanted comes to be",
-            check: |env, f| Box::pin(async move { Stage::open(env, f, None).await.settle().await }),
+        TestCase {
+            name: "converges to the desired state",
+            check: |env, f| {
+                Box::pin(async move { Harness::open(env, f, None).await.settle().await })
+            },
         },
-        Clause {
-            name: "a change is noticed without being told",
-            check: |env, f| Box::pin(change(env, f)),
+        TestCase {
+            name: "a change triggers a reconcile",
+            check: |env, f| Box::pin(reacts_to_change(env, f)),
         },
-        Clause {
-            name: "a second look changes nothing",
-            check: |env, f| Box::pin(again(env, f)),
+        TestCase {
+            name: "reconcile is idempotent",
+            check: |env, f| Box::pin(is_idempotent(env, f)),
         },
-        Clause {
-            name: "what is gone is no error",
-            check: |env, f| Box::pin(nobody(env, f)),
+        TestCase {
+            name: "a missing object is not an error",
+            check: |env, f| Box::pin(tolerates_missing_object(env, f)),
         },
-        Clause {
-            name: "dropped at any await, it is right when it starts over",
-            check: |env, f| Box::pin(dropped(env, f)),
+        TestCase {
+            name: "reconcile is cancel safe",
+            check: |env, f| Box::pin(is_cancel_safe(env, f)),
         },
     ]
 }
 
-/// Tries every clause.
-pub async fn run<F: Fixture>(env: &Env, fixture: &F) -> Vec<Outcome> {
+/// Runs all tests of the contract and returns their individual results. See also [`verify`].
+pub async fn run<F: Fixture>(env: &Env, fixture: &F) -> Vec<TestResult> {
     let mut outcomes = vec![];
-    for clause in clauses() {
-        outcomes.push(Outcome {
-            name: clause.name,
-            result: clause.check(env, fixture).await,
+    for case in test_cases() {
+        outcomes.push(TestResult {
+            name: case.name,
+            result: case.check(env, fixture).await,
         });
     }
     outcomes
 }
 
-async fn change<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
-    let stage = Stage::open(env, f, None).await;
-    stage.settle().await?;
+async fn reacts_to_change<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
+    let harness = Harness::open(env, f, None).await;
+    harness.settle().await?;
     f.change().await;
-    stage.settle().await
+    harness.settle().await
 }
 
-async fn again<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
-    let stage = Stage::open(env, f, None).await;
-    stage.settle().await?;
-    let keys: Vec<_> = lock(&stage.seen).keys().cloned().collect();
-    stage.look_at(&keys).await?; // what its own writes set off is over
+async fn is_idempotent<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
+    let harness = Harness::open(env, f, None).await;
+    harness.settle().await?;
+    let keys: Vec<_> = lock(&harness.attempt_log).keys().cloned().collect();
+    harness.reconcile_again(&keys).await?; // let the reconciles triggered by the loop's own writes finish
     let before = f.state().await;
-    stage.look_at(&keys).await?;
-    same(&before, &f.state().await)
+    harness.reconcile_again(&keys).await?;
+    require_unchanged(&before, &f.state().await)
 }
 
-async fn nobody<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
-    let stage = Stage::open(env, f, None).await;
-    stage.settle().await?;
+async fn tolerates_missing_object<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
+    let harness = Harness::open(env, f, None).await;
+    harness.settle().await?;
     let (before, key) = (f.state().await, f.nobody());
-    stage.look_at(std::slice::from_ref(&key)).await?;
-    if let Some(Tried {
-        error: Some(why), ..
-    }) = lock(&stage.seen).get(&key)
+    harness.reconcile_again(std::slice::from_ref(&key)).await?;
+    if let Some(Attempts {
+        error: Some(message),
+        ..
+    }) = lock(&harness.attempt_log).get(&key)
     {
-        return Err(why.clone());
+        return Err(message.clone());
     }
-    same(&before, &f.state().await)
+    require_unchanged(&before, &f.state().await)
 }
 
-async fn dropped<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
+async fn is_cancel_safe<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
     for awaits in 1..=8 {
-        let stage = Stage::open(env, f, Some(awaits)).await;
-        let settled = stage.settle().await;
-        settled.map_err(|why| format!("dropped at await {awaits}: {why}"))?;
+        let harness = Harness::open(env, f, Some(awaits)).await;
+        let settled = harness.settle().await;
+        settled.map_err(|message| format!("dropped at await {awaits}: {message}"))?;
     }
     Ok(())
 }
 
-fn same(before: &str, after: &str) -> Result<(), String> {
+fn require_unchanged(before: &str, after: &str) -> Result<(), String> {
     if before == after {
         return Ok(());
     }
-    Err(format!("there was {before}, and then {after}"))
+    Err(format!("state changed from {before} to {after}"))
 }
 
-/// What a loop may take for anything.
-const LIMIT: Duration = Duration::from_secs(600);
+/// Maximum time for which a test waits for the loop.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How often a key was reconciled to the end, and how it went the last time.
+/// The number of reconciles of a key, and the error of the last one that completed.
 #[derive(Clone, Debug, Default)]
-struct Tried {
+struct Attempts {
     times: u32,
     error: Option<String>,
 }
 
-type Seen<K> = Arc<Mutex<BTreeMap<K, Tried>>>;
+type AttemptLog<K> = Arc<Mutex<BTreeMap<K, Attempts>>>;
 
 fn lock<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
     it.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A loop at work in a new world; it ends with this.
-struct Stage<'a, F: Fixture> {
+/// A loop running in a fresh environment. Dropping the harness stops it.
+struct Harness<'a, F: Fixture> {
     env: &'a Env,
     fixture: &'a F,
-    seen: Seen<<F::Loop as ControlLoop>::Key>,
-    look: mpsc::Sender<Vec<<F::Loop as ControlLoop>::Key>>,
+    attempt_log: AttemptLog<<F::Loop as ControlLoop>::Key>,
+    enqueue: mpsc::Sender<Vec<<F::Loop as ControlLoop>::Key>>,
     stop: Cancel,
 }
 
-impl<F: Fixture> Drop for Stage<'_, F> {
+impl<F: Fixture> Drop for Harness<'_, F> {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl<'a, F: Fixture> Stage<'a, F> {
-    /// `drop_at`: the first try of each key is dropped at that await.
+impl<'a, F: Fixture> Harness<'a, F> {
+    /// Starts the loop. With `drop_at`, each key's first reconcile is dropped at that await point.
     async fn open(env: &'a Env, fixture: &'a F, drop_at: Option<u32>) -> Self {
-        let (look, asked) = mpsc::channel(1);
-        let seen = Seen::default();
-        let watched = Watched {
+        let (enqueue, injected_keys) = mpsc::channel(1);
+        let attempt_log = AttemptLog::default();
+        let watched = InstrumentedLoop {
             control: fixture.open(env).await,
-            asked: Mutex::new(Some(asked)),
-            seen: seen.clone(),
+            injected_keys: Mutex::new(Some(injected_keys)),
+            attempt_log: attempt_log.clone(),
             drop_at,
         };
         let (mut runner, stop) = (Runner::new(env.clone()), Cancel::new());
@@ -270,8 +300,8 @@ impl<'a, F: Fixture> Stage<'a, F> {
         Self {
             env,
             fixture,
-            seen,
-            look,
+            attempt_log,
+            enqueue,
             stop,
         }
     }
@@ -281,53 +311,57 @@ impl<'a, F: Fixture> Stage<'a, F> {
             let mut pause = Duration::from_millis(1);
             while !self.fixture.settled().await {
                 self.env.sleep(pause).await;
-                pause += pause / 8; // a hopeless wait costs few looks
+                pause += pause / 8; // back off, so that a timeout takes few polls
             }
         };
-        if self.env.timeout(LIMIT, settled).await.is_ok() {
+        if self.env.timeout(TIMEOUT, settled).await.is_ok() {
             return Ok(());
         }
         let state = self.fixture.state().await;
-        Err(format!("after {LIMIT:?} there is only {state}"))
+        Err(format!(
+            "did not converge within {TIMEOUT:?}; the state is {state}"
+        ))
     }
 
-    /// Has each key reconciled once more.
-    async fn look_at(&self, keys: &[<F::Loop as ControlLoop>::Key]) -> Result<(), String> {
-        let times = |key| lock(&self.seen).get(key).map_or(0, |t| t.times);
+    /// Enqueues `keys` and waits until each has been reconciled again.
+    async fn reconcile_again(&self, keys: &[<F::Loop as ControlLoop>::Key]) -> Result<(), String> {
+        let times = |key| lock(&self.attempt_log).get(key).map_or(0, |t| t.times);
         let before: Vec<u32> = keys.iter().map(times).collect();
-        let _ = self.look.send(keys.to_vec()).await; // a loop that is gone looks at nothing, and that is told below
-        let looked = async {
+        // If the loop has stopped, the wait below times out and reports it.
+        let _ = self.enqueue.send(keys.to_vec()).await;
+        let reconciled = async {
             let mut pause = Duration::from_millis(1);
             while keys.iter().zip(&before).any(|(k, n)| times(k) == *n) {
                 self.env.sleep(pause).await;
                 pause += pause / 8;
             }
         };
-        let looked = self.env.timeout(LIMIT, looked).await;
-        looked.map_err(|_| format!("{keys:?} were not looked at within {LIMIT:?}"))
+        let reconciled = self.env.timeout(TIMEOUT, reconciled).await;
+        reconciled.map_err(|_| format!("{keys:?} were not reconciled within {TIMEOUT:?}"))
     }
 }
 
-/// The loop, told of more keys than it asks for, and dropped where a clause wants it.
-struct Watched<L: ControlLoop> {
+/// A wrapper that injects extra keys, records attempts and drops reconciles at a chosen await
+/// point.
+struct InstrumentedLoop<L: ControlLoop> {
     control: L,
-    asked: Mutex<Option<mpsc::Receiver<Vec<L::Key>>>>,
-    seen: Seen<L::Key>,
+    injected_keys: Mutex<Option<mpsc::Receiver<Vec<L::Key>>>>,
+    attempt_log: AttemptLog<L::Key>,
     drop_at: Option<u32>,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Trouble<E> {
+enum InstrumentedError<E> {
     #[error("dropped")]
     Dropped,
     #[error(transparent)]
-    Its(E),
+    Inner(E),
 }
 
 #[async_trait]
-impl<L: ControlLoop> ControlLoop for Watched<L> {
+impl<L: ControlLoop> ControlLoop for InstrumentedLoop<L> {
     type Key = L::Key;
-    type Error = Trouble<L::Error>;
+    type Error = InstrumentedError<L::Error>;
 
     fn name(&self) -> &'static str {
         self.control.name()
@@ -335,13 +369,15 @@ impl<L: ControlLoop> ControlLoop for Watched<L> {
 
     fn sources(&self, sources: &mut Sources<L::Key>) {
         self.control.sources(sources);
-        if let Some(mut asked) = lock(&self.asked).take() {
-            sources.stream(futures::stream::poll_fn(move |cx| asked.poll_recv(cx)));
+        if let Some(mut injected_keys) = lock(&self.injected_keys).take() {
+            sources.stream(futures::stream::poll_fn(move |cx| {
+                injected_keys.poll_recv(cx)
+            }));
         }
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &L::Key) -> Result<Next, Self::Error> {
-        let first = !lock(&self.seen).contains_key(key);
+        let first = !lock(&self.attempt_log).contains_key(key);
         let mut awaits = self.drop_at.filter(|_| first);
         let mut work = pin!(self.control.reconcile(cx, key));
         let ended = poll_fn(|cx| match (work.as_mut().poll(cx), &mut awaits) {
@@ -354,18 +390,18 @@ impl<L: ControlLoop> ControlLoop for Watched<L> {
             (Poll::Pending, None) => Poll::Pending,
         });
         let ended = ended.await;
-        let mut seen = lock(&self.seen);
-        let tried = seen.entry(key.clone()).or_default();
-        tried.times += 1;
-        let result = ended.ok_or(Trouble::Dropped)?;
-        tried.error = result.as_ref().err().map(ToString::to_string);
-        result.map_err(Trouble::Its)
+        let mut attempt_log = lock(&self.attempt_log);
+        let attempts = attempt_log.entry(key.clone()).or_default();
+        attempts.times += 1;
+        let result = ended.ok_or(InstrumentedError::Dropped)?;
+        attempts.error = result.as_ref().err().map(ToString::to_string);
+        result.map_err(InstrumentedError::Inner)
     }
 
     fn on_error(&self, key: &L::Key, error: &Self::Error) -> Retry {
         match error {
-            Trouble::Dropped => Retry::Backoff,
-            Trouble::Its(e) => self.control.on_error(key, e),
+            InstrumentedError::Dropped => Retry::Backoff,
+            InstrumentedError::Inner(e) => self.control.on_error(key, e),
         }
     }
 

@@ -1,13 +1,13 @@
-//! The contract of a control loop: an honest one keeps it, and each clause notices the one that breaks it.
+//! Checks that a correct loop passes the contract tests, and that each test detects a faulty loop.
 //!
-//! Lines that begin with `CLAUSE` are what `cargo xtask contract --table` is made of, here and in the other crates.
+//! `cargo xtask contract --table` builds its table from the output lines that start with `CLAUSE`.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use async_trait::async_trait;
 use luthier_core::{
-    Cache, ControlLoop, Ctx, Next, Shared, Sources,
-    testing::{self, Fixture, clauses},
+    Cache, ControlLoop, Ctx, MemoryCache, Next, Sources,
+    testing::{self, Fixture, test_cases},
 };
 use luthier_env::Env;
 use std::{
@@ -15,66 +15,72 @@ use std::{
     time::Duration,
 };
 
-/// What breaks the clause in the same place of the contract.
+/// An injected fault. Each violates the test case at the same position in the contract.
 #[derive(Copy, Clone, Debug, PartialEq)]
-enum Lie {
-    Idle,
-    Deaf,
-    Restless,
-    Strict,
-    Hasty,
+enum Fault {
+    NeverWrites,
+    IgnoresChanges,
+    AlwaysWrites,
+    FailsOnMissingKey,
+    NotCancelSafe,
 }
 
-const LIES: [Lie; 5] = [Lie::Idle, Lie::Deaf, Lie::Restless, Lie::Strict, Lie::Hasty];
+const FAULTS: [Fault; 5] = [
+    Fault::NeverWrites,
+    Fault::IgnoresChanges,
+    Fault::AlwaysWrites,
+    Fault::FailsOnMissingKey,
+    Fault::NotCancelSafe,
+];
 
-type Numbers = Arc<Shared<u32, u32>>;
+type Numbers = Arc<MemoryCache<u32, u32>>;
 
-/// Has of each number what is wanted, and counts how often it wrote.
+/// A loop that copies `want` to `have` and counts its writes.
 #[derive(Clone, Debug)]
-struct Copying {
-    lie: Option<Lie>,
+struct CopyLoop {
+    fault: Option<Fault>,
     want: Numbers,
     have: Numbers,
     writes: Numbers,
-    begun: Numbers,
+    started: Numbers,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0} is not there")]
-struct NotThere(u32);
+#[error("key {0} not found")]
+struct NotFound(u32);
 
 #[async_trait]
-impl ControlLoop for Copying {
+impl ControlLoop for CopyLoop {
     type Key = u32;
-    type Error = NotThere;
+    type Error = NotFound;
 
     fn name(&self) -> &'static str {
         "copying"
     }
 
     fn sources(&self, sources: &mut Sources<u32>) {
-        match self.lie {
-            Some(Lie::Deaf) => sources.stream(futures::stream::iter([vec![1, 2]])),
+        match self.fault {
+            Some(Fault::IgnoresChanges) => sources.stream(futures::stream::iter([vec![1, 2]])),
             _ => sources.keys(&*self.want),
         };
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &u32) -> Result<Next, NotThere> {
+    async fn reconcile(&self, cx: &Ctx, key: &u32) -> Result<Next, NotFound> {
         let Some(want) = self.want.get(key) else {
-            return match self.lie {
-                Some(Lie::Strict) => Err(NotThere(*key)),
+            return match self.fault {
+                Some(Fault::FailsOnMissingKey) => Err(NotFound(*key)),
                 _ => Ok(Next::Done),
             };
         };
-        let right = self.have.get(key) == Some(want.clone());
-        let skip = match self.lie {
-            Some(Lie::Idle) => true,
-            Some(Lie::Restless) => false,
-            Some(Lie::Hasty) => self.begun.get(key) == Some(want.clone()),
-            _ => right,
+        let up_to_date = self.have.get(key) == Some(want.clone());
+        let skip = match self.fault {
+            Some(Fault::NeverWrites) => true,
+            Some(Fault::AlwaysWrites) => false,
+            Some(Fault::NotCancelSafe) => self.started.get(key) == Some(want.clone()),
+            _ => up_to_date,
         };
         if !skip {
-            self.begun.put(*key, *want);
+            self.started.put(*key, *want);
             cx.env.sleep(Duration::from_millis(1)).await;
             self.have.put(*key, *want);
             let writes = self.writes.get(key).map_or(0, |n| *n);
@@ -85,26 +91,26 @@ impl ControlLoop for Copying {
 }
 
 #[derive(Debug)]
-struct World(Option<Lie>, Mutex<Option<Copying>>);
+struct CopyFixture(Option<Fault>, Mutex<Option<CopyLoop>>);
 
-impl World {
-    fn now(&self) -> Copying {
+impl CopyFixture {
+    fn current(&self) -> CopyLoop {
         self.1.lock().unwrap().clone().unwrap()
     }
 }
 
 #[async_trait]
-impl Fixture for World {
-    type Loop = Copying;
+impl Fixture for CopyFixture {
+    type Loop = CopyLoop;
 
-    async fn open(&self, _: &Env) -> Copying {
-        let numbers = || Arc::new(Shared::synced());
-        let new = Copying {
-            lie: self.0,
+    async fn open(&self, _: &Env) -> CopyLoop {
+        let numbers = || Arc::new(MemoryCache::synced());
+        let new = CopyLoop {
+            fault: self.0,
             want: numbers(),
             have: numbers(),
             writes: numbers(),
-            begun: numbers(),
+            started: numbers(),
         };
         new.want.put(1, 10);
         new.want.put(2, 20);
@@ -112,13 +118,16 @@ impl Fixture for World {
         new
     }
     async fn change(&self) {
-        self.now().want.put(2, 21);
+        self.current().want.put(2, 21);
     }
     async fn settled(&self) -> bool {
-        self.now().want.list() == self.now().have.list()
+        self.current().want.list() == self.current().have.list()
     }
     async fn state(&self) -> String {
-        format!("{:?}", (self.now().have.list(), self.now().writes.list()))
+        format!(
+            "{:?}",
+            (self.current().have.list(), self.current().writes.list())
+        )
     }
     fn nobody(&self) -> u32 {
         99
@@ -126,21 +135,25 @@ impl Fixture for World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn contract_of_a_loop() {
-    let world = World(None, Mutex::default());
-    for outcome in testing::run(&Env::simulated(1), &world).await {
-        assert!(outcome.result.is_ok(), "{outcome}");
-        eprintln!("CLAUSE ControlLoop | copying | yes | {}", outcome.name);
+async fn contract_passes_for_correct_loop() {
+    let report = testing::verify(&CopyFixture(None, Mutex::default())).await;
+    report.assert_passed();
+    for (name, _) in report.results() {
+        eprintln!("CLAUSE ControlLoop | copying | yes | {name}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn contract_of_a_loop_catches_liars() {
-    assert_eq!(clauses::<World>().len(), LIES.len());
-    for (clause, lie) in clauses().iter().zip(LIES) {
-        let world = World(Some(lie), Mutex::default());
-        let caught = clause.check(&Env::simulated(1), &world).await;
-        assert!(caught.is_err(), "{lie:?} passed for: {}", clause.name);
-        eprintln!("CLAUSE ControlLoop | liar | caught | {}", clause.name);
+async fn contract_detects_each_faulty_loop() {
+    assert_eq!(test_cases::<CopyFixture>().len(), FAULTS.len());
+    for (case, fault) in test_cases().iter().zip(FAULTS) {
+        let fixture = CopyFixture(Some(fault), Mutex::default());
+        let caught = case.check(&Env::simulated(1), &fixture).await;
+        assert!(
+            caught.is_err(),
+            "{fault:?} was not detected by: {}",
+            case.name
+        );
+        eprintln!("CLAUSE ControlLoop | liar | caught | {}", case.name);
     }
 }

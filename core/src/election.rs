@@ -1,24 +1,27 @@
-use crate::{Report, Runner};
+//! Leader election, and the running of loops while elected.
+
+use crate::{Runner, ShutdownReport};
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env};
 use std::fmt::Debug;
 
-/// One term as leader. Writes carry it, so that a store can refuse those of a term that is over.
+/// One term of leadership. Writes carry it as a fencing token, so that a store can reject those of
+/// a stale leader.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Leadership {
-    /// What the election is about, as its elector names it.
+    /// The name of the lease, as defined by the elector.
     pub lease: String,
-    /// Who won.
+    /// The identity of the leader.
     pub holder: String,
-    /// How often the holder has changed: it tells two terms of one holder apart.
+    /// The number of leader changes so far. Distinguishes two terms of the same holder.
     pub transitions: u64,
-    /// Cancelled when the term ends, by loss or by shutdown.
+    /// Cancelled when the term ends, through loss of the lease or shutdown.
     pub lost: Cancel,
 }
 
 impl Leadership {
-    /// A term that begins now.
+    /// Creates an active term.
     pub fn new(lease: impl Into<String>, holder: impl Into<String>, transitions: u64) -> Self {
         Self {
             lease: lease.into(),
@@ -29,26 +32,44 @@ impl Leadership {
     }
 }
 
-/// Decides who leads among several that could.
+/// A leader election among several candidates.
+///
+/// ```
+/// use luthier_core::{Elector, Leadership};
+///
+/// /// An election with a single candidate.
+/// #[derive(Debug)]
+/// struct Solo;
+///
+/// #[async_trait::async_trait]
+/// impl Elector for Solo {
+///     async fn elected(&self) -> Leadership { Leadership::new("lease", "solo", 0) }
+///     async fn resign(&self, term: Leadership) { term.lost.cancel() }
+/// }
+///
+/// let term = futures::FutureExt::now_or_never(Solo.elected()).unwrap();
+/// assert_eq!(term.holder, "solo");
+/// ```
 #[async_trait]
 pub trait Elector: Debug + Send + Sync {
-    /// Waits until this one leads, and keeps the term up until [`Leadership::lost`].
+    /// Waits until this candidate is elected, then renews the term until [`Leadership::lost`] is
+    /// cancelled.
     async fn elected(&self) -> Leadership;
-    /// Gives the term up, so that another need not wait for its end.
+    /// Releases the term, so that another candidate need not wait for it to expire.
     async fn resign(&self, term: Leadership);
 }
 
-/// Runs what `loops` makes, anew for each term, until `cancel`.
+/// Runs a new [`Runner`] from `loops` for each term of leadership, until `cancel` is cancelled.
 ///
 /// # Guarantees
-/// The loops of a term have ended, or were dropped at their deadline, before the term is given up.
+/// A term is released only after its loops have stopped or were aborted at the shutdown deadline.
 pub async fn lead(
     env: Env,
     elector: impl Elector,
     cancel: Cancel,
     loops: impl Fn(&Leadership) -> Runner,
-) -> Report {
-    let mut report = Report::default();
+) -> ShutdownReport {
+    let mut report = ShutdownReport::default();
     while !cancel.is_cancelled() {
         let term = luthier_env::select! {
             () = cancel.cancelled() => break,
