@@ -19,8 +19,8 @@ pub(crate) struct Collection {
 }
 
 impl Collection {
-    /// An empty selector matches every object. A field selector that names one namespace goes to
-    /// that namespace's path, for which a Role is enough.
+    /// Selects objects of kind `K`. An empty selector matches every object. If the field selector
+    /// names one namespace, requests use that namespace's path, for which a Role suffices.
     pub(crate) fn of<K: Resource>(kind: &K::DynamicType, fields: &str, labels: &str) -> Self {
         let selector = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let namespace = fields.split(',').find_map(|term| {
@@ -61,7 +61,7 @@ impl Collection {
         Ok(request)
     }
 
-    /// Without a version, the watch begins with an event for each object.
+    /// Builds a watch request. Without a version, the watch starts with an event for each object.
     pub(crate) fn watch(
         &self,
         version: Option<&str>,

@@ -1,23 +1,31 @@
-/// What loops ask of an error of the API.
+/// An extension trait that classifies errors from the Kubernetes API.
+///
+/// ```
+/// use luthier_kube::ApiError;
+///
+/// let status = r#"{"code": 409, "reason": "AlreadyExists"}"#;
+/// let error = kube::Error::Api(serde_json::from_str(status).unwrap());
+/// assert!(error.is_already_exists() && !error.is_conflict());
+/// ```
 pub trait ApiError {
-    /// The HTTP status that the server answered with, if it answered.
+    /// Returns the HTTP status code, if the server responded with a `Status`.
     fn status(&self) -> Option<u16>;
-    /// The reason in the Status, or "".
+    /// Returns the `reason` of the `Status`, or an empty string.
     fn reason(&self) -> &str;
 
-    /// The object is not there.
+    /// Returns whether the object does not exist (404).
     fn is_not_found(&self) -> bool {
         self.status() == Some(404)
     }
-    /// It changed since it was read. Read again and decide again.
+    /// Returns whether the object changed since it was read (409). Reread it and retry.
     fn is_conflict(&self) -> bool {
         self.status() == Some(409) && self.reason() != "AlreadyExists"
     }
-    /// One of this name is there already.
+    /// Returns whether an object of that name already exists.
     fn is_already_exists(&self) -> bool {
         self.reason() == "AlreadyExists"
     }
-    /// The namespace is being deleted: nothing can be made in it any more.
+    /// Returns whether a create was rejected because the namespace is terminating.
     fn is_terminating(&self) -> bool;
 }
 

@@ -1,6 +1,8 @@
+//! Asynchronous recording of Kubernetes events.
+
 use crate::{
     ApiError, key_of,
-    reflector::{describe, within},
+    reflector::{describe, with_timeout},
     time,
 };
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
@@ -20,17 +22,19 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Events that wait to be written. Beyond it they are dropped and counted: an event is never worth a delay.
-const WAITING: usize = 1000;
-/// Events whose repetitions are counted instead of written anew.
-const REMEMBERED: usize = 4096;
-/// Bounds each write, so that a silent connection does not stop all later events.
+/// Maximum number of queued events. Further events are dropped and counted, so callers never block.
+const MAX_QUEUED_EVENTS: usize = 1000;
+/// Maximum number of written events remembered for deduplication.
+const MAX_REMEMBERED_EVENTS: usize = 4096;
+/// Timeout for each write, so that a dead connection does not block later events.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Writes events about objects, as `kubectl describe` shows them. Repetitions of one event are counted in it. Clones share the queue.
+/// An event recorder, which writes the events that `kubectl describe` shows.
+///
+/// A repeated event increments the count of the existing one. Clones share one queue.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    events: mpsc::Sender<Said>,
+    events: mpsc::Sender<PendingEvent>,
     dropped: Arc<AtomicU64>,
     _writer: Arc<Writer>,
 }
@@ -45,7 +49,7 @@ impl Drop for Writer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Said {
+struct PendingEvent {
     namespace: String,
     uid: String,
     kind: String,
@@ -59,9 +63,10 @@ struct Said {
 }
 
 impl Recorder {
-    /// Events that name `component`, and `host` if it is not empty, as their source.
+    /// Creates a recorder whose events have `component` and, unless it is empty, `host` as their
+    /// source.
     pub fn new(env: &Env, client: Client, component: &str, host: &str) -> Self {
-        let (events, queue) = mpsc::channel(WAITING);
+        let (events, queue) = mpsc::channel(MAX_QUEUED_EVENTS);
         let source = EventSource {
             component: Some(component.to_owned()),
             host: Some(host.to_owned()).filter(|h| !h.is_empty()),
@@ -77,27 +82,28 @@ impl Recorder {
         }
     }
 
-    /// Something went as it should. `reason` is a short CamelCase word, `note` a sentence for people.
+    /// Records a `Normal` event. `reason` is a short CamelCase word and `note` a human-readable
+    /// message.
     pub fn normal<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.say(object, "", false, reason, note.into());
+        self.enqueue(object, "", false, reason, note.into());
     }
 
-    /// Something needs attention.
+    /// Records a `Warning` event.
     pub fn warning<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.say(object, "", true, reason, note.into());
+        self.enqueue(object, "", true, reason, note.into());
     }
 
-    /// The same about a part of an object, for instance `spec.containers{web}`.
+    /// Records an event about a field of an object, such as `spec.containers{web}`.
     pub fn about<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
@@ -106,15 +112,15 @@ impl Recorder {
         reason: &str,
         note: impl Into<String>,
     ) {
-        self.say(object, field, warning, reason, note.into());
+        self.enqueue(object, field, warning, reason, note.into());
     }
 
-    /// How many events were dropped because too many waited.
+    /// Returns the number of events dropped because the queue was full.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    fn say<K: Resource<DynamicType = ()>>(
+    fn enqueue<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         field: &str,
@@ -123,7 +129,7 @@ impl Recorder {
         note: String,
     ) {
         let key = key_of(object);
-        let said = Said {
+        let pending = PendingEvent {
             namespace: if key.namespace.is_empty() {
                 "default".to_owned()
             } else {
@@ -139,78 +145,91 @@ impl Recorder {
             reason: reason.to_owned(),
             note,
         };
-        if self.events.try_send(said).is_err() {
+        if self.events.try_send(pending).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-async fn write(env: Env, client: Client, source: EventSource, mut queue: mpsc::Receiver<Said>) {
-    let mut written: BTreeMap<Said, (String, i32)> = BTreeMap::new();
+async fn write(
+    env: Env,
+    client: Client,
+    source: EventSource,
+    mut queue: mpsc::Receiver<PendingEvent>,
+) {
+    let mut written: BTreeMap<PendingEvent, (String, i32)> = BTreeMap::new();
     let host = source.host.as_deref().unwrap_or_default();
-    let mut chance = env.rng(&format!("events of {:?} {host}", source.component));
+    let mut rng = env.rng(&format!("events of {:?} {host}", source.component));
     let component = source.component.as_deref().unwrap_or_default();
     let check = env.check("events", format!("events of {component}"), Impact::Advisory);
-    while let Some(mut said) = queue.recv().await {
-        let version = std::mem::take(&mut said.version); // not part of what makes two events the same
-        let api = Api::<Event>::namespaced(client.clone(), &said.namespace);
-        if let Some((name, count)) = written.get_mut(&said) {
+    while let Some(mut pending) = queue.recv().await {
+        let version = std::mem::take(&mut pending.version); // not part of the deduplication key
+        let api = Api::<Event>::namespaced(client.clone(), &pending.namespace);
+        if let Some((name, count)) = written.get_mut(&pending) {
             *count += 1;
-            let more = serde_json::json!({ "count": *count, "lastTimestamp": time(env.wall()) });
-            let (params, patch) = (PatchParams::default(), Patch::Merge(more));
-            match within(&env, WRITE_TIMEOUT, api.patch(name, &params, &patch)).await {
+            let update = serde_json::json!({ "count": *count, "lastTimestamp": time(env.wall()) });
+            let (params, patch) = (PatchParams::default(), Patch::Merge(update));
+            match with_timeout(&env, WRITE_TIMEOUT, api.patch(name, &params, &patch)).await {
                 Ok(_) => {
                     check.passed();
                     continue;
                 }
-                Err(e) if e.is_not_found() => drop(written.remove(&said)), // it has expired: begin anew
+                // The event has expired. Create a new one.
+                Err(e) if e.is_not_found() => drop(written.remove(&pending)),
                 Err(e) => {
                     check.failed(describe(&e));
                     continue;
                 }
             }
         }
-        // Others may tell of the same object in the same nanosecond, and in a simulation they do
-        let suffix = env.wall().0.wrapping_add(chance.below(1 << 20));
-        let event = event(&env, &source, &said, version, suffix);
+        // Add jitter: in a simulation, several recorders can write about one object in the same
+        // nanosecond.
+        let suffix = env.wall().0.wrapping_add(rng.below(1 << 20));
+        let event = event(&env, &source, &pending, version, suffix);
         let name = event.metadata.name.clone().unwrap_or_default();
         let params = PostParams::default();
-        match within(&env, WRITE_TIMEOUT, api.create(&params, &event)).await {
+        match with_timeout(&env, WRITE_TIMEOUT, api.create(&params, &event)).await {
             Ok(_) => {
                 check.passed();
-                if written.len() >= REMEMBERED {
+                if written.len() >= MAX_REMEMBERED_EVENTS {
                     written.clear();
                 }
-                written.insert(said, (name, 1));
+                written.insert(pending, (name, 1));
             }
-            // The namespace is going away, or is gone.
+            // The namespace is terminating or deleted.
             Err(e) if e.is_terminating() || e.is_not_found() => {}
             Err(e) => check.failed(describe(&e)),
         }
     }
 }
 
-fn event(env: &Env, source: &EventSource, said: &Said, version: String, suffix: u64) -> Event {
+fn event(
+    env: &Env,
+    source: &EventSource,
+    pending: &PendingEvent,
+    version: String,
+    suffix: u64,
+) -> Event {
     let now = env.wall();
-    let some = |s: &str| Some(s.to_owned()).filter(|s| !s.is_empty());
+    let non_empty = |s: &str| Some(s.to_owned()).filter(|s| !s.is_empty());
     Event {
         metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
-            name: Some(format!("{}.{suffix:016x}", said.name)),
-            namespace: Some(said.namespace.clone()),
+            name: Some(format!("{}.{suffix:016x}", pending.name)),
+            namespace: Some(pending.namespace.clone()),
             ..Default::default()
         },
         involved_object: ObjectReference {
-            api_version: some(&said.api_version),
-            kind: some(&said.kind),
-            name: some(&said.name),
-            namespace: some(&said.namespace),
-            uid: some(&said.uid),
-            resource_version: some(&version),
-            field_path: some(&said.field),
+            api_version: non_empty(&pending.api_version),
+            kind: non_empty(&pending.kind),
+            name: non_empty(&pending.name),
+            namespace: non_empty(&pending.namespace),
+            uid: non_empty(&pending.uid),
+            resource_version: non_empty(&version),
+            field_path: non_empty(&pending.field),
         },
-        type_: Some(if said.warning { "Warning" } else { "Normal" }.to_owned()),
-        reason: some(&said.reason),
-        message: some(&said.note),
+        type_: Some(if pending.warning { "Warning" } else { "Normal" }.to_owned()),
+        reason: non_empty(&pending.reason),
+        message: non_empty(&pending.note),
         source: Some(source.clone()),
         reporting_component: source.component.clone(),
         reporting_instance: source.host.clone(),

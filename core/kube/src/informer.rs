@@ -1,3 +1,5 @@
+//! Shared informers: caches that a watch keeps up to date.
+
 use crate::{
     ObjectKey,
     collection::Collection,
@@ -8,7 +10,7 @@ use crate::{
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, Resource, core::PartialObjectMeta, discovery::ApiResource};
-use luthier_core::{Cache, Delta, Shared};
+use luthier_core::{Cache, Delta, MemoryCache};
 use luthier_env::{Env, Impact, Task};
 use serde::de::DeserializeOwned;
 use std::{
@@ -22,19 +24,25 @@ use std::{
     time::Duration,
 };
 
-/// Bounds [`Cache::observed`] while the server is behind a version that it had reached before: the
-/// write that a loop waits for may be lost.
+/// Timeout for [`Cache::observed`] after the server's version has gone backwards, because the
+/// awaited write may have been lost.
 const LOST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// All objects of a kind, or those that selectors choose.
+/// A cache of all objects of a kind, or of those that match selectors.
 ///
-/// Indexes: `namespace`; `owner`, by the uid of each owner reference; `orphan`, by the namespace of what no controller
-/// owns; for Pods also `node`, by `spec.nodeName`.
-/// [`Cache::observed`] takes a resourceVersion, for instance that of an object one has just written.
+/// The indexes are:
+/// - `namespace`: the object's namespace.
+/// - `owner`: the UID of each owner reference.
+/// - `orphan`: the namespace, for objects without a controller.
+/// - `node`: `spec.nodeName`, for Pods only.
+///
+/// [`Cache::observed`] takes a `resourceVersion`, such as that of an object just written.
 pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
 
-/// The caches of a process, filled by one watch a kind and set of selectors. Clones share them.
-/// A watch ends when the last clone, and the last [`Objects`] and subscription of it, are dropped.
+/// A shared informer factory, with one cache and watch per kind and set of selectors.
+///
+/// Clones share the caches. A watch ends when all clones, all its [`Objects`] and all subscriptions
+/// are dropped.
 #[derive(Clone)]
 pub struct Informers(Arc<Inner>);
 
@@ -47,21 +55,21 @@ impl Debug for Informers {
 struct Inner {
     env: Env,
     client: Client,
-    started: Mutex<BTreeMap<String, Started>>,
+    started: Mutex<BTreeMap<String, Informer>>,
 }
 
-struct Started {
-    /// An `Arc<Watched<K>>`.
+struct Informer {
+    /// An `Arc<InformerCache<K>>`.
     cache: Box<dyn Any + Send + Sync>,
     watch: Arc<Watch>,
 }
 
-/// The task that fills a cache. It ends with this value.
+/// The task that fills a cache. It is aborted when this value is dropped.
 #[derive(Debug)]
 struct Watch {
     task: Task<()>,
     optional: Arc<AtomicBool>,
-    /// Not 0 while the server is behind a version that it had reached before.
+    /// Non-zero while the server is behind a version that it had previously reached.
     lost_version: Arc<AtomicU64>,
 }
 
@@ -73,13 +81,13 @@ impl Drop for Watch {
 
 /// A cache that keeps its watch running.
 #[derive(Debug)]
-struct Watched<K> {
+struct InformerCache<K> {
     env: Env,
-    objects: Arc<Shared<ObjectKey, K>>,
+    objects: Arc<MemoryCache<ObjectKey, K>>,
     watch: Arc<Watch>,
 }
 
-impl<K: Kept> Watched<K> {
+impl<K: CachedResource> InformerCache<K> {
     fn keep_watching(&self, deltas: BoxStream<'static, Delta<K>>) -> BoxStream<'static, Delta<K>> {
         let watch = self.watch.clone();
         deltas
@@ -90,7 +98,7 @@ impl<K: Kept> Watched<K> {
     }
 }
 
-impl<K: Kept> Cache<ObjectKey, K> for Watched<K> {
+impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
         self.objects.get(key)
     }
@@ -127,12 +135,15 @@ impl<K: Kept> Cache<ObjectKey, K> for Watched<K> {
     }
 }
 
-/// What an informer can hold.
-pub trait Kept: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static {}
-impl<K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static> Kept for K {}
+/// The bounds that a resource type must meet to be cached by an informer.
+pub trait CachedResource:
+    Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static
+{
+}
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static> CachedResource for K {}
 
 impl Informers {
-    /// Nothing is watched before it is asked for.
+    /// Creates a factory. Each watch starts when its cache is first requested.
     pub fn new(env: Env, client: Client) -> Self {
         Self(Arc::new(Inner {
             env,
@@ -141,18 +152,19 @@ impl Informers {
         }))
     }
 
-    /// The client that watches.
+    /// Returns the client used for lists and watches.
     pub fn client(&self) -> &Client {
         &self.0.client
     }
 
-    /// Every object of a kind, in all namespaces.
-    pub fn all<K: Kept<DynamicType = ()>>(&self) -> Objects<K> {
+    /// Returns the cache of all objects of a kind, in all namespaces.
+    pub fn all<K: CachedResource<DynamicType = ()>>(&self) -> Objects<K> {
         self.selected("", "")
     }
 
-    /// Like [`all`](Self::all), for a kind that not every server has: while it is not served, the cache is empty and holds up no loop.
-    pub fn optional<K: Kept<DynamicType = ()>>(&self) -> Objects<K> {
+    /// Returns the cache of a kind that the server may not serve. While it is not served, the cache
+    /// is empty and counts as synced.
+    pub fn optional<K: CachedResource<DynamicType = ()>>(&self) -> Objects<K> {
         let objects = self.all();
         let started = self.started();
         started[&name_of::<K>("", "")]
@@ -168,29 +180,36 @@ impl Informers {
     /// [`selected`](Self::selected).
     pub fn namespaced<K>(&self, namespace: &str) -> Objects<K>
     where
-        K: Kept<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
+        K: CachedResource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
     {
         self.fields(&format!("metadata.namespace={namespace}"))
     }
 
-    /// The objects that a field selector chooses.
-    pub fn fields<K: Kept<DynamicType = ()>>(&self, fields: &str) -> Objects<K> {
+    /// Returns the cache of the objects that match a field selector.
+    pub fn fields<K: CachedResource<DynamicType = ()>>(&self, fields: &str) -> Objects<K> {
         self.selected(fields, "")
     }
 
-    /// The objects that a field selector and a label selector choose; an empty one chooses all.
-    pub fn selected<K: Kept<DynamicType = ()>>(&self, fields: &str, labels: &str) -> Objects<K> {
+    /// Returns the cache of the objects that match a field and a label selector. An empty selector
+    /// matches all objects.
+    pub fn selected<K: CachedResource<DynamicType = ()>>(
+        &self,
+        fields: &str,
+        labels: &str,
+    ) -> Objects<K> {
         let name = name_of::<K>(fields, labels);
         self.start(name, Collection::of::<K>(&(), fields, labels))
     }
 
-    /// Only the metadata of every object of a kind that is known at run time. These are not kept when the last user drops them.
+    /// Returns a metadata-only cache of a kind that is known only at run time. Stop its watch with
+    /// [`forget`](Self::forget).
     pub fn metadata(&self, resource: &ApiResource) -> Objects<PartialObjectMeta> {
         let name = format!("metadata {}/{}", resource.api_version, resource.plural);
         self.start(name, Collection::of::<PartialObjectMeta>(resource, "", ""))
     }
 
-    /// Ends the watch that [`metadata`](Self::metadata) started, for a kind that is no longer served.
+    /// Stops the watch started by [`metadata`](Self::metadata), for a kind that is no longer
+    /// served.
     pub fn forget(&self, resource: &ApiResource) {
         let name = format!("metadata {}/{}", resource.api_version, resource.plural);
         if let Some(started) = self.started().remove(&name) {
@@ -198,23 +217,23 @@ impl Informers {
         }
     }
 
-    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Started>> {
+    fn started(&self) -> MutexGuard<'_, BTreeMap<String, Informer>> {
         let started = self.0.started.lock();
         started.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start<K: Kept>(&self, name: String, collection: Collection) -> Objects<K> {
+    fn start<K: CachedResource>(&self, name: String, collection: Collection) -> Objects<K> {
         let mut started = self.started();
-        if let Some(there) = started.get(&name) {
-            let cache = there
+        if let Some(existing) = started.get(&name) {
+            let cache = existing
                 .cache
-                .downcast_ref::<Arc<Watched<K>>>()
-                .expect("the name tells the kind");
+                .downcast_ref::<Arc<InformerCache<K>>>()
+                .expect("the informer name should determine its type");
             return cache.clone();
         }
         let objects = Arc::new(indexed::<K>());
         let watch = self.spawn(&name, collection, objects.clone());
-        let cache = Arc::new(Watched {
+        let cache = Arc::new(InformerCache {
             env: self.0.env.clone(),
             objects,
             watch: watch.clone(),
@@ -222,7 +241,7 @@ impl Informers {
         let erased = Box::new(cache.clone());
         started.insert(
             name,
-            Started {
+            Informer {
                 cache: erased,
                 watch,
             },
@@ -234,7 +253,8 @@ impl Informers {
         let env = &self.0.env;
         let (optional, lost_version) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let subject = name.trim_end_matches(['?', '&']);
-        // Metadata is watched for every served kind, and any one definition can break its own.
+        // Metadata is watched for every served kind, and one faulty CRD can break its own watch, so
+        // the check is advisory.
         let check = match collection.metadata_only {
             true => env.check("metadata-watch", subject, Impact::Advisory),
             false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
@@ -256,12 +276,12 @@ impl Informers {
     }
 }
 
-fn name_of<K: Kept<DynamicType = ()>>(fields: &str, labels: &str) -> String {
+fn name_of<K: CachedResource<DynamicType = ()>>(fields: &str, labels: &str) -> String {
     format!("{}?{fields}&{labels}", K::url_path(&(), None))
 }
 
-fn indexed<K: Kept>() -> Shared<ObjectKey, K> {
-    let cache = Shared::new()
+fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
+    let cache = MemoryCache::new()
         .with_index("namespace", |o: &K| {
             o.meta().namespace.iter().cloned().collect()
         })

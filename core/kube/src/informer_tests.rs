@@ -16,7 +16,7 @@ use std::{
 };
 
 enum Reply {
-    /// The body, and then silence.
+    /// Sends the body and keeps the connection open.
     Open(String),
     Closed(String),
     Status(u16),
@@ -30,14 +30,14 @@ enum Call {
     List,
 }
 
-struct World {
+struct Harness {
     env: Env,
     client: kube::Client,
     uris: Arc<Mutex<Vec<String>>>,
 }
 
-impl World {
-    /// `script` gets the kind of each request and the number of requests before it.
+impl Harness {
+    /// Creates a server whose `script` receives the type and index of each request.
     fn new(script: impl Fn(Call, usize) -> Reply + Send + 'static) -> Self {
         let uris = Arc::<Mutex<Vec<String>>>::default();
         let seen = uris.clone();
@@ -71,7 +71,8 @@ impl World {
         }
     }
 
-    /// The `Informers` is dropped at once, so every test shows that `Objects` keeps its watch.
+    /// Returns a Service cache. The `Informers` is dropped immediately, so every test checks that
+    /// `Objects` keeps its watch alive.
     fn services(&self) -> Objects<Service> {
         Informers::new(self.env.clone(), self.client.clone()).all()
     }
@@ -86,14 +87,15 @@ fn status(code: u16) -> String {
         .to_string()
 }
 
-/// `rest` follows the name and version inside `metadata`, and may close it to add other fields.
+/// Returns an object as JSON. `rest` is appended inside `metadata`, and may close it to add other
+/// fields.
 fn object(name: &str, version: u64, rest: &str) -> String {
     format!(
         r#"{{"metadata":{{"namespace":"a","name":"{name}","resourceVersion":"{version}"{rest}}}}}"#
     )
 }
 
-const BROKEN: &str = r#"},"spec":{"ports":"none""#;
+const INVALID_SPEC: &str = r#"},"spec":{"ports":"none""#;
 
 fn event(kind: &str, object: &str) -> String {
     format!("{{\"type\":\"{kind}\",\"object\":{object}}}\n")
@@ -122,35 +124,35 @@ fn contents(services: &Objects<Service>) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn undecodable_object_is_skipped_and_counted_and_keeps_its_previous_version() {
-    let w = World::new(|_, _| {
+    let h = Harness::new(|_, _| {
         let objects = [
             object("kept", 1, ""),
             object("deleted", 2, ""),
             object("replaced", 2, r#","uid":"1""#),
-            object("never", 3, BROKEN),
+            object("never", 3, INVALID_SPEC),
         ];
         let no_time = r#"},"status":{"conditions":[{"type":"A","status":"True"}]"#;
         let events = [
             initial(&objects, 3),
-            event("MODIFIED", &object("kept", 4, BROKEN)),
-            event("DELETED", &object("deleted", 5, BROKEN)),
+            event("MODIFIED", &object("kept", 4, INVALID_SPEC)),
+            event("DELETED", &object("deleted", 5, INVALID_SPEC)),
             event(
                 "MODIFIED",
-                &object("replaced", 6, &format!(r#","uid":"2"{BROKEN}"#)),
+                &object("replaced", 6, &format!(r#","uid":"2"{INVALID_SPEC}"#)),
             ),
             event("ADDED", r#"{"metadata":{"name":7}}"#),
             event("ADDED", &object("no-time", 7, no_time)),
         ];
         Reply::Open(events.concat())
     });
-    let services = w.services();
-    w.wait(1).await;
+    let services = h.services();
+    h.wait(1).await;
     assert_eq!(contents(&services), ["kept@1", "no-time@7"]);
-    let metrics = w.env.health().to_string();
+    let metrics = h.env.health().to_string();
     let expected = "luthier_check_failures_total{check=\"undecodable-object\"} 4";
     assert!(metrics.contains(expected), "{metrics}");
     assert_eq!(
-        w.env.health().respond("/healthz", "", false).unwrap().0,
+        h.env.health().respond("/healthz", "", false).unwrap().0,
         200
     );
 }
@@ -158,7 +160,7 @@ async fn undecodable_object_is_skipped_and_counted_and_keeps_its_previous_versio
 #[tokio::test(start_paused = true)]
 async fn lone_surrogates_and_deep_managed_fields_are_decoded_in_lists_and_watches() {
     for streams in [true, false] {
-        let w = World::new(move |call, _| {
+        let h = Harness::new(move |call, _| {
             let deep = r#"{"f:a":"#.repeat(400) + "{}" + &"}".repeat(400);
             let objects = [
                 object(
@@ -175,8 +177,8 @@ async fn lone_surrogates_and_deep_managed_fields_are_decoded_in_lists_and_watche
                 Call::Resume => Reply::Open("\n".into()),
             }
         });
-        let services = w.services();
-        w.wait(1).await;
+        let services = h.services();
+        h.wait(1).await;
         assert_eq!(contents(&services), ["deep@1", "half@2"]);
     }
 }
@@ -193,13 +195,13 @@ async fn any_failure_of_initial_events_leads_to_a_list() {
         || Reply::Never,
     ];
     for (number, failure) in failures.into_iter().enumerate() {
-        let w = World::new(move |call, _| match call {
+        let h = Harness::new(move |call, _| match call {
             Call::Initial => failure(),
             Call::List => list(&[object("listed", 2, "")], 2),
             Call::Resume => Reply::Open("\n".into()),
         });
-        let services = w.services();
-        w.wait(16).await;
+        let services = h.services();
+        h.wait(16).await;
         assert_eq!(contents(&services), ["listed@2"], "failure {number}");
         assert!(services.ready().now_or_never().is_some());
     }
@@ -207,26 +209,26 @@ async fn any_failure_of_initial_events_leads_to_a_list() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_watch_is_resumed_after_the_idle_timeout() {
-    let w = World::new(|call, _| match call {
+    let h = Harness::new(|call, _| match call {
         Call::Initial => Reply::Open(initial(&[], 1)),
         _ => Reply::Open(event("ADDED", &object("new", 2, ""))),
     });
-    let services = w.services();
-    w.wait(76).await;
+    let services = h.services();
+    h.wait(76).await;
     assert_eq!(contents(&services), ["new@2"]);
-    assert!(w.uris.lock().unwrap()[1].contains("resourceVersion=1"));
+    assert!(h.uris.lock().unwrap()[1].contains("resourceVersion=1"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn server_that_stays_silent_fails_the_watch_check() {
-    let w = World::new(|_, before| match before {
+    let h = Harness::new(|_, before| match before {
         0 => Reply::Open(initial(&[], 1)),
         _ => Reply::Never,
     });
-    let _services = w.services();
-    w.wait(200).await;
+    let _services = h.services();
+    h.wait(200).await;
     assert!(
-        w.env
+        h.env
             .health()
             .failure("watch")
             .unwrap()
@@ -236,85 +238,85 @@ async fn server_that_stays_silent_fails_the_watch_check() {
 
 #[tokio::test(start_paused = true)]
 async fn forbidden_watch_fails_healthz_until_it_is_allowed() {
-    let w = World::new(|_, before| match before {
+    let h = Harness::new(|_, before| match before {
         0..8 => Reply::Status(403),
         8 => list(&[], 1),
         _ => Reply::Open("\n".into()),
     });
-    let _services = w.services();
-    w.wait(16).await;
+    let _services = h.services();
+    h.wait(16).await;
     let expected = "watch /api/v1/services: 403 Forbidden: the cause";
-    assert_eq!(w.env.health().failure("watch").as_deref(), Some(expected));
+    assert_eq!(h.env.health().failure("watch").as_deref(), Some(expected));
     assert_eq!(
-        w.env.health().respond("/healthz", "", false).unwrap().0,
+        h.env.health().respond("/healthz", "", false).unwrap().0,
         500
     );
-    w.wait(40).await;
-    assert_eq!(w.env.health().failure("watch"), None);
+    h.wait(40).await;
+    assert_eq!(h.env.health().failure("watch"), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn watch_that_always_expires_backs_off() {
-    let w = World::new(|_, _| Reply::Open(initial(&[], 1) + &event("ERROR", &status(410))));
-    let _services = w.services();
-    w.wait(60).await;
-    assert!(w.uris.lock().unwrap().len() < 20);
+    let h = Harness::new(|_, _| Reply::Open(initial(&[], 1) + &event("ERROR", &status(410))));
+    let _services = h.services();
+    h.wait(60).await;
+    assert!(h.uris.lock().unwrap().len() < 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn server_that_comes_back_with_older_data_is_read_again() {
-    let w = World::new(|call, before| match (call, before) {
+    let h = Harness::new(|call, before| match (call, before) {
         (_, 0) => Reply::Open(initial(&[object("lost", 9, "")], 9)),
         (_, 1) => Reply::Status(503),
         (Call::Initial, _) => Reply::Open(initial(&[object("old", 2, "")], 3)),
         _ => Reply::Open("\n".into()),
     });
-    let services = w.services();
-    w.wait(80).await;
+    let services = h.services();
+    h.wait(80).await;
     assert_eq!(contents(&services), ["old@2"]);
-    let lost_write = w.env.timeout(Duration::from_secs(3), services.observed(9));
+    let lost_write = h.env.timeout(Duration::from_secs(3), services.observed(9));
     assert!(
         lost_write.await.is_ok(),
         "a loop must not wait for a lost write"
     );
     assert!(
         services.observed(4).now_or_never().is_none(),
-        "but for a new one"
+        "a loop must still wait for a new write"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn namespaced_informer_requests_only_its_namespace_and_ends_with_its_last_user() {
-    let w = World::new(|_, _| Reply::Open(initial(&[], 1)));
-    let services = Informers::new(w.env.clone(), w.client.clone()).namespaced::<Service>("a");
+    let h = Harness::new(|_, _| Reply::Open(initial(&[], 1)));
+    let services = Informers::new(h.env.clone(), h.client.clone()).namespaced::<Service>("a");
     let subscription = services.subscribe();
     drop(services);
-    w.wait(1).await;
-    assert!(w.uris.lock().unwrap()[0].starts_with("/api/v1/namespaces/a/services?"));
-    assert_eq!(w.env.stragglers().len(), 1);
+    h.wait(1).await;
+    assert!(h.uris.lock().unwrap()[0].starts_with("/api/v1/namespaces/a/services?"));
+    assert_eq!(h.env.stragglers().len(), 1);
     drop(subscription);
-    w.wait(1).await;
-    assert!(w.env.stragglers().is_empty());
+    h.wait(1).await;
+    assert!(h.env.stragglers().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn election_without_a_response_is_retried_and_fails_its_check() {
-    let w = World::new(|_, _| Reply::Never);
+    let h = Harness::new(|_, _| Reply::Never);
     let elector = LeaseElector::new(
-        w.env.clone(),
-        w.client.clone(),
+        h.env.clone(),
+        h.client.clone(),
         ObjectKey::new("a", "b"),
         "me",
     );
     let mut election = elector.elected();
     assert!(
-        w.env
+        h.env
             .timeout(Duration::from_secs(30), &mut election)
             .await
             .is_err()
     );
     assert!(
-        w.env
+        h.env
             .health()
             .failure("election")
             .unwrap()

@@ -1,20 +1,29 @@
+//! Object keys and accessors for object metadata.
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use kube::Resource;
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::fmt;
 
-/// The namespace and name of an object. The namespace is empty for kinds of the cluster's scope.
+/// The namespace and name of an object.
+///
+/// ```
+/// use luthier_kube::ObjectKey;
+///
+/// assert_eq!(ObjectKey::new("default", "web").to_string(), "default/web");
+/// assert_eq!(ObjectKey::new("", "node-1").to_string(), "node-1");
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
-    /// The namespace, or "".
+    /// The object's namespace. Empty for cluster-scoped kinds.
     pub namespace: String,
-    /// The name.
+    /// The object's name.
     pub name: String,
 }
 
 impl ObjectKey {
-    /// A key from its parts.
+    /// Creates a key from a namespace and a name.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -32,7 +41,7 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// The key of an object.
+/// Returns the key of an object.
 pub fn key_of(object: &impl Resource) -> ObjectKey {
     let meta = object.meta();
     ObjectKey {
@@ -41,7 +50,7 @@ pub fn key_of(object: &impl Resource) -> ObjectKey {
     }
 }
 
-/// The object's resourceVersion as a number; 0 if it has none.
+/// Returns the object's `resourceVersion` as a number, or 0 if it is missing or not numeric.
 pub fn version_of(object: &impl Resource) -> u64 {
     object
         .meta()
@@ -51,7 +60,7 @@ pub fn version_of(object: &impl Resource) -> u64 {
         .unwrap_or(0)
 }
 
-/// The reference to the controller of an object, if it has one.
+/// Returns the object's controller owner reference, if any.
 pub fn controller_of(object: &impl Resource) -> Option<&OwnerReference> {
     object
         .meta()
@@ -61,7 +70,7 @@ pub fn controller_of(object: &impl Resource) -> Option<&OwnerReference> {
         .find(|o| o.controller == Some(true))
 }
 
-/// The reference that makes `parent` the controller of a child, which foreground deletion waits for.
+/// Returns a controller owner reference to `parent`, with `blockOwnerDeletion` set.
 pub fn owned_by<K: Resource<DynamicType = ()>>(parent: &K) -> OwnerReference {
     OwnerReference {
         api_version: K::api_version(&()).into_owned(),
@@ -73,7 +82,7 @@ pub fn owned_by<K: Resource<DynamicType = ()>>(parent: &K) -> OwnerReference {
     }
 }
 
-/// Wall time as the API writes it. Its fraction is kept: types of whole seconds drop it when written.
-pub fn time(wall: Wall) -> Time {
+/// Converts a wall-clock time to an API `Time`. Fractional seconds are kept until it is serialized.
+pub fn time(wall: WallTime) -> Time {
     Time(Timestamp::from_nanosecond(i128::from(wall.0)).unwrap_or(Timestamp::MAX))
 }

@@ -1,3 +1,5 @@
+//! Leader election with a `coordination.k8s.io` Lease.
+
 use crate::{ApiError, ObjectKey, reflector::describe, time};
 use async_trait::async_trait;
 use k8s_openapi::{
@@ -6,17 +8,19 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{Elector, Leadership};
-use luthier_env::{Env, Impact, Mono};
+use luthier_env::{Env, Impact, MonotonicTime};
 use std::{fmt::Debug, time::Duration};
 
-/// Bounds the release of a lease, so that a silent server does not hold up a shutdown.
+/// Timeout for releasing a lease, so that an unresponsive server does not block shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Elects one of several by a Lease of the Kubernetes API.
+/// An [`Elector`] that uses a Kubernetes Lease.
 ///
 /// # Guarantees
-/// Holders judge a lease by how long they themselves have seen it unchanged, so clocks need not agree. The holder gives up by its own
-/// clock a third of the term before another may take it. Writes in flight at that moment are what [`fenced`](crate::fenced) is for.
+/// A candidate considers a lease expired once it has observed it unchanged for the lease duration,
+/// so clocks need not be synchronized. A leader that cannot renew steps down after two thirds of
+/// that duration, before another can take over. Use [`fenced`](crate::fenced) to reject writes
+/// still in flight.
 #[derive(Clone, Debug)]
 pub struct LeaseElector {
     env: Env,
@@ -27,7 +31,8 @@ pub struct LeaseElector {
 }
 
 impl LeaseElector {
-    /// `holder` tells this candidate from all others, also from its own earlier lives.
+    /// Creates a candidate for the Lease `key`. `holder` must be unique among all candidates,
+    /// including earlier runs of this process.
     pub fn new(env: Env, client: Client, key: ObjectKey, holder: impl Into<String>) -> Self {
         let api = Api::namespaced(client, &key.namespace);
         Self {
@@ -39,7 +44,8 @@ impl LeaseElector {
         }
     }
 
-    /// How long a lease holds without a renewal. Default 15 s; at least 1 s.
+    /// Sets the lease duration. The default is 15 s and the minimum is 1 s.
+    #[doc(alias = "lease_duration")]
     pub fn with_term(self, term: Duration) -> Self {
         Self {
             term: term.max(Duration::from_secs(1)),
@@ -49,13 +55,13 @@ impl LeaseElector {
 
     fn spec(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = Some(MicroTime(time(self.env.wall()).0));
-        let mine = before.is_some_and(|b| b.holder_identity.as_deref() == Some(&self.holder));
+        let is_holder = before.is_some_and(|b| b.holder_identity.as_deref() == Some(&self.holder));
         let transitions = before.and_then(|b| b.lease_transitions).unwrap_or(0)
-            + i32::from(before.is_some() && !mine);
+            + i32::from(before.is_some() && !is_holder);
         LeaseSpec {
             holder_identity: Some(self.holder.clone()),
             lease_duration_seconds: Some(self.term.as_secs() as i32),
-            acquire_time: if mine {
+            acquire_time: if is_holder {
                 before.and_then(|b| b.acquire_time.clone())
             } else {
                 now.clone()
@@ -66,10 +72,10 @@ impl LeaseElector {
         }
     }
 
-    /// Takes or renews the lease if it is free, ours, or has not moved for its whole term.
-    async fn take(
+    /// Acquires or renews the lease if it is free, held by this candidate or expired.
+    async fn try_acquire_or_renew(
         &self,
-        seen: &mut Option<(Option<LeaseSpec>, Mono)>,
+        observed: &mut Option<(Option<LeaseSpec>, MonotonicTime)>,
     ) -> Result<Option<Lease>, kube::Error> {
         let Some(mut lease) = self.api.get_opt(&self.key.name).await? else {
             let metadata = ObjectMeta {
@@ -88,8 +94,11 @@ impl LeaseElector {
                 .map(Some);
         };
         let now = self.env.now();
-        if seen.as_ref().is_none_or(|(spec, _)| *spec != lease.spec) {
-            *seen = Some((lease.spec.clone(), now));
+        if observed
+            .as_ref()
+            .is_none_or(|(spec, _)| *spec != lease.spec)
+        {
+            *observed = Some((lease.spec.clone(), now));
         }
         let spec = lease.spec.as_ref();
         let holder = spec
@@ -100,7 +109,7 @@ impl LeaseElector {
                 .unwrap_or(0)
                 .max(0) as u64,
         );
-        let since = seen.as_ref().map_or(now, |(_, since)| *since);
+        let since = observed.as_ref().map_or(now, |(_, since)| *since);
         if !holder.is_empty() && holder != self.holder && now - since < term {
             return Ok(None);
         }
@@ -111,22 +120,28 @@ impl LeaseElector {
             .map(Some)
     }
 
-    /// Renews the lease, which was requested at `taken`, until that fails or `lost` is cancelled.
-    async fn keep(self, taken: Mono, lost: luthier_env::Cancel) {
-        let (every, mut until) = (self.term / 5, taken + self.term * 2 / 3);
-        let mut seen = None;
+    /// Renews the lease, requested at `acquired_at`, until renewal fails or `lost` is cancelled.
+    async fn renew_loop(self, acquired_at: MonotonicTime, lost: luthier_env::Cancel) {
+        let (renew_interval, mut deadline) = (self.term / 5, acquired_at + self.term * 2 / 3);
+        let mut observed = None;
         while !lost.is_cancelled() {
             // A slow request may have used most of the term.
-            let pause = every.min((until - self.env.now()) / 2).max(every / 10);
+            let pause = renew_interval
+                .min((deadline - self.env.now()) / 2)
+                .max(renew_interval / 10);
             if self.env.timeout(pause, lost.cancelled()).await.is_ok() {
                 return;
             }
-            let left = until - self.env.now();
-            let asked = self.env.now();
-            match self.env.timeout(left, self.take(&mut seen)).await {
-                Ok(Ok(Some(_))) => until = asked + self.term * 2 / 3,
-                Ok(Ok(None)) => break, // another holds it
-                Ok(Err(e)) if self.env.now() < until => {
+            let remaining = deadline - self.env.now();
+            let requested_at = self.env.now();
+            match self
+                .env
+                .timeout(remaining, self.try_acquire_or_renew(&mut observed))
+                .await
+            {
+                Ok(Ok(Some(_))) => deadline = requested_at + self.term * 2 / 3,
+                Ok(Ok(None)) => break, // another candidate holds the lease
+                Ok(Err(e)) if self.env.now() < deadline => {
                     tracing::warn!(lease = %self.key, "lease not renewed: {}", describe(&e));
                 }
                 _ => {
@@ -157,13 +172,17 @@ impl LeaseElector {
 impl Elector for LeaseElector {
     async fn elected(&self) -> Leadership {
         let mut rng = self.env.rng(&format!("{} {}", self.key, self.holder));
-        let mut seen = None;
+        let mut observed = None;
         let subject = format!("election by the Lease {}", self.key);
         let check = self.env.check("election", subject, Impact::Unhealthy);
         let limit = self.term * 2 / 3;
         loop {
-            let asked = self.env.now();
-            match self.env.timeout(limit, self.take(&mut seen)).await {
+            let requested_at = self.env.now();
+            match self
+                .env
+                .timeout(limit, self.try_acquire_or_renew(&mut observed))
+                .await
+            {
                 Ok(Ok(Some(lease))) => {
                     check.passed();
                     let transitions =
@@ -172,7 +191,7 @@ impl Elector for LeaseElector {
                     self.env
                         .spawn(
                             format!("renew lease {}", self.key),
-                            self.clone().keep(asked, term.lost.clone()),
+                            self.clone().renew_loop(requested_at, term.lost.clone()),
                         )
                         .detach();
                     return term;
@@ -192,8 +211,8 @@ impl Elector for LeaseElector {
         term.lost.cancel();
         match self.env.timeout(RESIGN_TIMEOUT, self.release()).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => tracing::debug!(lease = %self.key, "lease not given up: {e}"),
-            Err(e) => tracing::debug!(lease = %self.key, "lease not given up: {e}"),
+            Ok(Err(e)) => tracing::debug!(lease = %self.key, "failed to release lease: {e}"),
+            Err(e) => tracing::debug!(lease = %self.key, "failed to release lease: {e}"),
         }
     }
 }

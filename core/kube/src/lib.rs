@@ -1,8 +1,9 @@
-//! Where control loops meet the Kubernetes API.
+//! Informers, leader election and events for control loops that use the Kubernetes API.
 //!
-//! [`Informers`] keep one shared, indexed copy of each kind a process looks at; [`KubeSources`] makes keys of their changes;
-//! [`Recorder`] writes events; [`LeaseElector`] lets one of several masters lead, and [`fenced`] marks the writes of its term,
-//! so that an API server of ours refuses those of a term that is over.
+//! [`Informers`] keeps one shared, indexed cache for each watched kind. [`KubeSources`] maps their
+//! changes to reconcile keys. [`Recorder`] writes events. [`LeaseElector`] elects a leader, and
+//! [`fenced`] tags the leader's writes with its term, so that a Luthier API server rejects writes
+//! from a stale leader.
 //!
 //! ```no_run
 //! use k8s_openapi::api::{apps::v1::{Deployment, ReplicaSet}, core::v1::ConfigMap};
@@ -10,7 +11,7 @@
 //! use luthier_env::{Cancel, Env};
 //! use luthier_kube::{Informers, KubeSources, ObjectKey, Objects};
 //!
-//! /// Says how many ReplicaSets a Deployment has.
+//! /// Prints the number of ReplicaSets of each Deployment.
 //! struct Count { deployments: Objects<Deployment>, sets: Objects<ReplicaSet> }
 //!
 //! #[async_trait::async_trait]
@@ -33,22 +34,23 @@
 //! let env = Env::real();
 //! let informers = Informers::new(env.clone(), kube::Client::try_default().await?);
 //! let mut runner = Runner::new(env);
-//! runner.add(Count { deployments: informers.all(), sets: informers.all() }, Options::default());
+//! let count = Count { deployments: informers.all(), sets: informers.all() };
+//! runner.add(count, Options::default());
 //! runner.run(Cancel::new()).await;
 //! # Ok(()) }
 //! ```
 //!
 //! # Invariants
-//! - A kind with the same selectors is watched once for each [`Informers`], however many loops read it.
-//! - What vanished while a watch was broken is told as deleted once it is back.
-//! - A watch runs as long as its [`Informers`], one of its [`Objects`] or a subscription lives.
-//! - After any failure an informer reads everything again, by a list if the server's initial events
-//!   failed. So it also follows a server whose store was restored from a backup.
-//! - An object that cannot be decoded stops no other. The cache keeps its previous version, if it
-//!   has one. Lone surrogates and deeply nested `managedFields` are repaired instead.
+//! - An [`Informers`] runs one watch per kind and set of selectors, however many loops read it.
+//! - Objects deleted while a watch was down are delivered as deletions when it recovers.
+//! - A watch runs until its [`Informers`], all its [`Objects`] and all subscriptions are dropped.
+//! - After a failure an informer rereads all objects, with a list if the streamed initial events
+//!   failed. It therefore also follows a server whose store was restored from a backup.
+//! - An undecodable object does not affect other objects. The cache keeps its previous version, if
+//!   any. Lone surrogates and deeply nested `managedFields` are repaired instead.
 //!
 //! # Bounds
-//! | what | bound | then |
+//! | quantity | bound | at the bound |
 //! |---|---|---|
 //! | silence before or during initial events | 15 s | a list |
 //! | silence of a watch | 75 s | a new watch, which the server must end within 60 s |
@@ -59,19 +61,19 @@
 //! | one attempt to take a Lease | two thirds of its term | a failure |
 //!
 //! # Health checks
-//! What keeps failing is logged at `warn` and fails a check of
-//! [`Env::health`](luthier_env::Env::health): `watch` and `election` fail `/healthz`;
+//! Persistent failures are logged at `warn` and fail a check of
+//! [`Env::health`](luthier_env::Env::health). `watch` and `election` fail `/healthz`;
 //! `metadata-watch`, `undecodable-object` and `events` are advisory.
 //!
 //! # Caveats
-//! An informer keeps whole objects, of all namespaces unless it is [`Informers::namespaced`]: its
-//! user must be allowed to list and watch them there. A loop does not begin before all it reads has
-//! been read once, so a kind that the server does not know holds it up, unless it is
-//! [`Informers::optional`]. An object that has not been decodable since the informer started is
-//! missing from the cache; `kube::core::DeserializeGuard` as the kind lets a loop see it.
+//! An informer caches whole objects from all namespaces, unless it is [`Informers::namespaced`],
+//! and needs permission to list and watch them there. A loop starts only when all its caches have
+//! synced, so a kind that the server does not serve blocks it, unless it is
+//! [`Informers::optional`]. An object that has been undecodable since the informer started is
+//! missing from the cache; use `kube::core::DeserializeGuard` as the kind to see it.
 
-mod amount;
 mod collection;
+mod compat;
 mod decoders;
 mod error;
 mod events;
@@ -81,16 +83,19 @@ mod informer;
 mod informer_tests;
 mod key;
 mod lease;
+mod quantity;
 mod reflector;
 mod repair;
 mod sink;
 mod sources;
 
-pub use amount::Amount;
+#[allow(deprecated)]
+pub use compat::Amount;
 pub use error::ApiError;
 pub use events::Recorder;
 pub use fence::{LEADER_HEADER, fenced};
 pub use informer::{Informers, Objects};
 pub use key::{ObjectKey, controller_of, key_of, owned_by, time, version_of};
 pub use lease::LeaseElector;
+pub use quantity::ParsedQuantity;
 pub use sources::KubeSources;

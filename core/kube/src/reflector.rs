@@ -25,11 +25,12 @@ use std::{
 
 /// API servers send a bookmark every 60 s, and end other requests after 60 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// For the headers of a watch, and for each part of its initial events.
+/// Timeout for the response headers of a watch, and for each chunk of its initial events.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Bookmarks are optional, so the watch after a silent one asks the server to end it in time.
-const PROBE_SECONDS: u32 = 60;
-/// A watch that ends sooner has failed; one that lasts longer has recovered.
+/// The `timeoutSeconds` of the watch that follows an idle one. Bookmarks are optional, so the
+/// server is asked to end it before `IDLE_TIMEOUT`.
+const PROBE_TIMEOUT_SECONDS: u32 = 60;
+/// A watch that ends sooner counts as failed; one that lasts longer counts as recovered.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 const MAX_EVENT_BYTES: usize = 64 << 20;
 
@@ -46,9 +47,9 @@ pub(crate) struct Reflector {
 
 #[derive(Default)]
 struct Progress {
-    /// Where the next watch resumes. Without it everything is read again.
+    /// The version from which the next watch resumes. If `None`, all objects are reread.
     version: Option<String>,
-    /// Failures since a watch last worked.
+    /// Number of failures since the last working watch.
     failures: u32,
     /// Whether initial events failed, so that the next read is a list.
     must_list: bool,
@@ -117,8 +118,8 @@ impl Reflector {
                     Err(error) => error,
                 }
             };
-            // The server that comes back may have been restored, and a watch from a version that
-            // it has lost would skip changes without an error.
+            // The server may have been restored from a backup, and a watch from a version that it
+            // has lost would silently skip changes.
             if error.status() != Some(429) {
                 (progress.version, progress.was_silent) = (None, false);
             }
@@ -138,14 +139,15 @@ impl Reflector {
         }
     }
 
-    /// Uses discovery, because a request for an unknown resource may get 403 rather than 404.
+    /// Returns whether the resource is not served. Uses discovery, because a request for an unknown
+    /// resource may get 403 rather than 404.
     async fn is_unserved(&self) -> bool {
         let (group, plural) = self.collection.path.rsplit_once('/').unwrap_or_default();
         let Ok(request) = http::Request::get(group).body(vec![]) else {
             return false;
         };
         let served = self.client.request::<APIResourceList>(request);
-        match within(&self.env, RESPONSE_TIMEOUT, served).await {
+        match with_timeout(&self.env, RESPONSE_TIMEOUT, served).await {
             Ok(served) => served.resources.iter().all(|r| r.name != plural),
             Err(e) => e.is_not_found(),
         }
@@ -154,13 +156,13 @@ impl Reflector {
     /// Runs one watch. After `Ok`, the next one resumes at once.
     async fn watch(&mut self, progress: &mut Progress) -> Result<(), Error> {
         let mut initial_keys = progress.version.is_none().then(BTreeSet::new);
-        let timeout = progress.was_silent.then_some(PROBE_SECONDS);
+        let timeout = progress.was_silent.then_some(PROBE_TIMEOUT_SECONDS);
         let request = self
             .collection
             .watch(progress.version.as_deref(), timeout)?;
         let response = self.client.request_stream(request);
-        let mut body = pin!(within(&self.env, RESPONSE_TIMEOUT, response).await?);
-        let (begun, mut line) = (self.env.now(), Vec::new());
+        let mut body = pin!(with_timeout(&self.env, RESPONSE_TIMEOUT, response).await?);
+        let (started_at, mut line) = (self.env.now(), Vec::new());
         loop {
             let is_recovering = progress.failures > 0 && !progress.was_silent;
             let limit = match initial_keys {
@@ -171,12 +173,12 @@ impl Reflector {
             match read_line(&self.env, &mut body, &mut line, limit).await? {
                 Read::Line => {}
                 Read::End => break,
-                Read::Silence if initial_keys.is_some() => return Err(silent(limit)),
+                Read::Silence if initial_keys.is_some() => return Err(idle_error(limit)),
                 Read::Silence if is_recovering => {
                     self.recovered(progress);
                     continue;
                 }
-                Read::Silence if progress.was_silent => return Err(silent(limit)),
+                Read::Silence if progress.was_silent => return Err(idle_error(limit)),
                 Read::Silence => {
                     progress.was_silent = true;
                     return Ok(());
@@ -184,7 +186,7 @@ impl Reflector {
             }
             let was_initial = initial_keys.is_some();
             let version = self.apply(&String::from_utf8_lossy(&line), &mut initial_keys)?;
-            line = Vec::new(); // one large object must not pin its size for each watch
+            line = Vec::new(); // do not retain the capacity of one large event
             if initial_keys.is_none() && version > 0 {
                 progress.version = Some(version.to_string());
                 self.cache.advance(version);
@@ -197,8 +199,8 @@ impl Reflector {
             return Err(failure("the watch ended before its initial events"));
         }
         // A server that is shutting down closes every watch at once; retrying at once would spin.
-        if self.env.now() - begun < MIN_WATCH_DURATION {
-            return Err(failure("the watch ended at once"));
+        if self.env.now() - started_at < MIN_WATCH_DURATION {
+            return Err(failure("the server closed the watch immediately"));
         }
         self.recovered(progress);
         Ok(())
@@ -271,7 +273,7 @@ impl Reflector {
                     .await
                     .map_err(Error::ReadEvents)
             };
-            within(&self.env, IDLE_TIMEOUT, read).await?;
+            with_timeout(&self.env, IDLE_TIMEOUT, read).await?;
             let text = String::from_utf8_lossy(&bytes);
             let page: Page = serde_json::from_str(&text).map_err(Error::SerdeError)?;
             for item in page.items.into_iter().flatten() {
@@ -288,13 +290,13 @@ impl Reflector {
 }
 
 /// Fails `request` if it takes longer than `limit`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     env: &Env,
     limit: Duration,
     request: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let response = env.timeout(limit, request).await;
-    response.unwrap_or_else(|_| Err(silent(limit)))
+    response.unwrap_or_else(|_| Err(idle_error(limit)))
 }
 
 /// Appends to `line` up to the next newline. `limit` bounds each wait for more bytes.
@@ -311,8 +313,8 @@ async fn read_line(
         let mut chunk = chunk.map_err(Error::ReadEvents)?;
         if chunk.is_empty() {
             // The last event may lack its newline, or the stream was cut off inside it.
-            let is_whole = serde_json::from_slice::<&RawValue>(line).is_ok();
-            return Ok(if is_whole { Read::Line } else { Read::End });
+            let is_complete = serde_json::from_slice::<&RawValue>(line).is_ok();
+            return Ok(if is_complete { Read::Line } else { Read::End });
         }
         let taken = std::io::BufRead::read_until(&mut chunk, b'\n', line);
         body.consume_unpin(taken.map_err(Error::ReadEvents)?);
@@ -329,11 +331,12 @@ fn failure(text: impl Into<String>) -> Error {
     Error::Service(text.into().into())
 }
 
-fn silent(limit: Duration) -> Error {
+fn idle_error(limit: Duration) -> Error {
     failure(format!("the server sent nothing for {limit:?}"))
 }
 
-/// Returns the cause chain. kube's own text for a Status is Rust's debug format.
+/// Formats an error with its sources. Avoids kube's `Display` for a `Status`, which is debug
+/// output.
 pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::Api(status) => format!("{} {}: {}", status.code, status.reason, status.message),

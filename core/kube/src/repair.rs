@@ -24,8 +24,8 @@ pub(crate) fn text(json: &str) -> String {
     out + rest
 }
 
-/// Gives Go's zero time to status conditions without a `lastTransitionTime`. Kubernetes stores such
-/// conditions, and k8s-openapi's `Condition` requires the field.
+/// Sets a missing `lastTransitionTime` of status conditions to Go's zero time. Kubernetes stores
+/// such conditions, but k8s-openapi's `Condition` requires the field.
 pub(crate) fn transition_times(json: &str) -> serde_json::Result<String> {
     let mut object: Value = serde_json::from_str(json)?;
     let conditions = object.pointer_mut("/status/conditions");
@@ -54,7 +54,7 @@ fn string_length(text: &str) -> usize {
     text.len()
 }
 
-/// Returns the length of the object that `text` starts with, if it starts with a whole one.
+/// Returns the length of the JSON object at the start of `text`, if it is complete.
 fn object_length(text: &str) -> Option<usize> {
     text.strip_prefix('{')?;
     let (mut at, mut depth) = (1, 1usize);

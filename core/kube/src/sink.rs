@@ -1,7 +1,7 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
-use crate::{ObjectKey, informer::Kept, key_of, repair, version_of};
-use luthier_core::{Cache, Shared};
+use crate::{ObjectKey, informer::CachedResource, key_of, repair, version_of};
+use luthier_core::{Cache, MemoryCache};
 use luthier_env::{Check, Env, Impact};
 use serde::Deserialize;
 use std::{
@@ -13,9 +13,9 @@ use std::{
     time::Duration,
 };
 
-const CHECK: &str = "undecodable-object";
+const CHECK_NAME: &str = "undecodable-object";
 
-/// A cache of any kind. `put` returns the object's key and version.
+/// A type-erased cache. `put` returns the object's key and version.
 pub(crate) trait Sink: Send + Sync {
     fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)>;
     fn uid(&self, key: &ObjectKey) -> Option<String>;
@@ -26,15 +26,15 @@ pub(crate) trait Sink: Send + Sync {
     fn rewind(&self, version: u64);
 }
 
-impl<K: Kept> Sink for Shared<ObjectKey, K> {
+impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
     fn put(&self, json: &str) -> serde_json::Result<(ObjectKey, u64)> {
         let mut object: K = serde_json::from_str(json)?;
         object.meta_mut().managed_fields = None;
         let (key, version) = (key_of(&object), version_of(&object));
-        // After a relist most objects are unchanged, and must not trigger a reconcile. The version
-        // alone does not show that: a restored store gives it out a second time.
+        // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
+        // versions is not enough, because a restored store reuses them.
         if self.get(&key).is_none_or(|old| old.meta() != object.meta()) {
-            Shared::put(self, key.clone(), object);
+            MemoryCache::put(self, key.clone(), object);
         }
         Ok((key, version))
     }
@@ -44,7 +44,7 @@ impl<K: Kept> Sink for Shared<ObjectKey, K> {
     }
 
     fn remove(&self, key: &ObjectKey) {
-        Shared::remove(self, key);
+        MemoryCache::remove(self, key);
     }
 
     fn complete(&self, keys: &BTreeSet<ObjectKey>) {
@@ -53,11 +53,11 @@ impl<K: Kept> Sink for Shared<ObjectKey, K> {
     }
 
     fn advance(&self, version: u64) {
-        Shared::advance(self, version);
+        MemoryCache::advance(self, version);
     }
 
     fn rewind(&self, version: u64) {
-        Shared::rewind(self, version);
+        MemoryCache::rewind(self, version);
     }
 }
 
@@ -66,12 +66,13 @@ pub(crate) struct Writer {
     env: Env,
     name: String,
     sink: Arc<dyn Sink>,
-    /// The newest version that the cache has.
+    /// The newest version in the cache.
     version: u64,
-    /// The newest version that the server has lost, until it has given that out again; else 0.
+    /// The newest version that the server has lost, until it passes that version again; otherwise
+    /// 0.
     lost_version: Arc<AtomicU64>,
     undecodable: BTreeMap<ObjectKey, Check>,
-    /// Objects that lack even a readable name.
+    /// The health check for objects whose name cannot be decoded.
     nameless: Check,
 }
 
@@ -94,13 +95,13 @@ impl Writer {
             lost_version: lost,
             undecodable: BTreeMap::new(),
             nameless: env
-                .check(CHECK, name, Impact::Advisory)
+                .check(CHECK_NAME, name, Impact::Advisory)
                 .with_grace(Duration::ZERO),
         }
     }
 
     /// Stores an object, and returns its key and version. If it cannot be decoded, the cache keeps
-    /// its previous version: a loop would take a missing object for a deleted one.
+    /// its previous version, because a loop would treat a missing object as deleted.
     pub(crate) fn put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
         let stored = self.sink.put(json).or_else(|_| {
             let repaired = repair::text(json);
@@ -116,11 +117,11 @@ impl Writer {
         };
         let (key, version, uid) = self.identify(json)?;
         if self.sink.uid(&key) != uid {
-            self.sink.remove(&key); // the cached one was deleted, and its name used again
+            self.sink.remove(&key); // the cached object was deleted and its name reused
         }
         let check = self.undecodable.entry(key.clone()).or_insert_with(|| {
             let subject = format!("{key} of {}", self.name);
-            let check = self.env.check(CHECK, subject, Impact::Advisory);
+            let check = self.env.check(CHECK_NAME, subject, Impact::Advisory);
             check.with_grace(Duration::ZERO)
         });
         check.failed(format_args!("skipped, cannot decode it: {error}"));
@@ -135,7 +136,7 @@ impl Writer {
         Some((key, version))
     }
 
-    /// Ends a read of all objects, which found `keys` at `version`. 0 is an unknown version.
+    /// Completes a full read that found `keys` at `version`. A version of 0 is unknown.
     pub(crate) fn complete(&mut self, keys: &BTreeSet<ObjectKey>, version: u64) {
         self.sink.complete(keys);
         self.undecodable.retain(|key, _| keys.contains(key));
@@ -160,7 +161,7 @@ impl Writer {
         self.sink.advance(version);
     }
 
-    /// Returns an object's key, version and uid, without decoding anything else of it.
+    /// Returns an object's key, version and UID without decoding the rest of it.
     fn identify(&self, json: &str) -> Option<(ObjectKey, u64, Option<String>)> {
         #[derive(Deserialize)]
         struct Object {

@@ -2,12 +2,12 @@ use crate::{ObjectKey, Objects, controller_of, key_of};
 use kube::Resource;
 use luthier_core::Sources;
 
-/// Keys from objects of the Kubernetes API.
+/// An extension trait that maps changes of Kubernetes objects to reconcile keys.
 pub trait KubeSources {
-    /// Each object's own key.
+    /// Enqueues the key of each changed object.
     fn objects<K: Resource + Send + Sync + 'static>(&mut self, objects: &Objects<K>) -> &mut Self;
 
-    /// The key of the `Parent` that controls a child; children of other parents are passed over.
+    /// Enqueues the key of the `Parent` that controls each changed child. Ignores other children.
     fn owned<Parent, Child>(&mut self, children: &Objects<Child>) -> &mut Self
     where
         Parent: Resource<DynamicType = ()> + 'static,

@@ -1,65 +1,78 @@
+//! Parsing and arithmetic for resource quantities.
+
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use std::{iter::Sum, ops::Add};
 
-/// An amount of a resource, exact to a billionth, which is as fine as a Kubernetes quantity (`500m`, `1.5Gi`) can be.
+/// A parsed Kubernetes quantity, such as `500m` or `1.5Gi`, with the API's full precision of one
+/// billionth.
 ///
-/// Add first and round last: that is how every part of Kubernetes counts.
+/// Add quantities first and round last, as Kubernetes does.
+///
+/// ```
+/// use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+/// use luthier_kube::ParsedQuantity;
+///
+/// let cpu = ParsedQuantity::of(&Quantity("1.5".into())).unwrap();
+/// assert_eq!((cpu + ParsedQuantity::milli(250)).to_milli(), 1750);
+/// assert_eq!(cpu.to_whole(), 2);
+/// ```
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Amount(i128);
+pub struct ParsedQuantity(i128);
 
-const ONE: i128 = 1_000_000_000;
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
 
-impl Amount {
-    /// Reads a quantity; `None` if it is not one.
+impl ParsedQuantity {
+    /// Parses a quantity. Returns `None` if it is malformed or out of range.
     pub fn of(quantity: &Quantity) -> Option<Self> {
         parse(quantity.0.trim()).map(Self)
     }
 
-    /// So many whole units.
+    /// Creates a quantity from whole units.
     pub const fn whole(units: i64) -> Self {
-        Self(units as i128 * ONE)
+        Self(units as i128 * NANOS_PER_UNIT)
     }
 
-    /// So many thousandths.
+    /// Creates a quantity from thousandths of a unit.
     pub const fn milli(thousandths: i64) -> Self {
-        Self(thousandths as i128 * (ONE / 1000))
+        Self(thousandths as i128 * (NANOS_PER_UNIT / 1000))
     }
 
-    /// In whole units, rounded up, at most what fits.
+    /// Returns the value in whole units, rounded up and clamped to `i64`.
     pub fn to_whole(self) -> i64 {
-        up(self.0, ONE)
+        div_ceil_clamped(self.0, NANOS_PER_UNIT)
     }
 
-    /// In thousandths, rounded up, at most what fits: so processors are counted.
+    /// Returns the value in thousandths, such as millicores, rounded up and clamped to `i64`.
     pub fn to_milli(self) -> i64 {
-        up(self.0, ONE / 1000)
+        div_ceil_clamped(self.0, NANOS_PER_UNIT / 1000)
     }
 
-    /// In billionths, exactly.
+    /// Returns the exact value in billionths.
     pub const fn to_nano(self) -> i128 {
         self.0
     }
 
-    /// In units of `divisor`, rounded up, at most what fits; `None` if that is nothing.
+    /// Divides by `divisor`, rounding up and clamping to `i64`. Returns `None` unless `divisor` is
+    /// positive.
     pub fn in_units_of(self, divisor: Self) -> Option<i64> {
-        (divisor.0 > 0).then(|| up(self.0, divisor.0))
+        (divisor.0 > 0).then(|| div_ceil_clamped(self.0, divisor.0))
     }
 }
 
-impl Add for Amount {
+impl Add for ParsedQuantity {
     type Output = Self;
     fn add(self, other: Self) -> Self {
         Self(self.0.saturating_add(other.0))
     }
 }
 
-impl Sum for Amount {
+impl Sum for ParsedQuantity {
     fn sum<I: Iterator<Item = Self>>(amounts: I) -> Self {
         amounts.fold(Self::default(), Add::add)
     }
 }
 
-fn up(amount: i128, by: i128) -> i64 {
+fn div_ceil_clamped(amount: i128, by: i128) -> i64 {
     let rounded = amount.div_euclid(by) + i128::from(amount.rem_euclid(by) != 0);
     let limits = (i128::from(i64::MIN), i128::from(i64::MAX));
     rounded.clamp(limits.0, limits.1) as i64
@@ -89,10 +102,10 @@ fn parse(text: &str) -> Option<i128> {
         None => (10, suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
     };
     let factor = base.checked_pow(power.unsigned_abs())?;
-    let (times, over) = if power < 0 { (1, factor) } else { (factor, 1) };
-    let over = over.checked_mul(10_i128.checked_pow(fraction.len() as u32)?)?;
-    let amount = digits.checked_mul(ONE)?.checked_mul(times)?;
-    Some(sign * (amount / over + i128::from(amount % over != 0)))
+    let (numerator, denominator) = if power < 0 { (1, factor) } else { (factor, 1) };
+    let denominator = denominator.checked_mul(10_i128.checked_pow(fraction.len() as u32)?)?;
+    let amount = digits.checked_mul(NANOS_PER_UNIT)?.checked_mul(numerator)?;
+    Some(sign * (amount / denominator + i128::from(amount % denominator != 0)))
 }
 
 #[cfg(test)]
@@ -100,8 +113,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_notation_is_read() {
-        let read = |text: &str| Amount::of(&Quantity(text.into()));
+    fn all_quantity_notations_are_parsed() {
+        let read = |text: &str| ParsedQuantity::of(&Quantity(text.into()));
         for (text, milli) in [
             ("1", 1_000),
             ("100m", 100),
@@ -117,7 +130,11 @@ mod tests {
             ("1Ki", 1_024_000),
             ("12E", i64::MAX),
         ] {
-            assert_eq!(read(text).map(Amount::to_milli), Some(milli), "{text}");
+            assert_eq!(
+                read(text).map(ParsedQuantity::to_milli),
+                Some(milli),
+                "{text}"
+            );
         }
         for bad in ["", ".", "x", "1x", "1 ", "1.2.3", "Gi", "1e", "1e999"] {
             assert_eq!(parse(bad), None, "{bad}");
@@ -126,7 +143,7 @@ mod tests {
 
     #[test]
     fn sums_round_once() {
-        let half = Amount::of(&Quantity("500u".into())).unwrap();
+        let half = ParsedQuantity::of(&Quantity("500u".into())).unwrap();
         assert_eq!((half + half).to_milli(), 1);
         assert_eq!(half.to_milli(), 1);
     }
