@@ -1,5 +1,9 @@
-use crate::{Credentials, Error, ErrorKind, Result, SigningRequest, Template, Validity, der};
-use luthier_env::{Env, Wall};
+//! The certificate authority: creation, issuance and signing of requests.
+
+use crate::{
+    CertificateTemplate, Credentials, Error, ErrorKind, Result, SigningRequest, Validity, der,
+};
+use luthier_env::{Env, WallTime};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber, SigningKey,
@@ -8,7 +12,7 @@ use ring::hkdf;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::time::Duration;
 
-/// Clocks of machines differ: certificates are good from a little before they are made.
+/// Certificates are backdated by this much, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 const TEN_YEARS: Duration = Duration::from_secs(3652 * 24 * 3600);
 /// The DER that precedes the 32-byte seed in an Ed25519 private key (RFC 8410, section 7).
@@ -16,51 +20,69 @@ const ED25519_PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// A certificate authority: its certificate and its key.
+/// A certificate authority (CA): a certificate and its signing key.
+///
+/// ```
+/// use luthier_pki::{CertificateAuthority, CertificateTemplate};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let env = luthier_env::Env::simulated(1);
+/// let ca = CertificateAuthority::create(&env, "example-ca").unwrap();
+/// let credentials = ca.issue(&env, &CertificateTemplate::client("ann")).unwrap();
+/// assert_eq!(credentials.subject().unwrap().user, "ann");
+/// # });
+/// ```
 #[derive(Debug)]
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
     pem: String,
-    until: Wall,
+    until: WallTime,
 }
 
-impl Authority {
-    /// Makes a new one (ECDSA, P-256), good for ten years.
+impl CertificateAuthority {
+    /// Creates a self-signed CA with an ECDSA P-256 key, valid for ten years.
     ///
     /// # Errors
-    /// `Crypto` when no key could be made.
+    /// `Crypto` if key generation or signing fails.
     pub fn create(env: &Env, name: &str) -> Result<Self> {
-        let failed =
-            |e: rcgen::Error| Error::new(ErrorKind::Crypto, "create authority", name).because(e);
+        let failed = |e: rcgen::Error| {
+            Error::new(ErrorKind::Crypto, "create authority", name).with_source(e)
+        };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = authority_params(name);
-        limit(&mut params, env, TEN_YEARS, Wall(u64::MAX));
+        set_validity(&mut params, env, TEN_YEARS, WallTime(u64::MAX));
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// One that exists: its certificate and its key (PKCS #8).
+    /// Loads a CA from its certificate and PKCS #8 key.
     ///
     /// # Errors
-    /// `Malformed` when either cannot be read, `Mismatch` when the key is another one's.
+    /// `Malformed` if either cannot be parsed, `Mismatch` if the key does not match the
+    /// certificate.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self> {
-        let wrong = || Error::new(ErrorKind::Malformed, "read", "certificate authority");
+        let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate authority");
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
-        let key = key.map_err(|e| wrong().because(e))?;
-        let key = KeyPair::try_from(&key).map_err(|e| wrong().because(e))?;
+        let key = key.map_err(|e| malformed().with_source(e))?;
+        let key = KeyPair::try_from(&key).map_err(|e| malformed().with_source(e))?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|e| wrong().because(e))?;
-        let own_key = key.subject_public_key_info();
+            .map_err(|e| malformed().with_source(e))?;
+        let public_key = key.subject_public_key_info();
         let (matches, until) = crate::credentials::read(&certificate, |c| {
             let until = u64::try_from(c.validity().not_after.timestamp()).unwrap_or(0);
-            (c.public_key().raw == own_key, Wall(until * 1_000_000_000))
+            (
+                c.public_key().raw == public_key,
+                WallTime(until * 1_000_000_000),
+            )
         })?;
         if !matches {
-            let subject = "certificate and key of the authority";
+            let subject = "the CA certificate and key";
             return Err(Error::new(ErrorKind::Mismatch, "use", subject));
         }
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|e| wrong().because(e))?;
+        let issuer =
+            Issuer::from_ca_cert_der(&certificate, key).map_err(|e| malformed().with_source(e))?;
         Ok(Self {
             issuer,
             pem: der::pem("CERTIFICATE", &certificate),
@@ -69,15 +91,15 @@ impl Authority {
         })
     }
 
-    /// Derives the authority for the serving certificates of nodes.
+    /// Derives the CA for the serving certificates of nodes.
     ///
-    /// A node chooses the names in its serving certificate, so clients of the API must not trust
-    /// the issuer. The result is self-signed and has no chain to `self`. Its Ed25519 key is derived
-    /// from this authority's key with HKDF: every master computes the same certificate, and there
-    /// is no file to share or to back up.
+    /// A node chooses the names in its serving certificate, so API clients must not trust the
+    /// issuer. The result is self-signed and does not chain to `self`. Its Ed25519 key is derived
+    /// from this CA's key with HKDF, so every server computes the same certificate and there is no
+    /// file to share or back up.
     ///
     /// # Errors
-    /// `Crypto` when the key cannot be derived.
+    /// `Crypto` if the key cannot be derived.
     pub fn for_nodes(&self) -> Result<Self> {
         let name = format!("luthier-node-ca-{}", &self.public_key_hash()[..16]);
         let failed = || Error::new(ErrorKind::Crypto, "derive authority", &name);
@@ -88,21 +110,23 @@ impl Authority {
             .and_then(|derived| derived.fill(&mut seed))
             .map_err(|_| failed())?;
         let key_pem = der::pem("PRIVATE KEY", &[&ED25519_PKCS8_PREFIX[..], &seed].concat());
-        let key = KeyPair::from_pem(&key_pem).map_err(|e| failed().because(e))?;
+        let key = KeyPair::from_pem(&key_pem).map_err(|e| failed().with_source(e))?;
         let (mut params, validity) = (authority_params(&name), self.validity()?);
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         params.not_before = epoch + Duration::from_nanos(validity.from.0);
         params.not_after = epoch + Duration::from_nanos(validity.until.0);
-        let certificate = params.self_signed(&key).map_err(|e| failed().because(e))?;
+        let certificate = params
+            .self_signed(&key)
+            .map_err(|e| failed().with_source(e))?;
         Self::from_pem(&certificate.pem(), &key_pem)
     }
 
-    /// Its certificate as PEM: what clients trust (`ca.crt`).
+    /// Returns the CA certificate as PEM, the content of `ca.crt`.
     pub fn certificate_pem(&self) -> &str {
         &self.pem
     }
 
-    /// Its certificate.
+    /// Returns the CA certificate as DER.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
@@ -111,18 +135,26 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// SHA-256 of its public key (SubjectPublicKeyInfo in DER), in hexadecimal: what a [`JoinToken`](crate::JoinToken) pins.
+    /// Returns the hex SHA-256 hash of the DER SubjectPublicKeyInfo, which a
+    /// [`JoinToken`](crate::JoinToken) pins.
     pub fn public_key_hash(&self) -> String {
         hash(&self.issuer.key().subject_public_key_info())
     }
 
-    /// Makes a key and a certificate for it. The chain holds the authority too, so that a client with a join token can see it.
+    /// Generates a key and issues a certificate for it. The chain includes the CA certificate, so
+    /// that a joining client can check it against its token.
     ///
     /// # Errors
-    /// `Malformed` when a name is neither a DNS name nor an address.
-    pub fn issue(&self, env: &Env, template: &Template) -> Result<Credentials> {
-        let failed =
-            |e| Error::new(ErrorKind::Crypto, "make a key for", &template.subject.user).because(e);
+    /// `Malformed` if a name is neither a DNS name nor an IP address.
+    pub fn issue(&self, env: &Env, template: &CertificateTemplate) -> Result<Credentials> {
+        let failed = |e| {
+            Error::new(
+                ErrorKind::Crypto,
+                "generate a key for",
+                &template.subject.user,
+            )
+            .with_source(e)
+        };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let usages: Vec<&str> = [
             (template.server, "server auth"),
@@ -138,11 +170,14 @@ impl Authority {
         Credentials::new(leaf + &self.pem, key.serialize_pem())
     }
 
-    /// Signs a request. `usages` are those of `spec.usages` of a `CertificateSigningRequest`; subject and names are the request's,
-    /// so look at them first. Gives the certificate as PEM, without the authority's.
+    /// Signs a request and returns the certificate as PEM, without the CA certificate.
+    ///
+    /// `usages` are the `spec.usages` of a `CertificateSigningRequest`. The subject and names are
+    /// copied from the request, so the caller must authorize them first.
     ///
     /// # Errors
-    /// `Malformed` when the request asks for names other than DNS names and addresses, or a usage is unknown.
+    /// `Malformed` if the request has names other than DNS names and IP addresses, or a usage is
+    /// unknown.
     pub fn sign(
         &self,
         env: &Env,
@@ -167,11 +202,11 @@ impl Authority {
         usages: &[&str],
         lifetime: Duration,
     ) -> Result<String> {
-        let wrong = |e: rcgen::Error| {
-            Error::new(ErrorKind::Malformed, "certify", names.join(", ")).because(e)
+        let malformed = |e: rcgen::Error| {
+            Error::new(ErrorKind::Malformed, "certify", names.join(", ")).with_source(e)
         };
-        let mut params = CertificateParams::new(names.clone()).map_err(wrong)?;
-        limit(&mut params, env, lifetime, self.until);
+        let mut params = CertificateParams::new(names.clone()).map_err(malformed)?;
+        set_validity(&mut params, env, lifetime, self.until);
         params.use_authority_key_identifier_extension = true;
         params.is_ca = IsCa::ExplicitNoCa;
         for usage in usages {
@@ -184,16 +219,16 @@ impl Authority {
         let mut serial = [0; 16];
         let stream = format!("serial of {} at {}", hash(key.der_bytes()), env.wall().0);
         env.secret(&stream, &mut serial);
-        serial[0] &= 0x7f; // positive
+        serial[0] &= 0x7f; // serial numbers must be positive
         params.serial_number = Some(SerialNumber::from_slice(&serial));
-        let certificate = params.signed_by(key, &self.issuer).map_err(wrong)?;
+        let certificate = params.signed_by(key, &self.issuer).map_err(malformed)?;
         let signed = der::with_subject(certificate.der(), subject, |tbs| {
-            self.issuer.key().sign(tbs).map_err(wrong)
+            self.issuer.key().sign(tbs).map_err(malformed)
         })?;
         Ok(der::pem("CERTIFICATE", &signed))
     }
 
-    /// Whether `credentials` were signed by this authority.
+    /// Returns whether this CA signed the leaf certificate of `credentials`.
     pub(crate) fn signed(&self, credentials: &Credentials) -> bool {
         let Ok(leaf) = credentials.leaf() else {
             return false;
@@ -207,10 +242,10 @@ impl Authority {
         .unwrap_or(false)
     }
 
-    /// When its own certificate is good.
+    /// Returns the validity period of the CA certificate.
     ///
     /// # Errors
-    /// Never in practice: it was read before.
+    /// Does not fail in practice: the certificate was parsed when the CA was loaded.
     pub fn validity(&self) -> Result<Validity> {
         Credentials {
             chain_pem: self.pem.clone(),
@@ -240,7 +275,7 @@ fn authority_params(name: &str) -> CertificateParams {
     params
 }
 
-fn limit(params: &mut CertificateParams, env: &Env, lifetime: Duration, end: Wall) {
+fn set_validity(params: &mut CertificateParams, env: &Env, lifetime: Duration, end: WallTime) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_secs(env.wall().0 / 1_000_000_000);
     let end = Duration::from_secs(end.0 / 1_000_000_000);
@@ -253,7 +288,7 @@ enum Usage {
     Extended(ExtendedKeyUsagePurpose),
 }
 
-/// `KeyUsage` of certificates.k8s.io/v1.
+/// Maps a `KeyUsage` of certificates.k8s.io/v1 to its X.509 usage.
 fn usage_of(name: &str) -> Option<Usage> {
     use {ExtendedKeyUsagePurpose as X, KeyUsagePurpose as K, Usage::*};
     Some(match name {
@@ -280,27 +315,31 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_user_keeps_all_groups_and_life_ends_with_the_authority() {
+    async fn issued_certificate_keeps_all_groups_and_expires_with_ca() {
         let env = Env::simulated(1);
-        let ca = Authority::create(&env, "test").unwrap();
-        let template = Template::client("ann")
+        let ca = CertificateAuthority::create(&env, "test").unwrap();
+        let template = CertificateTemplate::client("ann")
             .with_group("dev")
             .with_group("ops")
             .with_lifetime(TEN_YEARS * 2);
         let ann = ca.issue(&env, &template).unwrap();
         assert_eq!(ann.subject().unwrap(), template.subject);
         assert!(ca.signed(&ann));
-        assert!(!Authority::create(&env, "test").unwrap().signed(&ann));
-        let (own, cas) = (ann.validity().unwrap(), ca.validity().unwrap());
-        assert_eq!(own.until, cas.until);
+        assert!(
+            !CertificateAuthority::create(&env, "test")
+                .unwrap()
+                .signed(&ann)
+        );
+        let (own, ca_validity) = (ann.validity().unwrap(), ca.validity().unwrap());
+        assert_eq!(own.until, ca_validity.until);
         assert!(own.from < env.wall());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_is_signed_with_the_usages_asked_for() {
+    async fn request_is_signed_only_with_known_usages() {
         let env = Env::simulated(1);
-        let ca = Authority::create(&env, "test").unwrap();
-        let template = Template::kubelet_server("n1", ["n1", "10.0.0.1", "fd00::1"]);
+        let ca = CertificateAuthority::create(&env, "test").unwrap();
+        let template = CertificateTemplate::kubelet_server("n1", ["n1", "10.0.0.1", "fd00::1"]);
         let (request, key) = Credentials::request(&template).unwrap();
         let request = SigningRequest::parse(&request).unwrap();
         assert_eq!(request.subject, template.subject);
@@ -309,18 +348,18 @@ mod tests {
         let usages = ["digital signature", "server auth"];
         let signed = ca.sign(&env, &request, &usages, day).unwrap();
         let node = Credentials::new(signed, key).unwrap();
-        assert!(node.serve(&template, &env) && ca.signed(&node));
-        assert!(ca.sign(&env, &request, &["to rule them all"], day).is_err());
+        assert!(node.is_valid_for(&template, &env) && ca.signed(&node));
+        assert!(ca.sign(&env, &request, &["unknown usage"], day).is_err());
         let other = ca.issue(&env, &template).unwrap();
         let mixed = Credentials::new(other.chain_pem, node.key_pem);
         assert_eq!(mixed.unwrap_err().kind(), ErrorKind::Mismatch);
     }
 
-    /// rcgen's own choice, P-384, makes every handshake several times as dear.
+    /// rcgen's default, P-384, makes every handshake several times more expensive.
     #[tokio::test]
-    async fn new_keys_are_on_p_256() {
-        let (env, template) = (Env::real(), Template::kubelet_client("n1"));
-        let issued = Authority::create(&env, "ca")
+    async fn generated_keys_use_p256() {
+        let (env, template) = (Env::real(), CertificateTemplate::kubelet_client("n1"));
+        let issued = CertificateAuthority::create(&env, "ca")
             .unwrap()
             .issue(&env, &template);
         for pem in [
@@ -336,8 +375,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_changed_after_signing_is_refused() {
-        let (pem, _) = Credentials::request(&Template::kubelet_client("n1")).unwrap();
+    fn tampered_request_is_rejected() {
+        let (pem, _) = Credentials::request(&CertificateTemplate::kubelet_client("n1")).unwrap();
         let mut der = CertificateDer::from(
             rustls_pki_types::CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
                 .unwrap()

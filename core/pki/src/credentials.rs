@@ -1,14 +1,16 @@
-use crate::{Error, ErrorKind, Result, Subject, Template, der, file};
-use luthier_env::{Env, Wall};
+//! Certificate chains with their keys, and the parsing of certificates.
+
+use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, der, file};
+use luthier_env::{Env, WallTime};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::{fmt, path::Path, time::Duration};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 
-/// A chain of certificates and the key of its first, as PEM.
+/// A certificate chain and the private key of its leaf, as PEM.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Credentials {
-    /// The certificate, then those that lead to the authority.
+    /// The leaf certificate, followed by its issuers.
     pub chain_pem: String,
     /// The private key (PKCS #8).
     pub key_pem: String,
@@ -22,39 +24,42 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// From when until when a certificate is good.
+/// The validity period of a certificate.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Validity {
-    /// First moment.
-    pub from: Wall,
-    /// Last moment.
-    pub until: Wall,
+    /// The start of the period (`notBefore`).
+    #[doc(alias = "not_before")]
+    pub from: WallTime,
+    /// The end of the period (`notAfter`), inclusive.
+    #[doc(alias = "not_after")]
+    pub until: WallTime,
 }
 
 impl Validity {
-    /// Returns whether `now` is in the period. Certificates count whole seconds.
-    pub fn contains(&self, now: Wall) -> bool {
+    /// Returns whether `now` is in the period. The end is compared in whole seconds.
+    pub fn contains(&self, now: WallTime) -> bool {
         self.from <= now && now.0 / 1_000_000_000 <= self.until.0 / 1_000_000_000
     }
 
-    /// When to ask for the next one: after four fifths of its life.
-    pub fn renew_at(&self) -> Wall {
+    /// Returns the time at which renewal is due: after 80% of the period.
+    pub fn renew_at(&self) -> WallTime {
         let life = self.until.0.saturating_sub(self.from.0);
-        Wall(self.from.0 + life / 5 * 4)
+        WallTime(self.from.0 + life / 5 * 4)
     }
 
-    /// How long from `now` until [`renew_at`](Self::renew_at); zero once it is over.
-    pub fn renew_in(&self, now: Wall) -> Duration {
+    /// Returns the time from `now` until [`renew_at`](Self::renew_at), or zero if it has passed.
+    pub fn renew_in(&self, now: WallTime) -> Duration {
         Duration::from_nanos(self.renew_at().0.saturating_sub(now.0))
     }
 }
 
 impl Credentials {
-    /// From a chain and a key, whichever way they came, such as an issued `CertificateSigningRequest`.
+    /// Creates credentials from a chain and a key, for example after a `CertificateSigningRequest`
+    /// was signed.
     ///
     /// # Errors
-    /// `Malformed` when there is no certificate or no key, `Mismatch` when the key is another one's.
+    /// `Malformed` if the certificate or key is missing, `Mismatch` if they do not match.
     pub fn new(chain_pem: impl Into<String>, key_pem: impl Into<String>) -> Result<Self> {
         let both = Self {
             chain_pem: chain_pem.into(),
@@ -64,47 +69,50 @@ impl Credentials {
         Ok(both)
     }
 
-    /// A new key and a request, as PEM, for a certificate that says what `template` says. The signer decides on lifetime and usages.
+    /// Generates a key and a certificate request for `template`, and returns `(request, key)` as
+    /// PEM. The signer chooses the lifetime and usages.
     ///
     /// # Errors
-    /// `Malformed` when a name is neither a DNS name nor an address.
-    pub fn request(template: &Template) -> Result<(String, String)> {
+    /// `Malformed` if a name is neither a DNS name nor an IP address.
+    pub fn request(template: &CertificateTemplate) -> Result<(String, String)> {
         crate::request::create(template)
     }
 
-    /// Returns the request and key kept in `path`, or creates them as [`request`](Self::request)
-    /// does and writes them there. A caller that is interrupted then asks again with the same key.
-    /// Remove the file once the certificate is saved.
+    /// Returns the request and key stored at `path`, or generates them as
+    /// [`request`](Self::request) does and stores them there.
+    ///
+    /// An interrupted caller thus retries with the same key. Remove the file once the certificate
+    /// is saved.
     ///
     /// # Errors
-    /// `Io` when the file cannot be read or written, or as [`request`](Self::request).
-    pub fn request_in(path: &Path, template: &Template) -> Result<(String, String)> {
-        let kept = file::read(path)?.and_then(|pem| {
+    /// `Io` if the file cannot be read or written, or as [`request`](Self::request).
+    pub fn request_in(path: &Path, template: &CertificateTemplate) -> Result<(String, String)> {
+        let stored = file::read(path)?.and_then(|pem| {
             let (request, key) = pem.split_at(pem.find("-----BEGIN PRIVATE KEY-----")?);
             let parsed = crate::SigningRequest::parse(request).ok()?;
-            let fits = parsed.subject == template.subject && parsed.names == template.names;
-            fits.then(|| (request.to_owned(), key.to_owned()))
+            let is_match = parsed.subject == template.subject && parsed.names == template.names;
+            is_match.then(|| (request.to_owned(), key.to_owned()))
         });
-        if let Some(kept) = kept {
-            return Ok(kept);
+        if let Some(stored) = stored {
+            return Ok(stored);
         }
         let (request, key) = Self::request(template)?;
         file::write(path, &(request.clone() + &key))?;
         Ok((request, key))
     }
 
-    /// Returns the DNS names and addresses of the first certificate.
+    /// Returns the DNS names and IP addresses of the leaf certificate.
     ///
     /// # Errors
-    /// `Malformed` when it cannot be read.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn names(&self) -> Result<Vec<String>> {
         read(&self.leaf()?, names)
     }
 
-    /// What a file written by [`save`](Self::save) holds; nothing if there is none, or it is damaged.
+    /// Loads a file written by [`save`](Self::save). Returns `None` if it is missing or corrupt.
     ///
     /// # Errors
-    /// `Io` when it cannot be read.
+    /// `Io` if the file cannot be read.
     pub fn load(path: &Path) -> Result<Option<Self>> {
         Ok(file::read(path)?.and_then(|pem| {
             let (chain, key) = pem.split_at(pem.find("-----BEGIN PRIVATE KEY-----")?);
@@ -112,32 +120,32 @@ impl Credentials {
         }))
     }
 
-    /// Writes both into one file of mode 0600, whole or not at all.
+    /// Atomically writes the chain and the key to one file of mode 0600.
     ///
     /// # Errors
-    /// `Io` when that fails.
+    /// `Io` if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<()> {
         file::write(path, &(self.chain_pem.clone() + &self.key_pem))
     }
 
-    /// When the first certificate is good.
+    /// Returns the validity period of the leaf certificate.
     ///
     /// # Errors
-    /// `Malformed` when it cannot be read.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn validity(&self) -> Result<Validity> {
         read(&self.leaf()?, validity)
     }
 
-    /// Whom the first certificate speaks for.
+    /// Returns the subject of the leaf certificate.
     ///
     /// # Errors
-    /// `Malformed` when it cannot be read.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn subject(&self) -> Result<Subject> {
         Subject::of(&self.leaf()?)
     }
 
-    /// Whether these still do for `template`: the same subject and names, and no renewal due.
-    pub(crate) fn serve(&self, template: &Template, env: &Env) -> bool {
+    /// Returns whether the subject and names match `template` and renewal is not yet due.
+    pub(crate) fn is_valid_for(&self, template: &CertificateTemplate, env: &Env) -> bool {
         let Ok(leaf) = self.leaf() else { return false };
         read(&leaf, |c| {
             let mut have = names(c);
@@ -154,34 +162,35 @@ impl Credentials {
     }
 
     pub(crate) fn leaf(&self) -> Result<CertificateDer<'static>> {
-        CertificateDer::from_pem_slice(self.chain_pem.as_bytes()).map_err(|_| unreadable())
+        CertificateDer::from_pem_slice(self.chain_pem.as_bytes())
+            .map_err(|_| malformed_certificate())
     }
 
-    /// What rustls takes.
+    /// Converts to the type that rustls uses, checking that the key matches the certificate.
     pub(crate) fn certified_key(&self) -> Result<rustls::sign::CertifiedKey> {
         let chain = CertificateDer::pem_slice_iter(self.chain_pem.as_bytes())
             .collect::<std::result::Result<Vec<_>, _>>()
-            .map_err(|_| unreadable())?;
+            .map_err(|_| malformed_certificate())?;
         if chain.is_empty() {
-            return Err(unreadable());
+            return Err(malformed_certificate());
         }
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())
             .map_err(|_| Error::new(ErrorKind::Malformed, "read", "private key"))?;
         let key = rustls::crypto::ring::sign::any_supported_type(&key)
-            .map_err(|e| Error::new(ErrorKind::Malformed, "read", "private key").because(e))?;
+            .map_err(|e| Error::new(ErrorKind::Malformed, "read", "private key").with_source(e))?;
         let both = rustls::sign::CertifiedKey::new(chain, key);
         both.keys_match().map_err(|e| {
-            Error::new(ErrorKind::Mismatch, "use", "certificate and key").because(e)
+            Error::new(ErrorKind::Mismatch, "use", "certificate and key").with_source(e)
         })?;
         Ok(both)
     }
 }
 
 impl Subject {
-    /// Whom a certificate speaks for. Whether to believe it is another question.
+    /// Returns the subject of a certificate, without verifying it.
     ///
     /// # Errors
-    /// `Malformed` when it cannot be read.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self> {
         read(certificate, |c| Self::from_name(c.subject()))
     }
@@ -189,7 +198,7 @@ impl Subject {
     /// Returns the subject and the validity of a certificate, without verifying it.
     ///
     /// # Errors
-    /// `Malformed` when it cannot be read.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn with_validity(certificate: &CertificateDer<'_>) -> Result<(Self, Validity)> {
         read(certificate, |c| (Self::from_name(c.subject()), validity(c)))
     }
@@ -205,7 +214,7 @@ impl Subject {
     }
 }
 
-/// DNS names and addresses that a certificate is for.
+/// Returns the DNS names and IP addresses among a certificate's subject alternative names.
 fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     match certificate.subject_alternative_name() {
         Ok(Some(names)) => names
@@ -218,7 +227,7 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     }
 }
 
-/// A DNS name or an address as text; nothing for other kinds.
+/// Formats a DNS name or IP address. Returns `None` for other name types.
 pub(crate) fn name_text(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(n) => Some((*n).to_owned()),
@@ -238,7 +247,7 @@ fn address(bytes: &[u8]) -> Option<String> {
 fn validity(certificate: &X509Certificate<'_>) -> Validity {
     let wall = |t: x509_parser::time::ASN1Time| {
         let seconds = u64::try_from(t.timestamp()).unwrap_or(0);
-        Wall(seconds.saturating_mul(1_000_000_000))
+        WallTime(seconds.saturating_mul(1_000_000_000))
     };
     Validity {
         from: wall(certificate.validity().not_before),
@@ -246,11 +255,11 @@ fn validity(certificate: &X509Certificate<'_>) -> Validity {
     }
 }
 
-pub(crate) fn read<T>(der: &[u8], look: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| unreadable())?;
-    Ok(look(&certificate))
+pub(crate) fn read<T>(der: &[u8], inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> Result<T> {
+    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed_certificate())?;
+    Ok(inspect(&certificate))
 }
 
-fn unreadable() -> Error {
+fn malformed_certificate() -> Error {
     Error::new(ErrorKind::Malformed, "read", "certificate")
 }

@@ -1,5 +1,7 @@
-//! The little of DER and PEM that the libraries do not offer: replacing the subject of a certificate before it is signed.
-//! rcgen keeps one value for each attribute type, while a Kubernetes user has as many organisations as groups.
+//! Minimal DER and PEM encoding, used to replace the subject of a certificate before signing.
+//!
+//! rcgen holds one value per attribute type, but a Kubernetes user needs one organization per
+//! group.
 
 use crate::{Error, ErrorKind, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -12,7 +14,7 @@ const OBJECT_IDENTIFIER: u8 = 0x06;
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ORGANIZATION: &[u8] = &[0x55, 4, 10];
 
-/// A distinguished name: organisations, then the common name, as client-go's tools order them.
+/// Encodes a distinguished name: organizations first, then the common name, in client-go's order.
 pub(crate) fn name(common_name: &str, organizations: &[String]) -> Vec<u8> {
     let organizations = organizations.iter().map(|o| (ORGANIZATION, o.as_str()));
     let parts: Vec<u8> = organizations
@@ -29,20 +31,21 @@ pub(crate) fn name(common_name: &str, organizations: &[String]) -> Vec<u8> {
     element(SEQUENCE, &parts)
 }
 
-/// The certificate `der` with another subject, signed anew by `sign`.
+/// Returns the certificate `der` with its subject replaced, re-signed by `sign`.
 pub(crate) fn with_subject(
     der: &[u8],
     subject: &[u8],
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
-    // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm, signature }                (RFC 5280, 4.1)
+    // Certificate ::= SEQUENCE { tbsCertificate, signatureAlgorithm, signature } (RFC 5280, 4.1)
     let outer = children(der)?;
     let [tbs, algorithm, _] = outer[..] else {
-        return Err(broken());
+        return Err(malformed());
     };
-    // TBSCertificate ::= SEQUENCE { version, serialNumber, signature, issuer, validity, subject, .. }
+    // TBSCertificate ::= SEQUENCE { version, serialNumber, signature, issuer, validity, subject, ..
+    // }
     let mut fields = children(tbs)?;
-    *fields.get_mut(5).ok_or_else(broken)? = subject;
+    *fields.get_mut(5).ok_or_else(malformed)? = subject;
     let tbs = element(SEQUENCE, &fields.concat());
     let mut signature = vec![0]; // no unused bits
     signature.extend(sign(&tbs)?);
@@ -50,7 +53,7 @@ pub(crate) fn with_subject(
     Ok(element(SEQUENCE, &parts.concat()))
 }
 
-/// PEM text with lines of 64 characters (RFC 7468).
+/// Encodes `der` as PEM with 64-character lines (RFC 7468).
 pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let mut out = format!("-----BEGIN {label}-----\n");
@@ -64,7 +67,7 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     out + "-----END " + label + "-----\n"
 }
 
-fn broken() -> Error {
+fn malformed() -> Error {
     Error::new(ErrorKind::Malformed, "read", "certificate")
 }
 
@@ -82,34 +85,34 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The elements inside the constructed element that `der` begins with, each with its header.
+/// Returns the children of the constructed element at the start of `der`, each with its header.
 fn children(der: &[u8]) -> Result<Vec<&[u8]>> {
     let (header, length) = header(der)?;
-    let mut rest = der.get(header..header + length).ok_or_else(broken)?;
+    let mut rest = der.get(header..header + length).ok_or_else(malformed)?;
     let mut found = Vec::new();
     while !rest.is_empty() {
         let (header, length) = self::header(rest)?;
         if rest.len() < header + length {
-            return Err(broken());
+            return Err(malformed());
         }
-        let (one, after) = rest.split_at(header + length);
-        found.push(one);
+        let (child, after) = rest.split_at(header + length);
+        found.push(child);
         rest = after;
     }
     Ok(found)
 }
 
-/// Lengths of header and content. Tags of more than one byte do not occur in certificates.
+/// Returns an element's header and content lengths. Certificates have no multi-byte tags.
 fn header(der: &[u8]) -> Result<(usize, usize)> {
-    let first = *der.get(1).ok_or_else(broken)?;
+    let first = *der.get(1).ok_or_else(malformed)?;
     if first < 0x80 {
         return Ok((2, usize::from(first)));
     }
     let bytes = usize::from(first & 0x7f);
     if !(1..=4).contains(&bytes) {
-        return Err(broken());
+        return Err(malformed());
     }
-    let length = der.get(2..2 + bytes).ok_or_else(broken)?;
+    let length = der.get(2..2 + bytes).ok_or_else(malformed)?;
     Ok((
         2 + bytes,
         length.iter().fold(0, |n, b| n << 8 | usize::from(*b)),

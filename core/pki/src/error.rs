@@ -1,9 +1,9 @@
 use std::{error::Error as StdError, fmt, sync::Arc};
 
-/// The result of this crate's functions.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong, while doing what, to what.
+/// A PKI error: its kind, the failed operation, its subject and an optional source.
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -12,17 +12,17 @@ pub struct Error {
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
-/// Kinds of errors, by what they mean to the caller.
+/// The category of an [`Error`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// A file could not be read or written.
     Io,
-    /// What was given is not what it should be: no PEM, no certificate, no token, a wrong signature.
+    /// The input is not valid PEM, a certificate or a token, or its signature is wrong.
     Malformed,
-    /// Certificate and key, or certificate and authority, do not belong together.
+    /// A certificate does not match its key or CA.
     Mismatch,
-    /// The cryptographic library refused.
+    /// The cryptographic library returned an error.
     Crypto,
 }
 
@@ -36,26 +36,38 @@ impl Error {
         }
     }
 
-    pub(crate) fn because(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
+    /// Attaches the underlying cause.
+    #[must_use]
+    pub fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
 
-    /// What it means.
+    /// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Returns the operation that failed, such as `read`.
+    pub fn op(&self) -> &'static str {
+        self.op
+    }
+
+    /// Returns the object of the operation, such as a file path.
+    pub fn subject(&self) -> &str {
+        &self.subject
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.kind {
-            ErrorKind::Io => "input or output failed",
+        let reason = match self.kind {
+            ErrorKind::Io => "I/O error",
             ErrorKind::Malformed => "malformed",
-            ErrorKind::Mismatch => "they do not belong together",
-            ErrorKind::Crypto => "refused by the cryptographic library",
+            ErrorKind::Mismatch => "they do not match",
+            ErrorKind::Crypto => "cryptographic operation failed",
         };
-        write!(f, "{} {}: {what}", self.op, self.subject)?;
+        write!(f, "{} {}: {reason}", self.op, self.subject)?;
         match &self.source {
             Some(source) => write!(f, ": {source}"),
             None => Ok(()),

@@ -1,4 +1,8 @@
-use crate::{Authority, Error, ErrorKind, Result, authority::hash, credentials::read, der, tls};
+//! Join tokens, and the TLS verifier that pins the CA.
+
+use crate::{
+    CertificateAuthority, Error, ErrorKind, Result, authority::hash, credentials::read, der, tls,
+};
 use luthier_env::Env;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, OtherError, SignatureScheme,
@@ -15,18 +19,28 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// By which a machine joins a cluster: `L1.<hash of the authority's public key>.<id>.<secret>`.
+/// A token that lets a machine join a cluster: `L1.<CA public key hash>.<id>.<secret>`.
 ///
 /// # Expected flow
-/// 1. Someone who may makes a bootstrap token (a Secret of type `bootstrap.kubernetes.io/token`) and a `JoinToken` of it.
-/// 2. The new machine connects with [`client_config`](Self::client_config). The handshake ends with an error unless the
-///    server's certificate leads to an authority whose public key has the hash.
-/// 3. It shows [`bearer`](Self::bearer) as its bearer token and asks for certificates of its own.
+/// 1. An administrator creates a bootstrap token (a Secret of type `bootstrap.kubernetes.io/token`)
+///    and a `JoinToken` from it.
+/// 2. The new machine connects with [`client_config`](Self::client_config). The handshake fails
+///    unless the server's certificate chains to a CA with the pinned public key.
+/// 3. The machine authenticates with [`bearer`](Self::bearer) and requests its own certificates.
 ///
-/// One with which a machine becomes a master has a fifth part: the key of what [all masters share](crate::MasterKeys).
+/// A token for an additional server has a fifth part: the key that decrypts the
+/// [`ControlPlaneKeys`](crate::ControlPlaneKeys).
 ///
 /// # Guarantees
-/// No request, and so no secret, is sent to a server that cannot prove to belong to the cluster.
+/// No request, and therefore no secret, is sent to a server that fails this verification.
+///
+/// ```
+/// use luthier_pki::JoinToken;
+///
+/// let token: JoinToken = format!("L1.{}.abcdef.0123456789abcdef", "0".repeat(64)).parse()?;
+/// assert_eq!(token.bearer(), "abcdef.0123456789abcdef");
+/// # Ok::<(), luthier_pki::Error>(())
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     authority: String,
@@ -38,39 +52,39 @@ pub struct JoinToken {
 const VERSION: &str = "L1";
 
 impl JoinToken {
-    /// For the cluster of this authority. `id` (6) and `secret` (16 characters) are a bootstrap token's: lower case letters and digits.
+    /// Creates a token that pins `authority`, from the `id` and `secret` of a bootstrap token.
     ///
     /// # Errors
-    /// `Malformed` when they are not.
-    pub fn new(authority: &Authority, id: &str, secret: &str) -> Result<Self> {
+    /// `Malformed` unless `id` has 6 and `secret` 16 characters, all lowercase letters or digits.
+    pub fn new(authority: &CertificateAuthority, id: &str, secret: &str) -> Result<Self> {
         format!("{VERSION}.{}.{id}.{secret}", authority.public_key_hash()).parse()
     }
 
-    /// The same for whoever knows only the authority's certificate, as PEM.
+    /// Creates a token like [`new`](Self::new), from the CA certificate as PEM.
     ///
     /// # Errors
-    /// `Malformed` when it is no certificate, or as [`new`](Self::new).
+    /// `Malformed` if the certificate cannot be parsed, or as [`new`](Self::new).
     pub fn pinning(certificate_pem: &str, id: &str, secret: &str) -> Result<Self> {
         let hash = Self::hash_of_key(certificate_pem)?;
         format!("{VERSION}.{hash}.{id}.{secret}").parse()
     }
 
-    /// Whether it is for the cluster whose authority has this certificate.
+    /// Returns whether this token pins the CA with this certificate.
     ///
     /// # Errors
-    /// `Malformed` when it is no certificate.
+    /// `Malformed` if the certificate cannot be parsed.
     pub fn pins(&self, certificate_pem: &str) -> Result<bool> {
         Ok(Self::hash_of_key(certificate_pem)? == self.authority)
     }
 
     fn hash_of_key(certificate_pem: &str) -> Result<String> {
         let malformed =
-            |e| Error::new(ErrorKind::Malformed, "read", "certificate of the authority").because(e);
+            |e| Error::new(ErrorKind::Malformed, "read", "CA certificate").with_source(e);
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(malformed)?;
         read(&der, |c| hash(c.public_key().raw))
     }
 
-    /// Lets the machine become a master: with this key it opens what the others share.
+    /// Makes this a server token by adding the key that decrypts the control plane keys.
     pub fn for_master(self, key: [u8; 32]) -> Self {
         Self {
             master_key: Some(key),
@@ -78,31 +92,33 @@ impl JoinToken {
         }
     }
 
-    /// The key of what all masters share, if the token has it.
+    /// Returns the key that decrypts the control plane keys, if this is a server token.
     pub fn master_key(&self) -> Option<&[u8; 32]> {
         self.master_key.as_ref()
     }
 
-    /// The id, which is no secret.
+    /// Returns the token's public id.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The bootstrap token, `id.secret`, that the API takes as bearer token.
+    /// Returns the bootstrap token, `id.secret`, which the API server accepts as a bearer token.
     pub fn bearer(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }
 
-    /// For a first connection: trusts the authority with the right public key, and lets the caller have its certificate afterwards.
+    /// Returns a TLS configuration that trusts only the pinned CA, and a handle that holds the CA
+    /// certificate after the first handshake.
     ///
     /// # Errors
-    /// `Crypto` when rustls refuses.
+    /// `Crypto` if rustls rejects the configuration.
     pub fn client_config(&self, env: &Env) -> Result<(ClientConfig, PinnedAuthority)> {
-        let failed = |e| Error::new(ErrorKind::Crypto, "configure", "joining client").because(e);
-        let seen = PinnedAuthority::default();
-        let verifier = Pinned {
+        let failed =
+            |e| Error::new(ErrorKind::Crypto, "configure", "joining client").with_source(e);
+        let pinned = PinnedAuthority::default();
+        let verifier = PinnedCaVerifier {
             hash: self.authority.clone(),
-            seen: seen.clone(),
+            pinned: pinned.clone(),
             provider: tls::provider(),
         };
         let config = ClientConfig::builder_with_details(tls::provider(), tls::time(env))
@@ -111,14 +127,14 @@ impl JoinToken {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
-        Ok((config, seen))
+        Ok((config, pinned))
     }
 }
 
 impl FromStr for JoinToken {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let plain = |s: &str, len: usize| {
+        let is_token_part = |s: &str, len: usize| {
             let ok = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();
             s.len() == len && s.bytes().all(ok)
         };
@@ -127,13 +143,13 @@ impl FromStr for JoinToken {
             let digits = text.as_bytes().as_chunks::<2>().0;
             let byte = |d: &[u8; 2]| u8::from_str_radix(str::from_utf8(d).ok()?, 16).ok();
             let bytes: Option<Vec<_>> = digits.iter().map(byte).collect();
-            bytes?.try_into().ok().filter(|_| plain(text, 64))
+            bytes?.try_into().ok().filter(|_| is_token_part(text, 64))
         };
         match parts[..] {
             [VERSION, authority, id, secret, ref rest @ ..]
-                if plain(authority, 64)
-                    && plain(id, 6)
-                    && plain(secret, 16)
+                if is_token_part(authority, 64)
+                    && is_token_part(id, 6)
+                    && is_token_part(secret, 16)
                     && (rest.is_empty() || rest.len() == 1 && key(&rest[0]).is_some()) =>
             {
                 Ok(Self {
@@ -143,7 +159,7 @@ impl FromStr for JoinToken {
                     master_key: rest.first().and_then(key),
                 })
             }
-            // The text may hold a secret, so it is not repeated.
+            // The input may contain a secret, so the error does not include it.
             _ => Err(Error::new(
                 ErrorKind::Malformed,
                 "read",
@@ -177,25 +193,25 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// The authority that a server proved to belong to, once a handshake with a [`JoinToken`] was done.
+/// The CA certificate that was verified against a [`JoinToken`] during a handshake.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedAuthority(Arc<OnceLock<String>>);
 
 impl PinnedAuthority {
-    /// Its certificate as PEM; nothing before the first handshake.
+    /// Returns the certificate as PEM, or `None` before the first successful handshake.
     pub fn certificate_pem(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
 }
 
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCaVerifier {
     hash: String,
-    seen: PinnedAuthority,
+    pinned: PinnedAuthority,
     provider: Arc<rustls::crypto::CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -220,7 +236,7 @@ impl ServerCertVerifier for Pinned {
             .build()
             .map_err(|e| general(e.to_string()))?
             .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
-        let _ = self.seen.0.set(pem); // a later handshake found the same key
+        let _ = self.pinned.0.set(pem); // already set if this is not the first handshake
         Ok(ServerCertVerified::assertion())
     }
 
@@ -254,58 +270,58 @@ impl ServerCertVerifier for Pinned {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ServerIdentity, Template, server_config, tls::tests::handshake};
+    use crate::{CertificateTemplate, ServerIdentity, server_config, tls::tests::handshake};
 
     #[tokio::test(start_paused = true)]
-    async fn a_machine_that_joins_finds_out_whether_it_talks_to_the_right_cluster() {
+    async fn handshake_succeeds_only_with_pinned_ca() {
         let env = Env::simulated(1);
         let (ca, other) = (
-            Authority::create(&env, "luthier").unwrap(),
-            Authority::create(&env, "luthier").unwrap(),
+            CertificateAuthority::create(&env, "luthier").unwrap(),
+            CertificateAuthority::create(&env, "luthier").unwrap(),
         );
-        let serve = |ca: &Authority| {
-            let own = Template::server("api", ["127.0.0.1"]);
+        let serve = |ca: &CertificateAuthority| {
+            let own = CertificateTemplate::server("api", ["127.0.0.1"]);
             let identity = ServerIdentity::new(&ca.issue(&env, &own).unwrap()).unwrap();
             server_config(&env, &identity, ca.certificate_pem()).unwrap()
         };
         let token = JoinToken::new(&ca, "abcdef", "0123456789abcdef").unwrap();
-        let (config, seen) = token.client_config(&env).unwrap();
-        assert_eq!(seen.certificate_pem(), None);
-        let refused = handshake(config.clone(), serve(&other)).unwrap_err();
-        assert!(refused.to_string().contains("join token"), "{refused}");
-        assert_eq!(seen.certificate_pem(), None);
+        let (config, pinned) = token.client_config(&env).unwrap();
+        assert_eq!(pinned.certificate_pem(), None);
+        let error = handshake(config.clone(), serve(&other)).unwrap_err();
+        assert!(error.to_string().contains("join token"), "{error}");
+        assert_eq!(pinned.certificate_pem(), None);
         handshake(config, serve(&ca)).unwrap();
-        assert_eq!(seen.certificate_pem(), Some(ca.certificate_pem()));
+        assert_eq!(pinned.certificate_pem(), Some(ca.certificate_pem()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_merely_shows_the_right_authority_is_refused() {
+    async fn pinned_ca_in_chain_that_did_not_sign_leaf_is_rejected() {
         let env = Env::simulated(1);
-        let ca = Authority::create(&env, "luthier").unwrap();
-        let liar = Authority::create(&env, "luthier").unwrap();
-        let mut own = liar
-            .issue(&env, &Template::server("api", ["127.0.0.1"]))
+        let ca = CertificateAuthority::create(&env, "luthier").unwrap();
+        let untrusted_ca = CertificateAuthority::create(&env, "luthier").unwrap();
+        let mut own = untrusted_ca
+            .issue(&env, &CertificateTemplate::server("api", ["127.0.0.1"]))
             .unwrap();
         own.chain_pem += ca.certificate_pem();
         let identity = ServerIdentity::new(&own).unwrap();
-        let server = server_config(&env, &identity, liar.certificate_pem()).unwrap();
+        let server = server_config(&env, &identity, untrusted_ca.certificate_pem()).unwrap();
         let token = JoinToken::new(&ca, "abcdef", "0123456789abcdef").unwrap();
-        let (config, seen) = token.client_config(&env).unwrap();
+        let (config, pinned) = token.client_config(&env).unwrap();
         assert!(handshake(config, server).is_err());
-        assert_eq!(seen.certificate_pem(), None);
+        assert_eq!(pinned.certificate_pem(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_masters_token_carries_a_key() {
-        let ca = Authority::create(&Env::simulated(1), "luthier").unwrap();
-        let worker = JoinToken::new(&ca, "abcdef", "0123456789abcdef").unwrap();
-        let master = worker.clone().for_master([0xa7; 32]);
-        let text = master.to_string();
+    async fn server_token_round_trips_its_key() {
+        let ca = CertificateAuthority::create(&Env::simulated(1), "luthier").unwrap();
+        let agent_token = JoinToken::new(&ca, "abcdef", "0123456789abcdef").unwrap();
+        let server_token = agent_token.clone().for_master([0xa7; 32]);
+        let text = server_token.to_string();
         let read: JoinToken = text.parse().unwrap();
         assert_eq!(read.master_key(), Some(&[0xa7; 32]));
         assert_eq!(
-            (read.bearer(), worker.master_key()),
-            (worker.bearer(), None)
+            (read.bearer(), agent_token.master_key()),
+            (agent_token.bearer(), None)
         );
         assert!(text[..text.len() - 1].parse::<JoinToken>().is_err());
         assert!(format!("{text}.1").parse::<JoinToken>().is_err());
@@ -313,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused_without_repeating_it() {
+    fn invalid_token_is_rejected_without_echoing_it() {
         for text in [
             "",
             "L1.a.b.c",

@@ -1,7 +1,10 @@
+//! Rendering of kubeconfig files.
+
 use crate::Credentials;
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-/// The text of a kubeconfig with everything embedded: one cluster, one user, one context, all called `name`.
+/// Renders a self-contained kubeconfig with one cluster, user and context, all called `name`.
+///
 /// `server` is a URL such as `https://127.0.0.1:6443`.
 pub fn kubeconfig(name: &str, server: &str, authority_pem: &str, user: &Credentials) -> String {
     let user = format!(
@@ -9,16 +12,21 @@ pub fn kubeconfig(name: &str, server: &str, authority_pem: &str, user: &Credenti
         STANDARD.encode(&user.chain_pem),
         STANDARD.encode(&user.key_pem)
     );
-    write(name, server, authority_pem, &user)
+    render(name, server, authority_pem, &user)
 }
 
-/// The same for a user with a bearer token.
+/// Renders a kubeconfig like [`kubeconfig`], for a user with a bearer token.
+///
+/// ```
+/// let text = luthier_pki::kubeconfig_with_token("dev", "https://127.0.0.1:6443", "PEM", "secret");
+/// assert!(text.contains("token: secret"));
+/// ```
 pub fn kubeconfig_with_token(name: &str, server: &str, authority_pem: &str, token: &str) -> String {
     let user = format!("    token: {}\n", quoted(token));
-    write(name, server, authority_pem, &user)
+    render(name, server, authority_pem, &user)
 }
 
-fn write(name: &str, server: &str, authority_pem: &str, user: &str) -> String {
+fn render(name: &str, server: &str, authority_pem: &str, user: &str) -> String {
     let (name, server) = (quoted(name), quoted(server));
     let authority = STANDARD.encode(authority_pem);
     format!(
@@ -29,7 +37,7 @@ fn write(name: &str, server: &str, authority_pem: &str, user: &str) -> String {
     )
 }
 
-/// A YAML scalar: plain where nothing can be misread, else in single quotes.
+/// Formats a YAML scalar, in single quotes if it contains special characters.
 fn quoted(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_./:@".contains(&b);
     let starts = |b: u8| b.is_ascii_alphabetic();

@@ -1,20 +1,26 @@
-//! A cluster's certificate authority, the certificates it issues, and the tokens by which machines join.
+//! A cluster's certificate authority (CA), certificates and join tokens.
 //!
-//! [`Directory`] keeps everything below one folder and is where most users begin. What it is made of can be used alone:
-//! an [`Authority`] issues certificates from a [`Template`] and signs requests (PKCS #10) as a
-//! `CertificateSigningRequest` carries them; [`server_config`] and [`client_config`] make rustls configurations; a
-//! [`JoinToken`] lets a machine that knows nothing else find out whether it talks to the right cluster;
-//! a [`TokenKey`] signs service account tokens; [`kubeconfig`] writes what kubectl reads.
+//! Start with [`PkiDir`], which stores all keys and certificates in one directory. Its parts can
+//! also be used alone:
+//!
+//! - [`CertificateAuthority`] issues certificates from a [`CertificateTemplate`] and signs the PKCS
+//!   #10 request of a `CertificateSigningRequest`.
+//! - [`server_config`] and [`client_config`] build rustls configurations.
+//! - [`JoinToken`] lets a new machine verify that it has reached the right cluster.
+//! - [`TokenKey`] signs service account tokens.
+//! - [`kubeconfig`] renders a kubeconfig file.
 //!
 //! ```
 //! use luthier_env::Env;
-//! use luthier_pki::{Directory, JoinToken, Template, kubeconfig};
+//! use luthier_pki::{CertificateTemplate, JoinToken, PkiDir, kubeconfig};
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 //! # let folder = tempfile::tempdir().unwrap();
-//! let pki = Directory::open(Env::real(), folder.path())?;
-//! let admin = pki.credentials("admin", &Template::client("admin").with_group("system:masters"))?;
-//! let text = kubeconfig("luthier", "https://127.0.0.1:6443", pki.authority().certificate_pem(), &admin);
+//! let pki = PkiDir::open(Env::real(), folder.path())?;
+//! let template = CertificateTemplate::client("admin").with_group("system:masters");
+//! let admin = pki.credentials("admin", &template)?;
+//! let ca = pki.authority().certificate_pem();
+//! let text = kubeconfig("luthier", "https://127.0.0.1:6443", ca, &admin);
 //! assert!(text.contains("client-certificate-data"));
 //!
 //! let token = JoinToken::new(pki.authority(), "abcdef", "0123456789abcdef")?;
@@ -24,19 +30,21 @@
 //! ```
 //!
 //! # Guarantees
-//! - Keys are files of mode 0600 in folders of mode 0700. A file is replaced whole or not at all, so certificate and key
-//!   of one identity always fit together.
-//! - What was issued is used again after a restart, and issued anew once four fifths of its life are over.
-//! - Time comes from the [`Env`](luthier_env::Env), in handshakes too. Keys and signatures take their randomness from the
-//!   system, also in a simulation: ring lets nobody choose it.
+//! - Keys are stored in files of mode 0600, in directories of mode 0700. Files are replaced
+//!   atomically, so an identity's certificate and key always match.
+//! - Certificates are reused after a restart, and reissued after 80% of their lifetime.
+//! - Time comes from the [`Env`](luthier_env::Env), including in handshakes. Keys and signatures
+//!   use system randomness even in a simulation, because ring accepts no other source.
 //!
 //! # Caveats
-//! The cluster's authority signs the API's servers and all clients; extended key usage keeps them
-//! apart. Nodes choose their own names, so their serving certificates come from a second authority,
-//! [`Authority::for_nodes`]. Certificates last a year and authorities ten. There is no revocation
-//! list: a certificate is good until it expires.
+//! The cluster CA signs both API server and client certificates; extended key usage separates them.
+//! Nodes choose their own names, so their serving certificates come from a second CA,
+//! [`CertificateAuthority::for_nodes`]. Certificates are valid for a year and CAs for ten. There is
+//! no revocation list: a certificate is valid until it expires.
 
 mod authority;
+mod compat;
+mod control_plane_keys;
 mod credentials;
 mod der;
 mod directory;
@@ -44,22 +52,23 @@ mod error;
 mod file;
 mod join;
 mod kubeconfig;
-mod master_keys;
 mod request;
 mod template;
 mod tls;
 mod token_key;
 mod unverified;
 
-pub use authority::Authority;
+pub use authority::CertificateAuthority;
+#[allow(deprecated)]
+pub use compat::{Authority, Directory, MasterKeys, Template};
+pub use control_plane_keys::ControlPlaneKeys;
 pub use credentials::{Credentials, Validity};
-pub use directory::Directory;
+pub use directory::PkiDir;
 pub use error::{Error, ErrorKind, Result};
 pub use join::{JoinToken, PinnedAuthority};
 pub use kubeconfig::{kubeconfig, kubeconfig_with_token};
-pub use master_keys::MasterKeys;
 pub use request::SigningRequest;
-pub use template::{Subject, Template};
+pub use template::{CertificateTemplate, Subject};
 pub use tls::{ServerIdentity, client_config, provider, server_config, server_verifier};
 pub use token_key::TokenKey;
 pub use unverified::AnyServerCertificate;

@@ -1,44 +1,58 @@
-use crate::{Error, ErrorKind, Result, Subject, Template, credentials::name_text};
+//! Creation and parsing of PKCS #10 certificate requests.
+
+use crate::{CertificateTemplate, Error, ErrorKind, Result, Subject, credentials::name_text};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use x509_parser::prelude::{
     FromDer, GeneralName, ParsedExtension, X509CertificationRequest as Parsed,
 };
 
-/// A request for a certificate (PKCS #10) whose signature was checked: what an approver looks at.
+/// A parsed PKCS #10 certificate request whose signature has been verified.
+///
+/// ```
+/// use luthier_pki::{CertificateTemplate, Credentials, SigningRequest};
+///
+/// let (pem, _key) = Credentials::request(&CertificateTemplate::kubelet_client("n1"))?;
+/// assert_eq!(SigningRequest::parse(&pem)?.subject.user, "system:node:n1");
+/// # Ok::<(), luthier_pki::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SigningRequest {
-    /// Whom the certificate would speak for.
+    /// The requested subject.
     pub subject: Subject,
-    /// DNS names and addresses asked for.
+    /// The requested DNS names and IP addresses.
     pub names: Vec<String>,
-    /// Mail addresses and URIs asked for, which [`Authority::sign`](crate::Authority::sign) refuses.
+    /// Other requested names, such as email addresses and URIs, which
+    /// [`CertificateAuthority::sign`](crate::CertificateAuthority::sign) rejects.
     pub other_names: Vec<String>,
     pub(crate) raw_subject: Vec<u8>,
     pub(crate) public_key: rcgen::SubjectPublicKeyInfo,
 }
 
 impl SigningRequest {
-    /// Reads the PEM text that `spec.request` of a `CertificateSigningRequest` holds (there in base64 once more).
+    /// Parses the PEM text of a `CertificateSigningRequest`'s `spec.request`, after base64
+    /// decoding.
     ///
     /// # Errors
-    /// `Malformed` when it is no such request, or its signature is wrong.
+    /// `Malformed` if the request cannot be parsed or its signature is invalid.
     pub fn parse(pem: &str) -> Result<Self> {
-        let wrong = || Error::new(ErrorKind::Malformed, "read", "certificate request");
+        let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate request");
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
-            .map_err(|e| wrong().because(e))?;
-        let (_, parsed) = Parsed::from_der(&der).map_err(|e| wrong().because(e))?;
-        parsed.verify_signature().map_err(|e| wrong().because(e))?;
+            .map_err(|e| malformed().with_source(e))?;
+        let (_, parsed) = Parsed::from_der(&der).map_err(|e| malformed().with_source(e))?;
+        parsed
+            .verify_signature()
+            .map_err(|e| malformed().with_source(e))?;
         let info = &parsed.certification_request_info;
         let public_key = rcgen::SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
-            .map_err(|e| wrong().because(e))?;
+            .map_err(|e| malformed().with_source(e))?;
         let (mut names, mut other_names) = (Vec::new(), Vec::new());
         for extension in parsed.requested_extensions().into_iter().flatten() {
-            let ParsedExtension::SubjectAlternativeName(asked) = extension else {
+            let ParsedExtension::SubjectAlternativeName(requested) = extension else {
                 continue;
             };
-            for name in &asked.general_names {
+            for name in &requested.general_names {
                 match (name_text(name), name) {
                     (Some(text), _) => names.push(text),
                     (None, GeneralName::RFC822Name(t) | GeneralName::URI(t)) => {
@@ -57,20 +71,21 @@ impl SigningRequest {
         })
     }
 
-    /// The public key asked for (SubjectPublicKeyInfo in DER), to recognise its owner again.
+    /// Returns the request's public key as a DER SubjectPublicKeyInfo, which identifies the
+    /// requester.
     pub fn public_key(&self) -> Vec<u8> {
         self.public_key.subject_public_key_info()
     }
 }
 
-/// A request and its key, both PEM.
-pub(crate) fn create(template: &Template) -> Result<(String, String)> {
-    let op = |e: rcgen::Error| {
-        Error::new(ErrorKind::Malformed, "request", &template.subject.user).because(e)
+/// Generates a key and a request, and returns `(request, key)` as PEM.
+pub(crate) fn create(template: &CertificateTemplate) -> Result<(String, String)> {
+    let failed = |e: rcgen::Error| {
+        Error::new(ErrorKind::Malformed, "request", &template.subject.user).with_source(e)
     };
-    let mut params = CertificateParams::new(template.names.clone()).map_err(op)?;
+    let mut params = CertificateParams::new(template.names.clone()).map_err(failed)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
-    // One group is all that rcgen can hold here, and all that an agent has.
+    // rcgen can encode only one organization here, which is all that an agent needs.
     if let [group] = &template.subject.groups[..] {
         let kind = rcgen::DnType::OrganizationName;
         params.distinguished_name.push(kind, group.as_str());
@@ -85,7 +100,7 @@ pub(crate) fn create(template: &Template) -> Result<(String, String)> {
     params
         .distinguished_name
         .push(kind, template.subject.user.as_str());
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(op)?;
-    let request = params.serialize_request(&key).map_err(op)?;
-    Ok((request.pem().map_err(op)?, key.serialize_pem()))
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let request = params.serialize_request(&key).map_err(failed)?;
+    Ok((request.pem().map_err(failed)?, key.serialize_pem()))
 }

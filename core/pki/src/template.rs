@@ -1,34 +1,43 @@
+//! The description of a certificate to issue.
+
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Whom a certificate speaks for: a user, and the groups it is in (common name and organisations).
+/// The subject of a certificate, as a Kubernetes user and its groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Subject {
-    /// The common name.
+    /// The user name: the common name (CN).
     pub user: String,
-    /// The organisations, in their order.
+    /// The groups: the organizations (O), in order.
     pub groups: Vec<String>,
 }
 
-/// What a certificate shall say.
+/// The subject, names, usages and lifetime of a certificate to issue.
+///
+/// ```
+/// let template = luthier_pki::CertificateTemplate::client("ann").with_group("dev");
+/// assert!(template.client && !template.server);
+/// assert_eq!(template.subject.groups, ["dev"]);
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Template {
-    /// Whom it speaks for.
+#[doc(alias = "CertificateParams")]
+pub struct CertificateTemplate {
+    /// The certificate's subject.
     pub subject: Subject,
-    /// DNS names and addresses of a server.
+    /// The subject alternative names of a server: DNS names and IP addresses.
     pub names: Vec<String>,
-    /// Whether it may identify a server.
+    /// Whether the certificate allows server authentication.
     pub server: bool,
-    /// Whether it may identify a client.
+    /// Whether the certificate allows client authentication.
     pub client: bool,
-    /// How long it is good for; a year unless said otherwise.
+    /// The length of the validity period. The default is one year.
     pub lifetime: Duration,
 }
 
-impl Template {
+impl CertificateTemplate {
     fn new(user: impl Into<String>) -> Self {
         Self {
             subject: Subject {
@@ -42,7 +51,7 @@ impl Template {
         }
     }
 
-    /// A client that is `user`.
+    /// Returns a template for a client certificate of `user`.
     pub fn client(user: impl Into<String>) -> Self {
         Self {
             client: true,
@@ -50,7 +59,7 @@ impl Template {
         }
     }
 
-    /// A server that is reached under these DNS names and addresses.
+    /// Returns a template for a serving certificate with these DNS names and IP addresses.
     pub fn server<N: Into<String>>(
         user: impl Into<String>,
         names: impl IntoIterator<Item = N>,
@@ -62,24 +71,24 @@ impl Template {
         }
     }
 
-    /// The client certificate by which a node's agent speaks to the API.
+    /// Returns the template for a kubelet's client certificate.
     pub fn kubelet_client(node: &str) -> Self {
         Self::client(format!("system:node:{node}")).with_group("system:nodes")
     }
 
-    /// The serving certificate of a node's agent.
+    /// Returns the template for a kubelet's serving certificate.
     pub fn kubelet_server<N: Into<String>>(node: &str, names: impl IntoIterator<Item = N>) -> Self {
         Self::server(format!("system:node:{node}"), names).with_group("system:nodes")
     }
 
-    /// With one more group.
+    /// Adds a group to the subject.
     #[must_use]
     pub fn with_group(mut self, group: impl Into<String>) -> Self {
         self.subject.groups.push(group.into());
         self
     }
 
-    /// With another lifetime. The authority's own end limits it.
+    /// Sets the lifetime. A certificate never outlives its CA.
     #[must_use]
     pub fn with_lifetime(mut self, lifetime: Duration) -> Self {
         self.lifetime = lifetime;

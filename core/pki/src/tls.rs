@@ -1,5 +1,7 @@
+//! rustls configurations and renewable TLS identities.
+
 use crate::{Credentials, Error, ErrorKind, Result};
-use luthier_env::{Env, Wall};
+use luthier_env::{Env, WallTime};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
@@ -15,52 +17,54 @@ use std::{
     time::Duration,
 };
 
-/// The certificate that one side of a connection shows. Clones share it; [`replace`](Self::replace) renews it without a new listener or
-/// client. One of [`Directory::identity`](crate::Directory::identity) renews itself.
+/// A replaceable certificate and key that a TLS server or client presents.
+///
+/// Clones share it, so [`replace`](Self::replace) renews it without a new listener or client. An
+/// identity from [`PkiDir::identity`](crate::PkiDir::identity) renews itself.
 #[derive(Clone, Default)]
-pub struct ServerIdentity(Arc<Shown>);
+pub struct ServerIdentity(Arc<IdentityState>);
 
 #[derive(Default)]
-struct Shown {
+struct IdentityState {
     key: RwLock<Option<Arc<CertifiedKey>>>,
-    source: Option<Source>,
+    source: Option<RenewalSource>,
 }
 
-/// Where the next certificate comes from.
-struct Source {
+/// The source of renewed certificates.
+struct RenewalSource {
     env: Env,
     next: Box<dyn Fn() -> Result<Credentials> + Send + Sync>,
-    due: Mutex<Wall>,
+    due: Mutex<WallTime>,
 }
 
 impl ServerIdentity {
-    /// Shows these.
+    /// Creates an identity that presents `credentials`.
     ///
     /// # Errors
-    /// `Malformed` or `Mismatch` when they cannot be used.
+    /// `Malformed` or `Mismatch` if the credentials are unusable.
     pub fn new(credentials: &Credentials) -> Result<Self> {
         let identity = Self::pending();
         identity.replace(credentials)?;
         Ok(identity)
     }
 
-    /// Has nothing to show before [`replace`](Self::replace): handshakes fail until then.
+    /// Creates an empty identity. Handshakes fail until [`replace`](Self::replace) is called.
     pub fn pending() -> Self {
         Self::default()
     }
 
-    /// Shows what `next` returns, and asks it again when that is due for renewal.
+    /// Creates an identity that calls `next` now, and again whenever renewal is due.
     pub(crate) fn renewed(
         env: &Env,
         next: impl Fn() -> Result<Credentials> + Send + Sync + 'static,
     ) -> Result<Self> {
         let first = next()?;
-        let source = Source {
+        let source = RenewalSource {
             env: env.clone(),
             next: Box::new(next),
             due: Mutex::new(first.validity()?.renew_at()),
         };
-        let identity = Self(Arc::new(Shown {
+        let identity = Self(Arc::new(IdentityState {
             key: RwLock::default(),
             source: Some(source),
         }));
@@ -68,10 +72,10 @@ impl ServerIdentity {
         Ok(identity)
     }
 
-    /// Shows these from the next handshake on.
+    /// Presents `credentials` from the next handshake on.
     ///
     /// # Errors
-    /// As [`new`](Self::new); the former ones stay.
+    /// As [`new`](Self::new). The previous credentials stay in use.
     pub fn replace(&self, credentials: &Credentials) -> Result<()> {
         let key = Arc::new(credentials.certified_key()?);
         *self.0.key.write().unwrap_or_else(PoisonError::into_inner) = Some(key);
@@ -88,7 +92,7 @@ impl ServerIdentity {
                     Ok(())
                 });
                 if let Err(e) = renewed {
-                    tracing::error!("a certificate that is about to expire was not renewed: {e}");
+                    tracing::error!("failed to renew a certificate that is about to expire: {e}");
                 }
             }
         }
@@ -119,44 +123,51 @@ impl ResolvesClientCert for ServerIdentity {
     }
 }
 
-/// For a server that shows `identity` and asks for a client certificate. A client without one is let in (it may carry a
-/// token); one whose certificate `authority_pem` did not sign is not. Speaks HTTP/2 and HTTP/1.1.
+/// Returns a server configuration that presents `identity` and offers HTTP/2 and HTTP/1.1.
+///
+/// A client certificate is optional, since a client may use a token instead. One that was not
+/// signed by the CA in `authority_pem` is rejected.
 ///
 /// # Errors
-/// `Malformed` when `authority_pem` holds no certificate.
+/// `Malformed` if `authority_pem` holds no certificate.
 pub fn server_config(
     env: &Env,
     identity: &ServerIdentity,
     authority_pem: &str,
 ) -> Result<Arc<ServerConfig>> {
-    let failed = |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "server").because(e);
+    let failed =
+        |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "server").with_source(e);
     let clients = WebPkiClientVerifier::builder_with_provider(roots(authority_pem)?, provider())
         .allow_unauthenticated()
         .build()
-        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").because(e))?;
+        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").with_source(e))?;
     let mut config = ServerConfig::builder_with_details(provider(), time(env))
         .with_safe_default_protocol_versions()
         .map_err(failed)?
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(identity.clone()));
-    // A resumed session would skip the certificates, and with them their expiry.
+    // Disable resumption: it skips certificate verification, including expiry.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// For a client that trusts `authority_pem` alone and, if given, shows `credentials`. Names no protocol: whoever speaks
-/// HTTP/2 adds it. Where the certificate has to renew itself, give none, and put a [`ServerIdentity`] into `client_auth_cert_resolver`.
+/// Returns a client configuration that trusts only `authority_pem` and presents `credentials`, if
+/// given.
+///
+/// It sets no ALPN protocols; add `h2` to use HTTP/2. For a certificate that renews itself, pass
+/// `None` and set `client_auth_cert_resolver` to a [`ServerIdentity`].
 ///
 /// # Errors
-/// `Malformed` when `authority_pem` holds no certificate, or as [`Credentials::new`].
+/// `Malformed` if `authority_pem` holds no certificate, or as [`Credentials::new`].
 pub fn client_config(
     env: &Env,
     authority_pem: &str,
     credentials: Option<&Credentials>,
 ) -> Result<ClientConfig> {
-    let failed = |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "client").because(e);
+    let failed =
+        |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "client").with_source(e);
     let config = ClientConfig::builder_with_details(provider(), time(env))
         .with_safe_default_protocol_versions()
         .map_err(failed)?
@@ -170,43 +181,46 @@ pub fn client_config(
     })
 }
 
-/// Returns a verifier of server certificates that trusts the authorities in `authority_pem`.
+/// Returns a server certificate verifier that trusts the CAs in `authority_pem`.
 ///
 /// # Errors
-/// `Malformed` when `authority_pem` holds no certificate.
+/// `Malformed` if `authority_pem` holds no certificate.
 pub fn server_verifier(authority_pem: &str) -> Result<Arc<dyn ServerCertVerifier>> {
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(authority_pem)?, provider())
         .build()
-        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").because(e))?;
+        .map_err(|e| Error::new(ErrorKind::Malformed, "trust", "authority").with_source(e))?;
     Ok(verifier)
 }
 
-/// The cryptography of every connection here, for a process that wants one for all: [`CryptoProvider::install_default`].
+/// Returns the crypto provider that this crate uses. Call [`CryptoProvider::install_default`] on it
+/// to make it the process default.
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange; the design takes it all the same, for a build that needs a C compiler alone"
+    reason = "ring lacks post-quantum key exchange, but builds with only a C compiler"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 pub(crate) fn roots(pem: &str) -> Result<Arc<RootCertStore>> {
-    let wrong = || Error::new(ErrorKind::Malformed, "trust", "authority");
+    let malformed = || Error::new(ErrorKind::Malformed, "trust", "authority");
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let certificate = certificate.map_err(|e| wrong().because(e))?;
-        roots.add(certificate).map_err(|e| wrong().because(e))?;
+        let certificate = certificate.map_err(|e| malformed().with_source(e))?;
+        roots
+            .add(certificate)
+            .map_err(|e| malformed().with_source(e))?;
     }
     if roots.is_empty() {
-        return Err(wrong());
+        return Err(malformed());
     }
     Ok(Arc::new(roots))
 }
 
 #[derive(Debug)]
-struct WallTime(Env);
+struct EnvTimeProvider(Env);
 
-impl TimeProvider for WallTime {
+impl TimeProvider for EnvTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
         let since = Duration::from_nanos(self.0.wall().0);
         Some(UnixTime::since_unix_epoch(since))
@@ -214,16 +228,16 @@ impl TimeProvider for WallTime {
 }
 
 pub(crate) fn time(env: &Env) -> Arc<dyn TimeProvider> {
-    Arc::new(WallTime(env.clone()))
+    Arc::new(EnvTimeProvider(env.clone()))
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{Authority, Directory, Template};
+    use crate::{CertificateAuthority, CertificateTemplate, PkiDir};
     use rustls::{ClientConnection, ServerConnection};
 
-    /// A handshake in memory; what the server learnt of the client, or the client's or server's error.
+    /// Runs a handshake in memory, and returns the client certificate that the server received.
     pub(crate) fn handshake(
         client: ClientConfig,
         server: Arc<ServerConfig>,
@@ -247,59 +261,63 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_are_known_by_certificate_or_unknown_and_strangers_are_refused() {
+    async fn client_certificate_is_optional_but_must_be_from_trusted_ca() {
         let env = Env::simulated(1);
-        let ca = Authority::create(&env, "test").unwrap();
+        let ca = CertificateAuthority::create(&env, "test").unwrap();
         let pem = ca.certificate_pem();
-        let own = Template::server("api", ["127.0.0.1"]);
+        let own = CertificateTemplate::server("api", ["127.0.0.1"]);
         let identity = ServerIdentity::new(&ca.issue(&env, &own).unwrap()).unwrap();
         let server = server_config(&env, &identity, pem).unwrap();
 
-        let nobody = client_config(&env, pem, None).unwrap();
-        assert_eq!(handshake(nobody, server.clone()).unwrap(), None);
+        let anonymous = client_config(&env, pem, None).unwrap();
+        assert_eq!(handshake(anonymous, server.clone()).unwrap(), None);
 
-        let ann = ca.issue(&env, &Template::client("ann")).unwrap();
+        let ann = ca.issue(&env, &CertificateTemplate::client("ann")).unwrap();
         let known = client_config(&env, pem, Some(&ann)).unwrap();
         let seen = handshake(known, server.clone()).unwrap().unwrap();
         assert_eq!(crate::Subject::of(&seen).unwrap().user, "ann");
 
-        let other = Authority::create(&env, "test").unwrap();
-        let stranger = other.issue(&env, &Template::client("ann")).unwrap();
-        let stranger = client_config(&env, pem, Some(&stranger)).unwrap();
-        assert!(handshake(stranger, server.clone()).is_err());
+        let other = CertificateAuthority::create(&env, "test").unwrap();
+        let untrusted = other
+            .issue(&env, &CertificateTemplate::client("ann"))
+            .unwrap();
+        let untrusted = client_config(&env, pem, Some(&untrusted)).unwrap();
+        assert!(handshake(untrusted, server.clone()).is_err());
 
-        let fooled = client_config(&env, other.certificate_pem(), None).unwrap();
-        assert!(handshake(fooled, server).is_err());
+        let other_ca_client = client_config(&env, other.certificate_pem(), None).unwrap();
+        assert!(handshake(other_ca_client, server).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn node_serving_certificate_is_not_trusted_by_clients_of_the_api() {
         let (env, folder) = (Env::simulated(1), tempfile::tempdir().unwrap());
-        let pki = Directory::open(env.clone(), folder.path()).unwrap();
+        let pki = PkiDir::open(env.clone(), folder.path()).unwrap();
         let (cluster, nodes) = (pki.authority(), pki.for_nodes().unwrap());
-        let template = Template::kubelet_server("n1", ["127.0.0.1"]);
-        let shown = nodes.identity("n1", &template).unwrap();
-        let server = server_config(&env, &shown, cluster.certificate_pem()).unwrap();
-        let trusting = |ca: &Authority| client_config(&env, ca.certificate_pem(), None).unwrap();
+        let template = CertificateTemplate::kubelet_server("n1", ["127.0.0.1"]);
+        let identity = nodes.identity("n1", &template).unwrap();
+        let server = server_config(&env, &identity, cluster.certificate_pem()).unwrap();
+        let trusting =
+            |ca: &CertificateAuthority| client_config(&env, ca.certificate_pem(), None).unwrap();
         assert!(handshake(trusting(cluster), server.clone()).is_err());
 
         env.sleep(Duration::from_secs(60)).await;
-        let other_master = Directory::open(env.clone(), folder.path()).unwrap();
-        let derived = other_master.authority().for_nodes().unwrap();
+        let other_server = PkiDir::open(env.clone(), folder.path()).unwrap();
+        let derived = other_server.authority().for_nodes().unwrap();
         assert_eq!(derived.certificate(), nodes.authority().certificate());
         handshake(trusting(&derived), server.clone()).unwrap();
 
-        let other_cluster = Authority::create(&env, "other").unwrap();
+        let other_cluster = CertificateAuthority::create(&env, "other").unwrap();
         assert!(handshake(trusting(&other_cluster.for_nodes().unwrap()), server).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn any_server_certificate_accepts_an_unknown_issuer_and_a_wrong_name() {
         let env = Env::simulated(1);
-        let [ours, theirs] = ["a", "b"].map(|name| Authority::create(&env, name).unwrap());
-        let shown = theirs.issue(&env, &Template::server("x", ["elsewhere"]));
-        let shown = ServerIdentity::new(&shown.unwrap()).unwrap();
-        let server = server_config(&env, &shown, theirs.certificate_pem()).unwrap();
+        let [ours, theirs] =
+            ["a", "b"].map(|name| CertificateAuthority::create(&env, name).unwrap());
+        let identity = theirs.issue(&env, &CertificateTemplate::server("x", ["elsewhere"]));
+        let identity = ServerIdentity::new(&identity.unwrap()).unwrap();
+        let server = server_config(&env, &identity, theirs.certificate_pem()).unwrap();
         let mut client = client_config(&env, ours.certificate_pem(), None).unwrap();
         let any = Arc::new(crate::AnyServerCertificate);
         client.dangerous().set_certificate_verifier(any);
@@ -307,12 +325,12 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_expired_certificate_is_refused_until_it_is_replaced() {
+    async fn expired_certificate_is_rejected_until_replaced() {
         let env = Env::simulated(1);
-        let ca = Authority::create(&env, "test").unwrap();
+        let ca = CertificateAuthority::create(&env, "test").unwrap();
         let pem = ca.certificate_pem();
         let hour = Duration::from_secs(3600);
-        let own = Template::server("api", ["127.0.0.1"]).with_lifetime(hour);
+        let own = CertificateTemplate::server("api", ["127.0.0.1"]).with_lifetime(hour);
         let identity = ServerIdentity::new(&ca.issue(&env, &own).unwrap()).unwrap();
         let server = server_config(&env, &identity, pem).unwrap();
         let client = client_config(&env, pem, None).unwrap();
@@ -324,13 +342,13 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_directory_shows_never_expires() {
+    async fn pki_dir_identity_renews_itself_when_due() {
         let env = Env::simulated(1);
         let folder = tempfile::tempdir().unwrap();
-        let pki = Directory::open(env.clone(), folder.path()).unwrap();
+        let pki = PkiDir::open(env.clone(), folder.path()).unwrap();
         let day = Duration::from_secs(24 * 3600);
-        let api = Template::server("api", ["127.0.0.1"]).with_lifetime(day);
-        let ann = Template::client("ann").with_lifetime(day);
+        let api = CertificateTemplate::server("api", ["127.0.0.1"]).with_lifetime(day);
+        let ann = CertificateTemplate::client("ann").with_lifetime(day);
         let pem = pki.authority().certificate_pem();
         let server = server_config(&env, &pki.identity("api", &api).unwrap(), pem).unwrap();
         let mut client = client_config(&env, pem, None).unwrap();

@@ -1,3 +1,5 @@
+//! The signing key for service account tokens.
+
 use crate::{Error, ErrorKind, Result, der};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::{
@@ -10,13 +12,20 @@ use ring::{
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use std::fmt;
 
-/// The head of a P-256 public key as SubjectPublicKeyInfo (RFC 5480); the 65 bytes of the point follow.
+/// The DER prefix of a P-256 SubjectPublicKeyInfo (RFC 5480). The 65-byte point follows.
 const SPKI_P256: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// Signs service account tokens: ES256 (RFC 7518), ECDSA over P-256 with SHA-256.
+/// The key that signs service account tokens, using ES256 (RFC 7518): ECDSA P-256 with SHA-256.
+///
+/// ```
+/// let key = luthier_pki::TokenKey::generate()?;
+/// let signature = key.sign(b"claims")?;
+/// assert!(key.verify(b"claims", &signature));
+/// # Ok::<(), luthier_pki::Error>(())
+/// ```
 pub struct TokenKey {
     pair: EcdsaKeyPair,
     pem: String,
@@ -32,28 +41,29 @@ impl fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// A new one.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// `Crypto` when the system has no randomness.
+    /// `Crypto` if the system random number generator fails.
     pub fn generate() -> Result<Self> {
         let rng = SystemRandom::new();
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng)
-            .map_err(|_| Error::new(ErrorKind::Crypto, "make", "token key"))?;
+            .map_err(|_| Error::new(ErrorKind::Crypto, "generate", "token key"))?;
         Self::from_pem(&der::pem("PRIVATE KEY", document.as_ref()))
     }
 
-    /// One that exists (PKCS #8).
+    /// Loads a PKCS #8 key from PEM.
     ///
     /// # Errors
-    /// `Malformed` when it is no P-256 key.
+    /// `Malformed` if it is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self> {
-        let wrong = || Error::new(ErrorKind::Malformed, "read", "token key");
-        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|e| wrong().because(e))?;
+        let malformed = || Error::new(ErrorKind::Malformed, "read", "token key");
+        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+            .map_err(|e| malformed().with_source(e))?;
         let rng = SystemRandom::new();
         let pair =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_der(), &rng)
-                .map_err(|_| wrong())?;
+                .map_err(|_| malformed())?;
         let spki = [&SPKI_P256, pair.public_key().as_ref()].concat();
         let digest = ring::digest::digest(&ring::digest::SHA256, &spki);
         Ok(Self {
@@ -67,20 +77,20 @@ impl TokenKey {
         &self.pem
     }
 
-    /// The `kid` of tokens and of the published key: SHA-256 of the public key in unpadded base64url.
+    /// Returns the key id (`kid`): the SHA-256 hash of the public key, in unpadded base64url.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The coordinates x and y of the public key, 32 bytes each, as a JSON web key wants them.
+    /// Returns the 32-byte x and y coordinates of the public key, for a JSON Web Key.
     pub fn point(&self) -> (&[u8], &[u8]) {
         self.pair.public_key().as_ref()[1..].split_at(32)
     }
 
-    /// The signature of `message`: 64 bytes, r and s.
+    /// Signs `message`, and returns the 64-byte concatenation of r and s.
     ///
     /// # Errors
-    /// `Crypto` when the system has no randomness.
+    /// `Crypto` if the system random number generator fails.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
         let signature = self.pair.sign(&SystemRandom::new(), message);
         let signature = signature
@@ -88,7 +98,7 @@ impl TokenKey {
         Ok(signature.as_ref().to_vec())
     }
 
-    /// Whether `signature` is this key's for `message`.
+    /// Returns whether `signature` is a valid signature of `message` by this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key())
             .verify(message, signature)
@@ -101,12 +111,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_good_for_its_message_and_key_alone() {
+    fn signature_verifies_only_for_its_message_and_key() {
         let (key, other) = (TokenKey::generate().unwrap(), TokenKey::generate().unwrap());
         let signature = key.sign(b"a").unwrap();
-        let again = TokenKey::from_pem(key.pem()).unwrap();
-        assert_eq!(again.id(), key.id());
-        assert!(again.verify(b"a", &signature));
+        let reloaded = TokenKey::from_pem(key.pem()).unwrap();
+        assert_eq!(reloaded.id(), key.id());
+        assert!(reloaded.verify(b"a", &signature));
         assert!(!key.verify(b"b", &signature) && !other.verify(b"a", &signature));
     }
 }

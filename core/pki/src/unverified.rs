@@ -1,4 +1,4 @@
-//! TLS to a server whose identity does not matter or cannot be known.
+//! TLS without server authentication.
 
 use rustls::{
     DigitallySignedStruct, Error, SignatureScheme,
