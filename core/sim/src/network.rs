@@ -1,9 +1,11 @@
+//! A simulated network with latency, loss and partitions.
+
 use futures::TryStreamExt;
 use http::Request;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kube::{Client, client::Body};
-use luthier_env::{Env, Mono, Rng};
+use luthier_env::{Env, MonotonicTime, Rng};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -12,23 +14,25 @@ use std::{
 use tokio::sync::Notify;
 use tower::{BoxError, service_fn};
 
-/// How long a connection stands a partition before it breaks.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time after which a message that is blocked by a partition fails.
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One direction between two nodes.
+/// The properties of one direction between two nodes.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Link {
-    /// Shortest and longest delay of a message.
+    /// Minimum and maximum delay of a message.
     pub latency: (Duration, Duration),
-    /// The share of requests that break, from 0 to 1: half of them before they arrive, half after they took effect.
+    /// The fraction of requests that fail, from 0 to 1, if set in both directions. Half are lost
+    /// before they arrive, and half after they took effect.
     pub loss: f64,
-    /// Nothing passes. What is under way waits; a connection that waits longer than 30 s breaks.
+    /// Whether the link is partitioned. Messages wait for it to heal, and fail after 30 s.
+    #[doc(alias = "partitioned")]
     pub cut: bool,
 }
 
 impl Default for Link {
-    /// 50 to 500 us, nothing lost.
+    /// Returns a link with 50 to 500 µs of latency and no loss.
     fn default() -> Self {
         Self {
             latency: (Duration::from_micros(50), Duration::from_micros(500)),
@@ -38,7 +42,23 @@ impl Default for Link {
     }
 }
 
-/// What lies between nodes: each pair has a [`Link`] in either direction. Clones are the same network.
+/// A simulated network with a [`Link`] in each direction between any two nodes. Clones share it.
+///
+/// ```
+/// use kube::{Client, client::Body};
+///
+/// luthier_sim::run(1, async |sim| {
+///     let server = tower::service_fn(async |_: http::Request<Body>| {
+///         Ok::<_, std::convert::Infallible>(http::Response::new(Body::empty()))
+///     });
+///     let client = sim.network.client("a", "b", Client::new(server, "default"));
+///     let get = || http::Request::get("/").body(vec![]).unwrap();
+///     sim.network.partition("a", "b");
+///     assert!(client.request_text(get()).await.is_err());
+///     sim.network.heal();
+///     assert!(client.request_text(get()).await.is_ok());
+/// });
+/// ```
 #[derive(Clone, Debug)]
 pub struct Network {
     env: Env,
@@ -47,7 +67,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network where every link is as [`Link::default`].
+    /// Creates a network in which every link is [`Link::default`].
     pub fn new(env: Env) -> Self {
         Self {
             env,
@@ -56,7 +76,7 @@ impl Network {
         }
     }
 
-    /// Changes the link from one node to another; the way back stays as it is.
+    /// Modifies the link from `from` to `to`. The reverse direction is unchanged.
     pub fn set(&self, from: &str, to: &str, change: impl FnOnce(&mut Link)) {
         change(
             self.lock()
@@ -66,33 +86,35 @@ impl Network {
         self.changed.notify_waiters();
     }
 
-    /// Cuts both directions between two nodes.
+    /// Partitions two nodes from each other in both directions.
     pub fn partition(&self, a: &str, b: &str) {
         self.set(a, b, |link| link.cut = true);
         self.set(b, a, |link| link.cut = true);
     }
 
-    /// Makes every link as it was in the beginning.
+    /// Resets every link to [`Link::default`].
     pub fn heal(&self) {
         self.lock().clear();
         self.changed.notify_waiters();
     }
 
-    /// `client` as it looks from the node `from`, when its server is on the node `to`.
+    /// Wraps `client` so that its traffic crosses the links between node `from` and the server on
+    /// node `to`.
     pub fn client(&self, from: &str, to: &str, client: Client) -> Client {
         let namespace = client.default_namespace().to_owned();
-        let (there, back) = (self.way(from, to), self.way(to, from));
+        let (outbound, inbound) = (self.route(from, to), self.route(to, from));
         let service = service_fn(move |request: Request<Body>| {
-            let (client, mut there, mut back) = (client.clone(), there.fork(), back.fork());
+            let (client, mut outbound, mut inbound) =
+                (client.clone(), outbound.fork(), inbound.fork());
             async move {
-                there.pass(true).await?;
+                outbound.transmit(true).await?;
                 let response = client.send(request).await.map_err(BoxError::from)?;
-                back.pass(true).await?;
+                inbound.transmit(true).await?;
                 Ok::<_, BoxError>(response.map(|body| {
                     let frames = body.into_data_stream().map_err(BoxError::from);
                     StreamBody::new(Box::pin(frames.and_then(move |bytes| {
-                        let mut back = back.fork();
-                        async move { back.pass(false).await.map(|()| Frame::data(bytes)) }
+                        let mut inbound = inbound.fork();
+                        async move { inbound.transmit(false).await.map(|()| Frame::data(bytes)) }
                     })))
                 }))
             }
@@ -100,9 +122,9 @@ impl Network {
         Client::new(service, namespace)
     }
 
-    fn way(&self, from: &str, to: &str) -> Way {
+    fn route(&self, from: &str, to: &str) -> Route {
         let ends = (from.to_owned(), to.to_owned());
-        Way {
+        Route {
             network: self.clone(),
             rng: Arc::new(Mutex::new(self.env.rng(&format!("{from} -> {to}")))),
             ends,
@@ -118,14 +140,14 @@ impl Network {
     }
 }
 
-/// One direction as its messages take it, with a stream of chance of its own.
-struct Way {
+/// One direction of a connection, with its own random stream.
+struct Route {
     network: Network,
     rng: Arc<Mutex<Rng>>,
     ends: (String, String),
 }
 
-impl Way {
+impl Route {
     fn fork(&self) -> Self {
         Self {
             network: self.network.clone(),
@@ -134,27 +156,33 @@ impl Way {
         }
     }
 
-    fn chance(&self) -> f64 {
+    fn random_unit(&self) -> f64 {
         self.rng
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .unit()
     }
 
-    async fn pass(&mut self, may_break: bool) -> Result<(), BoxError> {
-        let (env, until) = (&self.network.env, self.network.env.now() + PATIENCE);
-        let link = self.open(until).await.ok_or("connection timed out")?;
-        if may_break && link.loss > 0.0 && self.chance() < link.loss / 2.0 {
+    async fn transmit(&mut self, may_drop: bool) -> Result<(), BoxError> {
+        let (env, until) = (
+            &self.network.env,
+            self.network.env.now() + PARTITION_TIMEOUT,
+        );
+        let link = self
+            .wait_until_connected(until)
+            .await
+            .ok_or("connection timed out")?;
+        if may_drop && link.loss > 0.0 && self.random_unit() < link.loss / 2.0 {
             return Err("connection reset by peer".into());
         }
         let (shortest, longest) = link.latency;
-        let delay = shortest + longest.saturating_sub(shortest).mul_f64(self.chance());
+        let delay = shortest + longest.saturating_sub(shortest).mul_f64(self.random_unit());
         env.sleep(delay).await;
         Ok(())
     }
 
-    /// Waits until the link is not cut.
-    async fn open(&self, until: Mono) -> Option<Link> {
+    /// Waits until the link is not partitioned. Returns `None` if `until` passes first.
+    async fn wait_until_connected(&self, until: MonotonicTime) -> Option<Link> {
         loop {
             let mut changed = std::pin::pin!(self.network.changed.notified());
             changed.as_mut().enable();
@@ -183,23 +211,29 @@ mod tests {
         Client::new(service, "default")
     }
 
-    async fn ask(client: &Client) -> Result<(), kube::Error> {
+    async fn get_root(client: &Client) -> Result<(), kube::Error> {
         client
-            .request_text(Request::get("/").body(vec![]).expect("a request"))
+            .request_text(
+                Request::get("/")
+                    .body(vec![])
+                    .expect("the request should be valid"),
+            )
             .await
             .map(drop)
     }
 
     #[test]
-    fn a_partition_holds_requests_until_it_heals_or_they_break() {
-        run(3, async |world| {
-            let (net, env) = (world.network, world.env);
+    fn partition_blocks_requests_until_heal_or_timeout() {
+        run(3, async |sim| {
+            let (net, env) = (sim.network, sim.env);
             let client = net.client("a", "b", echo());
-            ask(&client).await.expect("the link is open");
+            get_root(&client)
+                .await
+                .expect("a request on a healthy link should succeed");
             net.set("b", "a", |link| link.cut = true);
-            let begun = env.now();
-            assert!(ask(&client).await.is_err());
-            assert!(env.now() - begun >= PATIENCE);
+            let started_at = env.now();
+            assert!(get_root(&client).await.is_err());
+            assert!(env.now() - started_at >= PARTITION_TIMEOUT);
             let healed = net.clone();
             let later = env.sleep(Duration::from_secs(5));
             env.spawn("heal", async move {
@@ -207,19 +241,21 @@ mod tests {
                 healed.heal();
             })
             .detach();
-            ask(&client).await.expect("what waited goes on");
+            get_root(&client)
+                .await
+                .expect("a blocked request should succeed once the link heals");
         });
     }
 
     #[test]
-    fn losses_repeat_with_the_seed() {
+    fn losses_are_determined_by_seed() {
         let losses = |seed| {
-            run(seed, async |world| {
-                world.network.set("a", "b", |link| link.loss = 0.5);
-                let client = world.network.client("a", "b", echo());
+            run(seed, async |sim| {
+                sim.network.set("a", "b", |link| link.loss = 0.5);
+                let client = sim.network.client("a", "b", echo());
                 let mut lost = vec![];
                 for _ in 0..32 {
-                    lost.push(ask(&client).await.is_err());
+                    lost.push(get_root(&client).await.is_err());
                 }
                 lost
             })
