@@ -1,19 +1,21 @@
-//! Compaction of a store that does not bound its own history, such as an etcd.
+//! Periodic compaction for a store that does not bound its own history, such as etcd.
 
 use luthier_env::{Env, Impact};
-use luthier_store::{Compare, ErrorKind, Keys, Put, RangeRequest, Result, Revision, Store, Txn};
+use luthier_store::{
+    Compare, ErrorKind, KeyRange, Put, RangeRequest, Result, Revision, Store, Txn,
+};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-/// kube-apiserver's key, so that its compactor and this one take turns on a shared etcd. The value
-/// is the compacted revision, and the version counts the rounds.
-const KEY: &str = "compact_rev_key";
+/// The key that kube-apiserver's compactor uses, so that both can share an etcd. Its value is the
+/// compacted revision, and its version counts the rounds.
+const COMPACT_REV_KEY: &str = "compact_rev_key";
 
 /// Compacts `store` once every `interval`, up to the revision that it had one interval earlier.
 /// Runs until it is dropped.
 ///
 /// # Guarantees
-/// - At least one `interval` of history stays, so paged lists and watches go on.
-/// - Any number of masters may run it. They compete by compare-and-swap, as kube-apiservers do, and
+/// - At least one `interval` of history is retained for paginated lists and watches.
+/// - Any number of servers may run it. They compete by compare-and-swap, as kube-apiservers do, and
 ///   one of them compacts in each interval.
 /// - A failure is logged, and fails the advisory health check `compaction`.
 pub async fn compact_periodically(
@@ -33,7 +35,7 @@ pub async fn compact_periodically(
     }
 }
 
-/// What the previous round saw.
+/// The state observed in the previous round.
 #[derive(Default)]
 struct Round {
     version: u64,
@@ -43,10 +45,10 @@ struct Round {
 impl Round {
     async fn run(&mut self, store: &dyn Store) -> Result<()> {
         let target = self.revision;
-        let read = RangeRequest::new(Keys::one(KEY));
+        let read = RangeRequest::new(KeyRange::one(COMPACT_REV_KEY));
         let claim = Txn::new()
-            .when(Compare::version(KEY, self.version))
-            .then(Put::new(KEY, target.to_string()))
+            .when(Compare::version(COMPACT_REV_KEY, self.version))
+            .then(Put::new(COMPACT_REV_KEY, target.to_string()))
             .otherwise(read.clone());
         let has_won = match store.txn(claim).await {
             Ok(done) => {
@@ -57,14 +59,14 @@ impl Round {
                 };
                 done.succeeded
             }
-            // A full store takes no claim, and needs compaction most.
+            // A full store rejects the claim, but needs compaction the most.
             Err(error) if *error.kind() == ErrorKind::NoSpace => {
                 self.revision = store.range(read).await?.revision;
                 true
             }
             Err(error) => return Err(error),
         };
-        // The target is ahead of a store that was restored from a backup.
+        // After a restore from backup, the target can be ahead of the store.
         if has_won && Revision(0) < target && target <= self.revision {
             store.compact(target).await?;
         }
@@ -78,7 +80,7 @@ mod tests {
     use luthier_store::{MemoryStore, StoreExt};
 
     #[tokio::test(start_paused = true)]
-    async fn two_masters_compact_once_an_interval_and_keep_an_interval_of_history() {
+    async fn two_servers_compact_once_per_interval_and_retain_one_interval() {
         let env = Env::simulated(1);
         let store: Arc<dyn Store> = Arc::new(MemoryStore::new(&env));
         let start = || {
@@ -106,6 +108,6 @@ mod tests {
                 "at {second} s"
             );
         }
-        assert!(store.get(KEY).await.unwrap().unwrap().version <= 10);
+        assert!(store.get(COMPACT_REV_KEY).await.unwrap().unwrap().version <= 10);
     }
 }

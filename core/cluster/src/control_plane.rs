@@ -1,19 +1,21 @@
-use crate::{Error, Leading, Role, explanations::Explanations};
+//! The in-process control plane and its builder.
+
+use crate::{ComponentRunner, ControlPlaneComponent, Error, ErrorKind, explanations::Explanations};
 use kube::Client;
 use luthier_apiserver::{ApiServer, Identity};
-use luthier_core::{Metrics, Observer, Report};
+use luthier_core::{Metrics, Observer, ShutdownReport};
 use luthier_env::{Cancel, Env, Task};
 use luthier_kube::Informers;
 use luthier_kubelet::Kubelet;
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use luthier_runtime::ContainerRuntime;
 use luthier_sched_kube::Profiles;
 use luthier_store::{MemoryStore, Store};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
-/// A running control plane: the API server, and the control loops and the scheduler that work for it. All of it is in this process.
+/// A running control plane in this process: the API server, the controllers and the scheduler.
 ///
-/// Dropping it leaves the loops running with the API; [`stop`](Self::stop) ends them in order.
+/// Dropping it leaves all of them running. Call [`stop`](Self::stop) for a graceful shutdown.
 #[derive(Debug)]
 pub struct ControlPlane {
     api: ApiServer,
@@ -21,19 +23,30 @@ pub struct ControlPlane {
     informers: Informers,
     metrics: Metrics,
     stop: Cancel,
-    leading: Vec<Task<Report>>,
+    tasks: Vec<Task<ShutdownReport>>,
 }
 
 type Configure = Box<dyn FnOnce(luthier_apiserver::Builder) -> luthier_apiserver::Builder + Send>;
 
-/// Chooses the parts of a [`ControlPlane`].
+/// A builder for a [`ControlPlane`].
+///
+/// ```
+/// use luthier::{ControlPlane, env::Env};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time()
+/// #     .start_paused(true).build().unwrap().block_on(async {
+/// let builder = ControlPlane::builder(Env::simulated(1));
+/// let api_only = builder.without_controllers().without_scheduler().start().await.unwrap();
+/// assert!(api_only.metrics().snapshot().is_empty());
+/// # });
+/// ```
 #[must_use = "nothing runs before start()"]
 pub struct Builder {
     env: Env,
     store: Option<Arc<dyn Store>>,
     configure: Option<Configure>,
     controllers: Option<luthier_controllers::Options>,
-    authority: Option<Arc<Authority>>,
+    authority: Option<Arc<CertificateAuthority>>,
     scheduler: Option<Profiles>,
     election: Option<(String, Duration)>,
     observer: Option<Observer>,
@@ -50,7 +63,7 @@ impl Debug for Builder {
 }
 
 impl ControlPlane {
-    /// All control loops and the scheduler, over a store in memory, unless chosen otherwise.
+    /// Returns a builder. The defaults are an in-memory store, all controllers and the scheduler.
     pub fn builder(env: Env) -> Builder {
         Builder {
             env,
@@ -64,52 +77,57 @@ impl ControlPlane {
         }
     }
 
-    /// The API server.
+    /// Returns the API server.
     pub fn api(&self) -> &ApiServer {
         &self.api
     }
 
-    /// A client that may do everything.
+    /// Returns an in-process client with full permissions.
     pub fn admin(&self) -> Client {
         self.api.client(Identity::admin())
     }
 
-    /// The agent of a node in this process, over a runtime of yours. It speaks to the API as `system:node:<name>`, and registers when
-    /// it is started.
+    /// Returns a builder for an in-process kubelet that uses `runtime`. The kubelet authenticates
+    /// as `system:node:<name>` and registers its Node when started.
     pub fn worker(&self, name: &str, runtime: impl ContainerRuntime) -> luthier_kubelet::Builder {
         let node = Identity::new(format!("system:node:{name}")).group("system:nodes");
         let (env, client) = (self.env.node(name, None), self.api.client(node));
         Kubelet::builder(env, client, Arc::new(runtime)).node_name(name)
     }
 
-    /// The copies of objects that the loops read. They see everything, so they are for parts that may see it too; a thousand
-    /// simulated nodes that share them cost one watch.
+    /// Returns the informers that the controllers use.
+    ///
+    /// They can read every object, so share them only with trusted components. Any number of
+    /// simulated nodes can share them at the cost of one watch per kind.
     pub fn informers(&self) -> &Informers {
         &self.informers
     }
 
-    /// What the loops have done so far.
+    /// Returns the metrics of the control loops.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// Ends the loops in order. The API answers until the last clone of its handle is dropped.
-    pub async fn stop(self) -> Report {
+    /// Gracefully stops the controllers and the scheduler. The API server runs until the last clone
+    /// of its handle is dropped.
+    pub async fn stop(self) -> ShutdownReport {
         self.stop.cancel();
-        let mut all = Report::default();
-        for task in self.leading {
+        let mut combined = ShutdownReport::default();
+        for task in self.tasks {
             match task.await {
-                Ok(report) => all.stragglers.extend(report.stragglers),
-                Err(gone) => tracing::error!("a part of the control plane ended before: {gone}"),
+                Ok(report) => combined.stragglers.extend(report.stragglers),
+                Err(error) => {
+                    tracing::error!("a control plane component stopped unexpectedly: {error}")
+                }
             }
         }
         tracing::debug!(tasks = ?self.env.stragglers(), "control plane stopped");
-        all
+        combined
     }
 }
 
 impl Builder {
-    /// Keeps the state there.
+    /// Sets the store that holds the cluster's state.
     pub fn with_store(self, store: Arc<dyn Store>) -> Self {
         Self {
             store: Some(store),
@@ -117,7 +135,7 @@ impl Builder {
         }
     }
 
-    /// Changes how the API server is made: its groups, address ranges, authentication.
+    /// Customizes the API server, such as its API groups, address ranges and authentication.
     pub fn with_api(
         self,
         configure: impl FnOnce(luthier_apiserver::Builder) -> luthier_apiserver::Builder
@@ -130,7 +148,7 @@ impl Builder {
         }
     }
 
-    /// Chooses the control loops.
+    /// Selects and configures the controllers.
     pub fn with_controllers(self, options: luthier_controllers::Options) -> Self {
         Self {
             controllers: Some(options),
@@ -138,15 +156,15 @@ impl Builder {
         }
     }
 
-    /// Signs the certificates of nodes that join.
-    pub fn with_authority(self, authority: Arc<Authority>) -> Self {
+    /// Sets the CA that signs the certificates of joining nodes.
+    pub fn with_authority(self, authority: Arc<CertificateAuthority>) -> Self {
         Self {
             authority: Some(authority),
             ..self
         }
     }
 
-    /// Runs no control loop: objects stay as they are written.
+    /// Disables all controllers.
     pub fn without_controllers(self) -> Self {
         Self {
             controllers: None,
@@ -154,7 +172,7 @@ impl Builder {
         }
     }
 
-    /// Places pods by these profiles. If they honour PodGroups, the API serves them.
+    /// Sets the scheduler profiles. If they support PodGroups, the API server serves that resource.
     pub fn with_scheduler(self, profiles: Profiles) -> Self {
         Self {
             scheduler: Some(profiles),
@@ -162,7 +180,7 @@ impl Builder {
         }
     }
 
-    /// Runs no scheduler, and serves no explanations of one.
+    /// Disables the scheduler and the `PodExplanation` resource.
     pub fn without_scheduler(self) -> Self {
         Self {
             scheduler: None,
@@ -170,7 +188,8 @@ impl Builder {
         }
     }
 
-    /// Runs loops and scheduler only while elected among several masters over one store.
+    /// Enables leader election among several servers that share a store. `holder` identifies this
+    /// server and `term` is the lease duration.
     pub fn with_election(self, holder: impl Into<String>, term: Duration) -> Self {
         Self {
             election: Some((holder.into(), term)),
@@ -178,7 +197,7 @@ impl Builder {
         }
     }
 
-    /// Tells `observer` of every reconcile.
+    /// Calls `observer` after every reconcile.
     pub fn with_observer(self, observer: Observer) -> Self {
         Self {
             observer: Some(observer),
@@ -186,10 +205,10 @@ impl Builder {
         }
     }
 
-    /// Starts it all. The API is ready when this returns.
+    /// Starts the control plane, and returns once the API server is ready.
     ///
     /// # Errors
-    /// When the API server cannot read the store.
+    /// Fails if the API server cannot read the store.
     pub async fn start(self) -> Result<ControlPlane, Error> {
         let Self {
             env,
@@ -217,36 +236,38 @@ impl Builder {
         }
         if let Some(authority) = &authority {
             let trusting = builder.with_node_authority(authority);
-            builder = trusting.map_err(|e| Error::new("the API server", e))?;
+            builder = trusting.map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
         }
         let api = builder
             .build()
             .await
-            .map_err(|e| Error::new("the API server", e))?;
+            .map_err(|e| Error::new(ErrorKind::ApiServer, e))?;
 
-        let roles = controllers
-            .map(|options| Role::Controllers(options, authority))
+        let components = controllers
+            .map(|options| ControlPlaneComponent::Controllers(options, authority))
             .into_iter()
-            .chain(scheduler.map(Role::Scheduler));
-        // The loops delete and update objects of every kind, custom ones too, so they may do everything. One copy of each
-        // kind, read as them, serves the scheduler too.
-        let loops = Identity::new("system:kube-controller-manager").group("system:masters");
-        let informers = Informers::new(env.clone(), api.client(loops.clone()));
-        let mut leading = vec![];
-        for role in roles {
-            let name = role.name();
-            let identity = match role {
-                Role::Controllers(..) => loops.clone(),
-                Role::Scheduler(_) => Identity::new("system:kube-scheduler"),
+            .chain(scheduler.map(ControlPlaneComponent::Scheduler));
+        // The controllers update and delete objects of every kind, including custom ones, so they
+        // get full permissions. The scheduler shares their informers.
+        let controller_identity =
+            Identity::new("system:kube-controller-manager").group("system:masters");
+        let informers = Informers::new(env.clone(), api.client(controller_identity.clone()));
+        let mut tasks = vec![];
+        for component in components {
+            let name = component.name();
+            let identity = match component {
+                ControlPlaneComponent::Controllers(..) => controller_identity.clone(),
+                ControlPlaneComponent::Scheduler(_) => Identity::new("system:kube-scheduler"),
             };
             let client = api.client(identity);
-            let mut part = Leading::new(env.clone(), role, client, informers.clone())
-                .with_metrics(metrics.clone())
-                .with_observer(observer.clone());
+            let mut runner =
+                ComponentRunner::new(env.clone(), component, client, informers.clone())
+                    .with_metrics(metrics.clone())
+                    .with_observer(observer.clone());
             if let Some((holder, term)) = &election {
-                part = part.with_election(holder, *term);
+                runner = runner.with_election(holder, *term);
             }
-            leading.push(env.spawn(name, part.run(stop.clone())));
+            tasks.push(env.spawn(name, runner.run(stop.clone())));
         }
         Ok(ControlPlane {
             api,
@@ -254,7 +275,7 @@ impl Builder {
             informers,
             metrics,
             stop,
-            leading,
+            tasks,
         })
     }
 }

@@ -1,18 +1,21 @@
+//! The computed `PodExplanation` resource.
+
 use async_trait::async_trait;
 use kube::Client;
 use luthier_apiserver::{Computed, Identity};
 use luthier_env::Env;
-use luthier_sched_kube::{Picture, PodExplanation, Profiles};
+use luthier_sched_kube::{ClusterSnapshot, PodExplanation, Profiles};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-/// Serves [`PodExplanation`]s. It reads the API and not the running scheduler, so every master answers, elected or not.
+/// The provider of [`PodExplanation`]s. It reads the API rather than the running scheduler, so
+/// every server can respond, not only the leader.
 #[derive(Debug)]
 pub(crate) struct Explanations {
     env: Env,
     profiles: Profiles,
-    /// Each takes a copy of the cluster: one at a time.
-    turn: Semaphore,
+    /// Allows one request at a time, because each takes a snapshot of the cluster.
+    permits: Semaphore,
 }
 
 impl Explanations {
@@ -20,7 +23,7 @@ impl Explanations {
         Self {
             env,
             profiles,
-            turn: Semaphore::new(1),
+            permits: Semaphore::new(1),
         }
     }
 }
@@ -41,15 +44,15 @@ impl Computed for Explanations {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Value>, String> {
-        let _turn = self.turn.acquire().await;
-        let picture = Picture::take_for(&client, namespace, name).await;
-        let Some(picture) = picture.map_err(|e| e.to_string())? else {
+        let _permit = self.permits.acquire().await;
+        let snapshot = ClusterSnapshot::take_for(&client, namespace, name).await;
+        let Some(snapshot) = snapshot.map_err(|e| e.to_string())? else {
             return Ok(None);
         };
         let (profiles, namespace, name) =
             (self.profiles.clone(), namespace.to_owned(), name.to_owned());
         let explain =
-            move || PodExplanation::of(&picture, &profiles, &namespace, &name).map(|e| json!(e));
+            move || PodExplanation::of(&snapshot, &profiles, &namespace, &name).map(|e| json!(e));
         self.env.blocking(explain).await.map_err(|e| e.to_string())
     }
 }

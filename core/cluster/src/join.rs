@@ -1,4 +1,6 @@
-use crate::Error;
+//! TLS bootstrapping of a node: joining a cluster and renewing certificates.
+
+use crate::{Error, ErrorKind};
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -6,7 +8,7 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::await_condition};
 use luthier_env::Env;
-use luthier_pki::{Credentials, JoinToken, Template, kubeconfig, kubeconfig_with_token};
+use luthier_pki::{CertificateTemplate, Credentials, JoinToken, kubeconfig, kubeconfig_with_token};
 use std::{
     collections::BTreeSet,
     fmt,
@@ -21,52 +23,54 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use tower::service_fn;
 
-const WHAT: &str = "the worker";
-/// How long the cluster may take to sign a certificate.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for the first handshake, for a request, and for the cluster to sign a certificate.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A machine that wants to become a node of a cluster that runs elsewhere.
+/// The configuration with which a machine joins a remote cluster as a node.
 ///
 /// # Expected flow
-/// The token says which authority to expect; nothing is sent to a server that cannot show it. Then the token stands for the machine while
-/// it asks for a certificate with which it speaks to the API as `system:node:<name>`. Once the node has registered, it asks for a second one,
-/// to be spoken to: [`serving`](Self::serving). Both are kept in a folder and used again, so the token is needed once. The first is to be
-/// renewed in time ([`renew`](Self::renew)): with one that has expired, a machine is a stranger again.
+/// 1. [`run`](Self::run) verifies the server against the CA that the token pins, and sends nothing
+///    otherwise. It then uses the token to request a client certificate for `system:node:<name>`.
+/// 2. Once the Node is registered, [`serving`](Self::serving) requests a serving certificate.
+/// 3. [`renew`](Self::renew) renews the client certificate. If it expires, the machine needs a
+///    token again.
+///
+/// Both certificates are stored in `folder` and reused, so the token is needed only once.
 ///
 /// # Guarantees
-/// A token gets no certificate for the name of an existing Node. A machine that lost its folder, or
-/// whose certificate expired, can join under its old name once that Node is deleted.
+/// A token cannot obtain a certificate for the name of an existing Node. A machine that lost its
+/// folder, or whose certificate expired, can rejoin under its old name once that Node is deleted.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Join {
-    /// The API, as `https://host:port`.
+    /// The URL of the API server, as `https://host:port`.
     pub server: String,
-    /// The token; not needed when the folder holds certificates that are still good.
+    /// The join token. Not needed while `folder` holds a valid client certificate.
     pub token: Option<JoinToken>,
     /// The name of the node.
     pub node: String,
-    /// Its addresses.
+    /// The IP addresses of the node.
     pub addresses: Vec<IpAddr>,
-    /// Where certificates are kept.
+    /// The directory in which certificates are stored.
     pub folder: PathBuf,
 }
 
-/// What a machine that joined has.
+/// The connection of a node that has joined.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Joined {
-    /// Speaks to the API as the node, with the newest certificate.
+    /// A client that authenticates as the node, always with its latest certificate.
     pub client: Client,
-    /// The cluster's authority, as PEM.
+    /// The cluster's CA certificate, as PEM.
     pub authority_pem: String,
-    newest: Arc<RwLock<Client>>,
+    current: Arc<RwLock<Client>>,
 }
 
 impl Joined {
     fn new(authority_pem: String, client: Client) -> Self {
         let namespace = client.default_namespace().to_owned();
-        let newest = Arc::new(RwLock::new(client));
-        let shared = newest.clone();
+        let current = Arc::new(RwLock::new(client));
+        let shared = current.clone();
         let send = service_fn(move |request| {
             let client = shared.read().unwrap_or_else(PoisonError::into_inner);
             let client = client.clone();
@@ -75,7 +79,7 @@ impl Joined {
         Self {
             client: Client::new(send, namespace),
             authority_pem,
-            newest,
+            current,
         }
     }
 }
@@ -87,7 +91,7 @@ impl fmt::Debug for Joined {
 }
 
 impl Join {
-    /// All that is needed, with no token yet.
+    /// Creates a configuration without a token.
     pub fn new(
         server: impl Into<String>,
         node: impl Into<String>,
@@ -103,7 +107,7 @@ impl Join {
         }
     }
 
-    /// Gives the token.
+    /// Sets the join token.
     pub fn with_token(self, token: JoinToken) -> Self {
         Self {
             token: Some(token),
@@ -111,30 +115,31 @@ impl Join {
         }
     }
 
-    /// Joins, or goes on as the node that this machine is already.
+    /// Joins the cluster, or reconnects with the stored client certificate.
     ///
     /// # Errors
-    /// When the server is of another cluster, the token is wrong or expired, or the cluster signs no certificate within a minute.
+    /// Fails if the server belongs to another cluster, the token is invalid or expired, or no
+    /// certificate is signed within a minute.
     pub async fn run(&self, env: &Env) -> Result<Joined, Error> {
-        std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(WHAT, e))?;
+        std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(ErrorKind::Join, e))?;
         let authority_file = self.folder.join("authority.pem");
-        let known = std::fs::read_to_string(&authority_file).ok();
+        let stored_ca = std::fs::read_to_string(&authority_file).ok();
         self.address()?;
-        // One that is due for renewal still works, and `renew` needs it to ask for the next.
-        let kept = known.zip(self.load("node")?.filter(|kept| !is_expired(env, kept)));
-        let (authority_pem, node) = match kept {
-            Some(kept) => kept,
+        // Keep a certificate that is due for renewal: `renew` needs it to request the next one.
+        let stored = stored_ca.zip(self.load("node")?.filter(|stored| !is_expired(env, stored)));
+        let (authority_pem, node) = match stored {
+            Some(stored) => stored,
             None => {
                 let token = self.token.as_ref().ok_or_else(|| self.needs_token())?;
                 let pem = self.greet(env, token).await?;
                 let client = self.bearer(&pem, token)?;
-                // first, so that a certificate is never saved without its authority
+                // Save the CA first, so that a certificate is never stored without it.
                 let saved = File::create(&authority_file).and_then(|mut file| {
                     file.write_all(pem.as_bytes())?;
                     file.sync_all()
                 });
-                saved.map_err(|e| Error::new(WHAT, e))?;
-                (pem, self.known(env, &client).await?)
+                saved.map_err(|e| Error::new(ErrorKind::Join, e))?;
+                (pem, self.request_client_certificate(env, &client).await?)
             }
         };
         let client = client(
@@ -144,62 +149,74 @@ impl Join {
         Ok(Joined::new(authority_pem, client))
     }
 
-    /// Has the certificate that [`run`](Self::run) got signed anew if that is due, and says when it will be. Clones of the client go on
-    /// with the new one.
+    /// Renews the client certificate if renewal is due, and returns the time until the next
+    /// renewal. All clones of the client switch to the new certificate.
     ///
     /// # Errors
-    /// When the cluster signs no certificate within a minute.
+    /// Fails if no certificate is signed within a minute.
     pub async fn renew(&self, env: &Env, joined: &Joined) -> Result<Duration, Error> {
-        let node = match self.load("node")?.filter(|kept| !is_due(env, kept)) {
+        let node = match self.load("node")?.filter(|stored| !is_due(env, stored)) {
             Some(node) => node,
             None => {
-                let node = self.known(env, &joined.client).await?;
+                let node = self.request_client_certificate(env, &joined.client).await?;
                 let pem = &joined.authority_pem;
                 let new = client(env, &kubeconfig("node", &self.server, pem, &node))?;
                 *joined
-                    .newest
+                    .current
                     .write()
                     .unwrap_or_else(PoisonError::into_inner) = new;
                 node
             }
         };
-        let validity = node.validity().map_err(|e| Error::new(WHAT, e))?;
+        let validity = node
+            .validity()
+            .map_err(|e| Error::new(ErrorKind::Join, e))?;
         Ok(validity.renew_in(env.wall()))
     }
 
-    /// A certificate by which the API knows the node.
-    async fn known(&self, env: &Env, client: &Client) -> Result<Credentials, Error> {
-        let template = Template::kubelet_client(&self.node);
+    /// Requests a client certificate for the node.
+    async fn request_client_certificate(
+        &self,
+        env: &Env,
+        client: &Client,
+    ) -> Result<Credentials, Error> {
+        let template = CertificateTemplate::kubelet_client(&self.node);
         let signer = "kubernetes.io/kube-apiserver-client-kubelet";
-        self.ask(env, client, "node", &template, signer).await
+        self.request_certificate(env, client, "node", &template, signer)
+            .await
     }
 
-    /// What the node's own server shows. The cluster signs it for the addresses that the node has registered with, so it is there only
-    /// after that. A machine whose addresses changed gets a new one. The issuer is
-    /// [`Authority::for_nodes`](luthier_pki::Authority::for_nodes).
+    /// Returns the node's serving certificate, requesting one if it is missing or due, or if the
+    /// addresses have changed.
+    ///
+    /// Call it after the Node has registered: the cluster signs only registered addresses. The
+    /// issuer is [`CertificateAuthority::for_nodes`](luthier_pki::CertificateAuthority::for_nodes).
     ///
     /// # Errors
-    /// When the cluster signs no certificate within a minute.
+    /// Fails if no certificate is signed within a minute.
     pub async fn serving(&self, env: &Env, client: &Client) -> Result<Credentials, Error> {
         let addresses = self.addresses.iter().map(IpAddr::to_string);
-        let template = Template::kubelet_server(&self.node, addresses.chain([self.node.clone()]));
-        if let Some(kept) = self.load("serving")?.filter(|kept| !is_due(env, kept)) {
-            let names = kept.names().map_err(|e| Error::new(WHAT, e))?;
+        let template =
+            CertificateTemplate::kubelet_server(&self.node, addresses.chain([self.node.clone()]));
+        if let Some(stored) = self.load("serving")?.filter(|stored| !is_due(env, stored)) {
+            let names = stored.names().map_err(|e| Error::new(ErrorKind::Join, e))?;
             if BTreeSet::from_iter(&names) == BTreeSet::from_iter(&template.names) {
-                return Ok(kept);
+                return Ok(stored);
             }
         }
         let signer = "kubernetes.io/kubelet-serving";
-        self.ask(env, client, "serving", &template, signer).await
+        self.request_certificate(env, client, "serving", &template, signer)
+            .await
     }
 
-    /// Where credentials are kept. A machine that gets another name needs others.
+    /// Returns the path of a credentials file. It includes the node name, because a renamed machine
+    /// needs new credentials.
     fn file(&self, purpose: &str) -> PathBuf {
         self.folder.join(format!("{purpose}-{}", self.node))
     }
 
     fn load(&self, purpose: &str) -> Result<Option<Credentials>, Error> {
-        Credentials::load(&self.file(purpose)).map_err(|e| Error::new(WHAT, e))
+        Credentials::load(&self.file(purpose)).map_err(|e| Error::new(ErrorKind::Join, e))
     }
 
     /// Explains why the folder holds no usable client certificate.
@@ -212,7 +229,7 @@ impl Join {
             .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
             .collect();
         let node = &self.node;
-        let why = match names.first() {
+        let message = match names.first() {
             None => "it has no certificate yet: give a token".to_owned(),
             Some(_) if names.contains(node) => format!(
                 "its certificate has expired or is damaged: run `kubectl delete node {node}` and \
@@ -223,7 +240,7 @@ impl Join {
                  --node-name {other}, or give a token to join as a new node"
             ),
         };
-        Error::said(WHAT, why)
+        Error::from_message(ErrorKind::Join, message)
     }
 
     /// Returns the host and port of the server.
@@ -240,22 +257,27 @@ impl Join {
                 .then(|| (host.to_owned(), port))
         });
         parsed.ok_or_else(|| {
-            let why = format!(
+            let message = format!(
                 "the server `{}` is not a URL such as https://HOST:6443",
                 self.server
             );
-            Error::said(WHAT, why)
+            Error::from_message(ErrorKind::Join, message)
         })
     }
 
-    /// A handshake that ends well only with the cluster of the token. Returns its authority's certificate, as PEM.
+    /// Verifies with a TLS handshake that the server's CA is the one `token` pins, and returns the
+    /// CA certificate as PEM.
     ///
     /// # Errors
-    /// When the server is of another cluster, or does not answer within a minute.
+    /// Fails if the server belongs to another cluster or does not respond within a minute.
+    #[doc(alias = "verify_server")]
     pub async fn greet(&self, env: &Env, token: &JoinToken) -> Result<String, Error> {
         let (host, port) = self.address()?;
-        let name = ServerName::try_from(host.clone()).map_err(|e| Error::new(WHAT, e))?;
-        let (config, seen) = token.client_config(env).map_err(|e| Error::new(WHAT, e))?;
+        let name =
+            ServerName::try_from(host.clone()).map_err(|e| Error::new(ErrorKind::Join, e))?;
+        let (config, pinned) = token
+            .client_config(env)
+            .map_err(|e| Error::new(ErrorKind::Join, e))?;
         let greet = async {
             let stream = TcpStream::connect((&*host, port)).await.map_err(|e| {
                 std::io::Error::new(
@@ -267,20 +289,21 @@ impl Join {
                 .connect(name, stream)
                 .await
         };
-        match env.timeout(PATIENCE, greet).await {
-            Ok(Ok(_)) => Ok(seen
+        match env.timeout(JOIN_TIMEOUT, greet).await {
+            Ok(Ok(_)) => Ok(pinned
                 .certificate_pem()
-                .expect("the handshake checked it")
+                .expect("a successful handshake should record the CA")
                 .to_owned()),
-            Ok(Err(e)) => Err(Error::new(WHAT, e)),
-            Err(e) => Err(Error::new(WHAT, e)),
+            Ok(Err(e)) => Err(Error::new(ErrorKind::Join, e)),
+            Err(e) => Err(Error::new(ErrorKind::Join, e)),
         }
     }
 
-    /// A client that speaks as the holder of `token`, and trusts the authority that [`greet`](Self::greet) returned.
+    /// Returns a client that authenticates with `token` and trusts the CA returned by
+    /// [`greet`](Self::greet).
     ///
     /// # Errors
-    /// When the server's URL or the authority cannot be read.
+    /// Fails if the server URL or the CA certificate is invalid.
     pub fn bearer(&self, authority_pem: &str, token: &JoinToken) -> Result<Client, Error> {
         one_off_client(&kubeconfig_with_token(
             "join",
@@ -290,18 +313,18 @@ impl Join {
         ))
     }
 
-    async fn ask(
+    async fn request_certificate(
         &self,
         env: &Env,
         client: &Client,
         file: &str,
-        template: &Template,
+        template: &CertificateTemplate,
         signer: &str,
     ) -> Result<Credentials, Error> {
-        // An approved request holds the node's name for its key, so a retry must use the same.
+        // An approved request reserves the node name for its key, so a retry must use the same key.
         let pending = self.file(&format!("request-{file}"));
         let request = Credentials::request_in(&pending, template);
-        let (request, key) = request.map_err(|e| Error::new(WHAT, e))?;
+        let (request, key) = request.map_err(|e| Error::new(ErrorKind::Join, e))?;
         let usages = [
             "digital signature",
             if file == "node" {
@@ -310,7 +333,7 @@ impl Join {
                 "server auth"
             },
         ];
-        let wanted = CertificateSigningRequest {
+        let csr = CertificateSigningRequest {
             metadata: ObjectMeta {
                 generate_name: Some(format!("node-{file}-")),
                 ..ObjectMeta::default()
@@ -324,58 +347,59 @@ impl Join {
             status: None,
         };
         let requests = Api::<CertificateSigningRequest>::all(client.clone());
-        let made = requests
-            .create(&PostParams::default(), &wanted)
+        let created = requests
+            .create(&PostParams::default(), &csr)
             .await
-            .map_err(refused)?;
-        let name = made.metadata.name.unwrap_or_default();
-        let answered = env
-            .timeout(PATIENCE, await_condition(requests, &name, is_answered))
+            .map_err(request_error)?;
+        let name = created.metadata.name.unwrap_or_default();
+        let waited = env
+            .timeout(JOIN_TIMEOUT, await_condition(requests, &name, is_decided))
             .await;
-        let answer = answered.map_err(|_| {
-            Error::said(
-                WHAT,
+        let decided = waited.map_err(|_| {
+            Error::from_message(
+                ErrorKind::Join,
                 format!(
-                    "the cluster did not sign {name} within a minute: do its control loops run?"
+                    "the cluster did not sign {name} within a minute: check that its controllers are running"
                 ),
             )
         })?;
-        let answer = answer.map_err(|e| Error::new(WHAT, e))?;
-        let status = answer.and_then(|r| r.status).unwrap_or_default();
+        let decided = decided.map_err(|e| Error::new(ErrorKind::Join, e))?;
+        let status = decided.and_then(|r| r.status).unwrap_or_default();
         let Some(certificate) = status.certificate else {
-            let why = status
+            let message = status
                 .conditions
                 .into_iter()
                 .flatten()
                 .find(|c| matches!(&*c.type_, "Denied" | "Failed"))
                 .and_then(|c| c.message);
-            return Err(Error::said(
-                WHAT,
+            return Err(Error::from_message(
+                ErrorKind::Join,
                 format!(
                     "the cluster refused a certificate: {}",
-                    why.unwrap_or_default()
+                    message.unwrap_or_default()
                 ),
             ));
         };
-        let chain = String::from_utf8(certificate.0).map_err(|e| Error::new(WHAT, e))?;
-        let credentials = Credentials::new(chain, key).map_err(|e| Error::new(WHAT, e))?;
+        let chain = String::from_utf8(certificate.0).map_err(|e| Error::new(ErrorKind::Join, e))?;
+        let credentials =
+            Credentials::new(chain, key).map_err(|e| Error::new(ErrorKind::Join, e))?;
         credentials
             .save(&self.file(file))
-            .map_err(|e| Error::new(WHAT, e))?;
-        std::fs::remove_file(&pending).map_err(|e| Error::new(WHAT, e))?;
+            .map_err(|e| Error::new(ErrorKind::Join, e))?;
+        std::fs::remove_file(&pending).map_err(|e| Error::new(ErrorKind::Join, e))?;
         Ok(credentials)
     }
 }
 
-fn is_due(env: &Env, kept: &Credentials) -> bool {
-    !kept.validity().is_ok_and(|v| env.wall() < v.renew_at())
+fn is_due(env: &Env, stored: &Credentials) -> bool {
+    !stored.validity().is_ok_and(|v| env.wall() < v.renew_at())
 }
 
-fn is_expired(env: &Env, kept: &Credentials) -> bool {
-    !kept.validity().is_ok_and(|v| env.wall() < v.until)
+fn is_expired(env: &Env, stored: &Credentials) -> bool {
+    !stored.validity().is_ok_and(|v| env.wall() < v.until)
 }
 
-fn is_answered(request: Option<&CertificateSigningRequest>) -> bool {
+fn is_decided(request: Option<&CertificateSigningRequest>) -> bool {
     let Some(status) = request.and_then(|r| r.status.as_ref()) else {
         return request.is_none();
     };
@@ -387,31 +411,31 @@ fn is_answered(request: Option<&CertificateSigningRequest>) -> bool {
     status.certificate.is_some() || refused
 }
 
-fn refused(e: kube::Error) -> Error {
+fn request_error(e: kube::Error) -> Error {
     match &e {
-        kube::Error::Api(status) if status.code == 401 => Error::said(
-            WHAT,
+        kube::Error::Api(status) if status.code == 401 => Error::from_message(
+            ErrorKind::Join,
             "the token is wrong or has expired: make a new one with `luthier token create`",
         ),
-        _ => Error::new(WHAT, e),
+        _ => Error::new(ErrorKind::Join, e),
     }
 }
 
-/// A client for what a kubeconfig says.
+/// Returns a client for the given kubeconfig text.
 fn client(env: &Env, kubeconfig: &str) -> Result<Client, Error> {
-    crate::connect(env, config(kubeconfig)?).map_err(|e| Error::new(WHAT, e))
+    crate::connect(env, config(kubeconfig)?).map_err(|e| Error::new(ErrorKind::Join, e))
 }
 
 /// Returns a client for the few requests of a join, which needs no [`Env`].
 fn one_off_client(kubeconfig: &str) -> Result<Client, Error> {
     let mut config = config(kubeconfig)?;
-    (config.default_retry, config.read_timeout) = (false, Some(PATIENCE));
-    Client::try_from(config).map_err(|e| Error::new(WHAT, e))
+    (config.default_retry, config.read_timeout) = (false, Some(JOIN_TIMEOUT));
+    Client::try_from(config).map_err(|e| Error::new(ErrorKind::Join, e))
 }
 
 fn config(kubeconfig: &str) -> Result<kube::Config, Error> {
-    let file = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(WHAT, e))?;
-    kube::Config::try_from(file).map_err(|e| Error::new(WHAT, e))
+    let file = Kubeconfig::from_yaml(kubeconfig).map_err(|e| Error::new(ErrorKind::Join, e))?;
+    kube::Config::try_from(file).map_err(|e| Error::new(ErrorKind::Join, e))
 }
 
 #[cfg(test)]

@@ -1,53 +1,64 @@
 //! A Kubernetes-compatible cluster as a library.
 //!
-//! [`ControlPlane`] is the API over a store with the control loops and the scheduler of a cluster; what you do not want you leave out.
-//! Every part behind it is a crate of its own, re-exported here, and can be used without this one.
+//! [`ControlPlane`] runs the API server over a store, with the controllers and the scheduler. The
+//! controllers and the scheduler can be disabled at run time, but this crate always compiles them.
+//! Each part is a separate crate, re-exported here; depend on those crates directly to build less.
 //!
 //! ```
 //! use k8s_openapi::api::core::v1::ConfigMap;
 //! use kube::{Api, api::PostParams};
 //! use luthier::{ControlPlane, env::Env};
 //!
-//! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+//! # tokio::runtime::Builder::new_current_thread().enable_time()
+//! #     .start_paused(true).build().unwrap().block_on(async {
 //! let cluster = ControlPlane::builder(Env::simulated(1)).start().await?;
 //! let maps = Api::<ConfigMap>::namespaced(cluster.admin(), "default");
-//! let map = serde_json::from_str(r#"{ "metadata": { "name": "greeting" }, "data": { "text": "hello" } }"#)?;
+//! let map = r#"{ "metadata": { "name": "greeting" }, "data": { "text": "hello" } }"#;
+//! let map = serde_json::from_str(map)?;
 //! assert!(maps.create(&PostParams::default(), &map).await?.metadata.uid.is_some());
 //! cluster.stop().await;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! # }).unwrap();
 //! ```
 //!
-//! A machine that runs pods is a [`Kubelet`](kubelet::Kubelet): [`ControlPlane::worker`] makes one in this process, and [`Join`]
-//! gets one elsewhere into the cluster. [`Leading`] runs control loops or scheduler against any API server, alone or elected.
-//! [`connect`] makes a client for a remote API server that notices dead connections, and
-//! [`compact_periodically`] bounds the history of an external etcd.
+//! - [`ControlPlane::worker`] creates a [`Kubelet`](kubelet::Kubelet) in this process, and [`Join`]
+//!   joins a remote machine to the cluster.
+//! - [`ComponentRunner`] runs the controllers or the scheduler against any API server, with or
+//!   without leader election.
+//! - [`connect`] creates a client for a remote API server that detects dead connections.
+//! - [`compact_periodically`] bounds the history of an external etcd.
 //!
 //! # Features
-//! - `simulated`: nodes that run nothing, and `sim`, which runs all of this in virtual time.
+//! - `simulated`: a simulated container runtime, and `sim`, which runs a cluster in virtual time.
 //!
 //! # Guarantees
-//! - All parts speak to the API as users of their own, under the same rules as if they came over the network.
-//! - No signal handler, logger or panic hook is installed, and neither environment nor arguments are read.
+//! - Every component is an API client with its own identity, and is authorized as if it connected
+//!   over the network.
+//! - The crate installs no signal handler, logger or panic hook, and reads neither environment
+//!   variables nor arguments.
 //!
 //! # Caveats
-//! Unless told otherwise everything is in memory and nothing listens: give it a store that lasts, and
-//! [`serve`](apiserver::ApiServer::serve) the API on a socket. Without a `Sealer` Secrets are in clear in the store. The package
-//! `luthier-cli` shows how a whole cluster is put together.
+//! By default all state is in memory and no port is opened. For a real cluster, supply a durable
+//! store and [`serve`](apiserver::ApiServer::serve) the API on a socket. Secrets are stored
+//! unencrypted unless the API server is given an encryption key. The `luthier-cli` package shows
+//! how to assemble a complete cluster.
 
 mod compaction;
+mod compat;
+mod component;
 mod control_plane;
 mod error;
 mod explanations;
 mod join;
-mod leading;
 mod remote;
 
 pub use compaction::compact_periodically;
+#[allow(deprecated)]
+pub use compat::{Leading, Role};
+pub use component::{ComponentRunner, ControlPlaneComponent};
 pub use control_plane::{Builder, ControlPlane};
-pub use error::Error;
+pub use error::{Error, ErrorKind};
 pub use join::{Join, Joined};
-pub use leading::{Leading, Role};
 pub use remote::connect;
 
 pub use luthier_apiserver as apiserver;
@@ -66,7 +77,7 @@ pub use luthier_sched_kube as sched_kube;
 pub use luthier_sim as sim;
 pub use luthier_store as store;
 
-/// So that what the README shows compiles and does what it says.
+/// Runs the examples of the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 struct Readme;

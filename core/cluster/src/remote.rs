@@ -28,23 +28,24 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 /// Returns a client for the API server of `config`. Call it inside a tokio runtime.
 ///
 /// # Guarantees
-/// These hold beyond those of `kube::Client::try_from`:
-/// - TCP keep-alives end a connection 25 s after its peer vanished. With a `proxy_url`, kube's own
-///   connector is used, which has none.
-/// - A request fails after 65 s. Of a watch, a followed log or an upgrade only the headers count.
-/// - A request is repeated, up to 5 times, only after a response with `Retry-After`. A write is
-///   repeated only after 429, because after 503 or 504 it may have been applied.
-/// - Transport errors name the server and their cause. They and 401 fail the health check
-///   `api-connection` if they go on.
+/// In addition to the behaviour of `kube::Client::try_from`:
+/// - TCP keep-alives close a connection 25 s after its peer disappears. With a `proxy_url`, kube's
+///   own connector is used, which has no keep-alives.
+/// - A request times out after 65 s. For a watch, a followed log or an upgrade, the timeout applies
+///   only to the response headers.
+/// - A request is retried, up to 5 times, only after a response with `Retry-After`. A write is
+///   retried only after 429, because after 503 or 504 it may have been applied.
+/// - Transport errors name the server and the cause. Persistent transport errors and 401 responses
+///   fail the health check `api-connection`.
 ///
 /// # Errors
-/// If the URL has no scheme or host, or the certificates or credentials cannot be used.
+/// Fails if the URL has no scheme or host, or the certificates or credentials are unusable.
 pub fn connect(env: &Env, mut config: Config) -> Result<Client, kube::Error> {
     let server = config.cluster_url.to_string();
     let server = server.trim_end_matches('/').to_owned();
     if config.cluster_url.scheme().is_none() || config.cluster_url.host().is_none() {
-        let why = format!("`{server}` is not a URL such as https://host:6443");
-        return Err(kube::Error::Service(why.into()));
+        let message = format!("`{server}` is not a URL such as https://host:6443");
+        return Err(kube::Error::Service(message.into()));
     }
     config.default_retry = false;
     let namespace = config.default_namespace.clone();
@@ -135,7 +136,9 @@ impl Remote {
         let cause = match self.env.timeout(REQUEST_TIMEOUT, exchange).await {
             Ok(Ok(response)) => {
                 match response.status() {
-                    StatusCode::UNAUTHORIZED => self.check.failed("it rejects our credentials"),
+                    StatusCode::UNAUTHORIZED => self
+                        .check
+                        .failed("the server rejects the client's credentials (401)"),
                     _ => self.check.passed(),
                 }
                 return Ok(response);
@@ -149,10 +152,10 @@ impl Remote {
     }
 }
 
-/// Returns how long to wait before the request is sent again, if it may be.
+/// Returns the delay before a retry, or `None` if the request must not be retried.
 fn retry_delay(method: &http::Method, response: &Response<Body>) -> Option<Duration> {
     let status = response.status();
-    let is_harmless =
+    let is_retryable =
         status == StatusCode::TOO_MANY_REQUESTS || method.is_safe() && status.is_server_error();
     let seconds = response
         .headers()
@@ -161,7 +164,7 @@ fn retry_delay(method: &http::Method, response: &Response<Body>) -> Option<Durat
         .ok()?
         .parse()
         .ok()?;
-    (is_harmless && seconds <= MAX_RETRY_AFTER_SECONDS).then(|| Duration::from_secs(seconds))
+    (is_retryable && seconds <= MAX_RETRY_AFTER_SECONDS).then(|| Duration::from_secs(seconds))
 }
 
 #[cfg(test)]
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn write_is_repeated_only_after_429() {
+    async fn write_is_retried_only_after_429() {
         let env = Env::simulated(1);
         for (method, code, expected) in [
             ("POST", 504, 1),

@@ -3,7 +3,7 @@ use crate::ControlPlane;
 use k8s_openapi::api::{core::v1::Node, rbac::v1::ClusterRoleBinding};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use luthier_apiserver::Identity;
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -12,14 +12,14 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 struct Cluster {
     env: Env,
     plane: ControlPlane,
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     folder: TempDir,
 }
 
 impl Cluster {
     async fn start() -> Self {
         let env = Env::simulated(1);
-        let authority = Arc::new(Authority::create(&env, "test").unwrap());
+        let authority = Arc::new(CertificateAuthority::create(&env, "test").unwrap());
         let builder = ControlPlane::builder(env.clone()).with_authority(authority.clone());
         let plane = builder.start().await.unwrap();
         let nodeclient = "system:certificates.k8s.io:certificatesigningrequests:nodeclient";
@@ -58,7 +58,7 @@ impl Cluster {
         let token = Identity::new("system:bootstrap:abcdef").group("system:bootstrappers");
         let client = self.plane.api().client(token);
         machine
-            .known(&self.env, &client)
+            .request_client_certificate(&self.env, &client)
             .await
             .map_err(|e| e.to_string())
     }
@@ -119,7 +119,7 @@ async fn one_of_two_machines_that_join_at_once_gets_the_name() {
 async fn interrupted_join_is_repeated_with_the_same_key() {
     let cluster = Cluster::start().await;
     let machine = cluster.machine("a", "n1");
-    // a directory in its place keeps the certificate from being saved
+    // A directory at the certificate's path makes saving it fail.
     std::fs::create_dir(machine.file("node")).unwrap();
     cluster.join(&machine).await.unwrap_err();
     std::fs::remove_dir(machine.file("node")).unwrap();
@@ -137,7 +137,7 @@ async fn serving_certificate_follows_the_address_and_is_not_from_the_clusters_au
     cluster.register("n1", "192.0.2.2").await;
     machine.addresses = vec![[192, 0, 2, 2].into()];
     let moved = machine.serving(&cluster.env, &client).await.unwrap();
-    let is_trusted_by = |authority: &Authority| {
+    let is_trusted_by = |authority: &CertificateAuthority| {
         use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
         let leaf = CertificateDer::from_pem_slice(moved.chain_pem.as_bytes()).unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_nanos(cluster.env.wall().0));
@@ -154,14 +154,14 @@ async fn serving_certificate_follows_the_address_and_is_not_from_the_clusters_au
 #[tokio::test(start_paused = true)]
 async fn agent_starts_without_a_token_until_its_certificate_expires() {
     let (env, folder) = (Env::simulated(1), tempfile::tempdir().unwrap());
-    let authority = Authority::create(&env, "test").unwrap();
+    let authority = CertificateAuthority::create(&env, "test").unwrap();
     let named = |node| Join::new("https://api.invalid", node, vec![], folder.path());
     std::fs::write(
         folder.path().join("authority.pem"),
         authority.certificate_pem(),
     )
     .unwrap();
-    let issued = authority.issue(&env, &Template::kubelet_client("n1"));
+    let issued = authority.issue(&env, &CertificateTemplate::kubelet_client("n1"));
     issued.unwrap().save(&named("n1").file("node")).unwrap();
 
     env.sleep(DAY * 300).await;

@@ -1,4 +1,5 @@
-//! Devices by claims, through the API: three nodes, of which `node-1` has the one large GPU and `node-2` a small one.
+//! Dynamic resource allocation through the API, on three nodes. `node-1` has a large GPU and
+//! `node-2` a small one.
 
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, Pod},
@@ -18,7 +19,7 @@ use luthier::{
     env::Env,
     runtime::{Program, Simulated},
     sched::{Hypothesis, plugins, simulate},
-    sched_kube::Picture,
+    sched_kube::ClusterSnapshot,
 };
 use serde_json::{Value, json};
 use std::{fmt::Debug, sync::Arc, time::Duration};
@@ -34,13 +35,13 @@ struct Cluster {
 }
 
 fn run(test: impl AsyncFnOnce(Cluster) + Send) {
-    luthier_sim::run(1, async move |world| {
+    luthier_sim::run(1, async move |sim| {
         let plane =
-            ControlPlane::builder(world.env.clone()).with_observer(Arc::new(super::complain));
-        let plane = plane.start().await.expect("starts");
+            ControlPlane::builder(sim.env.clone()).with_observer(Arc::new(super::print_failure));
+        let plane = plane.start().await.expect("the control plane should start");
         let mut kubelets = vec![];
         for name in ["node-0", "node-1", "node-2"] {
-            let runtime = Simulated::new(world.env.clone()).with_programs(|c| match &*c.image {
+            let runtime = Simulated::new(sim.env.clone()).with_programs(|c| match &*c.image {
                 "job" => Program::new().with_exit(Duration::from_secs(20), 0),
                 _ => Program::new(),
             });
@@ -49,17 +50,17 @@ fn run(test: impl AsyncFnOnce(Cluster) + Send) {
                     .worker(name, runtime)
                     .start()
                     .await
-                    .expect("registers"),
+                    .expect("the kubelet should register"),
             );
         }
         let c = Cluster {
-            env: world.env.clone(),
+            env: sim.env.clone(),
             client: plane.admin(),
             pods: Api::namespaced(plane.admin(), "default"),
             claims: Api::namespaced(plane.admin(), "default"),
         };
         let accounts = Api::<ServiceAccount>::namespaced(plane.admin(), "default");
-        c.until(&accounts, "default", Value::is_object).await;
+        c.wait_for(&accounts, "default", Value::is_object).await;
         let selectors = cel("device.driver == 'gpu.io'");
         let class = json!({ "selectors": selectors, "config": [{ "opaque": opaque("class") }] });
         create::<DeviceClass>(&Api::all(plane.admin()), "gpu", class).await;
@@ -83,7 +84,7 @@ fn opaque(from: &str) -> Value {
     json!({ "driver": "gpu.io", "parameters": { "from": from } })
 }
 
-/// The spec of a claim to one GPU with more than so much memory.
+/// Returns the spec of a claim for one GPU with more than `memory`.
 fn gpu(memory: &str) -> Value {
     let enough = format!("device.capacity['gpu.io'].memory.isGreaterThan(quantity('{memory}'))");
     let exactly = json!({ "deviceClassName": "gpu", "selectors": cel(&enough) });
@@ -93,7 +94,7 @@ fn gpu(memory: &str) -> Value {
     } })
 }
 
-/// The spec of a pod whose claim is the `name` in this `field`.
+/// Returns the spec of a pod whose resource claim sets `field` to `name`.
 fn pod(image: &str, field: &str, name: &str) -> Value {
     json!({
         "restartPolicy": "Never",
@@ -104,45 +105,46 @@ fn pod(image: &str, field: &str, name: &str) -> Value {
 
 fn object<K: Kind>(name: &str, spec: Value) -> K {
     serde_json::from_value(json!({ "metadata": { "name": name }, "spec": spec }))
-        .expect("an object")
+        .expect("the object should deserialize")
 }
 
 async fn create<K: Kind>(api: &Api<K>, name: &str, spec: Value) {
     api.create(&PostParams::default(), &object(name, spec))
         .await
-        .expect("is valid");
+        .expect("the write should be accepted");
 }
 
 async fn delete<K: Kind>(api: &Api<K>, name: &str) {
     api.delete(name, &DeleteParams::default())
         .await
-        .expect("is there");
+        .expect("the object should exist");
 }
 
 async fn patch<K: Kind>(api: &Api<K>, name: &str, change: Value) {
     api.patch(name, &PatchParams::default(), &Patch::Merge(change))
         .await
-        .expect("is valid");
+        .expect("the write should be accepted");
 }
 
 impl Cluster {
-    /// The object once it meets a condition; null if it is not there. It waits less long than the scheduler does before it retries unasked.
-    async fn until<K: Kind>(
+    /// Waits until the object meets a condition, and returns it, or null if it does not exist. The
+    /// timeout is shorter than the scheduler's periodic retry, so a missed event fails the test.
+    async fn wait_for<K: Kind>(
         &self,
         api: &Api<K>,
         name: &str,
-        holds: impl Fn(&Value) -> bool,
+        condition: impl Fn(&Value) -> bool,
     ) -> Value {
-        let met = await_condition(api.clone(), name, |o: Option<&K>| holds(&json!(o)));
+        let met = await_condition(api.clone(), name, |o: Option<&K>| condition(&json!(o)));
         match self.env.timeout(Duration::from_secs(90), met).await {
-            Ok(object) => json!(object.expect("no error")),
+            Ok(object) => json!(object.expect("the watch should not fail")),
             Err(_) => panic!("{name} stays {}", json!(api.get(name).await.ok())),
         }
     }
 
     async fn runs_on(&self, name: &str, node: &str) -> Value {
         let pod = self
-            .until(&self.pods, name, |p| p["status"]["phase"] == "Running")
+            .wait_for(&self.pods, name, |p| p["status"]["phase"] == "Running")
             .await;
         assert_eq!(pod["spec"]["nodeName"], node);
         pod
@@ -150,12 +152,13 @@ impl Cluster {
 
     async fn reserved(&self, claim: &str, pods: usize) -> Value {
         let count = |c: &Value| c["status"]["reservedFor"].as_array().map_or(0, Vec::len);
-        self.until(&self.claims, claim, |c| count(c) == pods).await
+        self.wait_for(&self.claims, claim, |c| count(c) == pods)
+            .await
     }
 }
 
 #[test]
-fn a_device_that_one_node_has_goes_to_a_waiting_pod_when_the_first_ends() {
+fn released_device_is_allocated_to_pending_pod() {
     run(async |c| {
         let spec = pod("job", "resourceClaimTemplateName", "large");
         create(&c.pods, "first", spec.clone()).await;
@@ -163,7 +166,9 @@ fn a_device_that_one_node_has_goes_to_a_waiting_pod_when_the_first_ends() {
         create(&templates, "large", json!({ "spec": gpu("40Gi") })).await;
         let claim_of = |pod: &Value| {
             let name = &pod["status"]["resourceClaimStatuses"][0]["resourceClaimName"];
-            name.as_str().expect("is recorded").to_owned()
+            name.as_str()
+                .expect("the pod status should name the claim")
+                .to_owned()
         };
         let first = c.runs_on("first", "node-1").await;
         let claim = c.reserved(&claim_of(&first), 1).await;
@@ -188,31 +193,41 @@ fn a_device_that_one_node_has_goes_to_a_waiting_pod_when_the_first_ends() {
         );
 
         create(&c.pods, "second", spec).await;
-        let why = "0/3 nodes are available: 3 cannot allocate all claims.";
-        let told = |p: &Value| {
+        let expected = "0/3 nodes are available: 3 cannot allocate all claims.";
+        let has_message = |p: &Value| {
             p["status"]["conditions"][0]["message"]
                 .as_str()
-                .is_some_and(|m| m.starts_with(why))
+                .is_some_and(|m| m.starts_with(expected))
         };
-        c.until(&c.pods, "second", told).await;
+        c.wait_for(&c.pods, "second", has_message).await;
 
-        let picture = Picture::take(&c.client).await.expect("reads");
-        let info = |name| picture.pod("default", name).expect("is there").0.clone();
-        let what_if = |changes| simulate(&mut plugins::kubernetes(), picture.cluster(), changes);
-        let comes = Hypothesis::Pods(vec![info("second")]);
-        assert_eq!(what_if(vec![comes.clone()]).pending.len(), 1);
-        let ends = Hypothesis::Ended(info("first").uid.clone());
-        assert_eq!(what_if(vec![ends, comes]).placed[0].1, "node-1");
+        let snapshot = ClusterSnapshot::take(&c.client)
+            .await
+            .expect("the read should succeed");
+        let info = |name| {
+            snapshot
+                .pod("default", name)
+                .expect("the object should exist")
+                .0
+                .clone()
+        };
+        let what_if = |changes| simulate(&mut plugins::kubernetes(), snapshot.cluster(), changes);
+        let add_second = Hypothesis::Pods(vec![info("second")]);
+        assert_eq!(what_if(vec![add_second.clone()]).pending.len(), 1);
+        let end_first = Hypothesis::Ended(info("first").uid.clone());
+        assert_eq!(what_if(vec![end_first, add_second]).placed[0].1, "node-1");
 
         let second = c.runs_on("second", "node-1").await;
-        c.until(&c.claims, &claim_of(&first), Value::is_null).await;
+        c.wait_for(&c.claims, &claim_of(&first), Value::is_null)
+            .await;
         delete(&c.pods, "second").await;
-        c.until(&c.claims, &claim_of(&second), Value::is_null).await;
+        c.wait_for(&c.claims, &claim_of(&second), Value::is_null)
+            .await;
     });
 }
 
 #[test]
-fn a_shared_claim_keeps_its_device_until_its_last_pod_is_gone() {
+fn shared_claim_keeps_device_until_last_pod_is_deleted() {
     run(async |c| {
         let mut spec = pod("web", "resourceClaimName", "shared");
         let names: Vec<_> = (0..12).map(|i| format!("p{i}")).collect();
@@ -230,7 +245,7 @@ fn a_shared_claim_keeps_its_device_until_its_last_pod_is_gone() {
         assert!(c.reserved("shared", 1).await["status"]["allocation"].is_object());
         delete(&c.pods, "unscheduled").await;
         let free = c
-            .until(&c.claims, "shared", |c| {
+            .wait_for(&c.claims, "shared", |c| {
                 c["metadata"]["finalizers"].is_null()
             })
             .await;
@@ -239,36 +254,38 @@ fn a_shared_claim_keeps_its_device_until_its_last_pod_is_gone() {
 }
 
 #[test]
-fn an_unused_allocation_that_blocks_its_pod_is_made_anew() {
+fn unused_allocation_that_blocks_its_pod_is_reallocated() {
     run(async |c| {
         let cordon = json!({ "spec": { "unschedulable": true } });
         patch::<Node>(&Api::all(c.client.clone()), "node-1", cordon).await;
         create(&c.claims, "any", gpu("1Gi")).await;
-        let there = json!({ "key": "metadata.name", "operator": "In", "values": ["node-1"] });
-        let nodes = json!({ "nodeSelectorTerms": [{ "matchFields": [there] }] });
+        let requirement = json!({ "key": "metadata.name", "operator": "In", "values": ["node-1"] });
+        let nodes = json!({ "nodeSelectorTerms": [{ "matchFields": [requirement] }] });
         let old = Patch::Merge(json!({ "status": { "allocation": { "nodeSelector": nodes } } }));
         c.claims
             .patch_status("any", &PatchParams::default(), &old)
             .await
-            .expect("is valid");
+            .expect("the write should be accepted");
         create(&c.pods, "p", pod("web", "resourceClaimName", "any")).await;
         c.runs_on("p", "node-2").await;
     });
 }
 
 #[test]
-fn admin_access_takes_a_label_on_the_namespace() {
+fn admin_access_requires_namespace_label() {
     run(async |c| {
         let mut spec = gpu("40Gi");
         spec["devices"]["requests"][0]["exactly"]["adminAccess"] = true.into();
-        let refused = c
+        let rejected = c
             .claims
             .create(&PostParams::default(), &object("admin", spec.clone()))
             .await;
-        let said = refused.expect_err("no label").to_string();
+        let message = rejected
+            .expect_err("admin access should require the namespace label")
+            .to_string();
         assert!(
-            said.contains("requests[0].adminAccess: Forbidden"),
-            "{said}"
+            message.contains("requests[0].adminAccess: Forbidden"),
+            "{message}"
         );
         let labels = json!({ "labels": { "resource.kubernetes.io/admin-access": "true" } });
         let namespaces = Api::<Namespace>::all(c.client.clone());

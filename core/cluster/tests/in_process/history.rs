@@ -1,4 +1,4 @@
-//! What lists and watches of the API make of the store's history.
+//! Lists and watches of the API server against the store's revision history.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use futures::StreamExt;
@@ -13,14 +13,14 @@ use luthier_store::{Command, MemoryStore, Put, Revision, Store, Txn};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
-struct Served {
+struct Harness {
     env: Env,
     store: Arc<MemoryStore>,
     api: ApiServer,
     maps: Api<ConfigMap>,
 }
 
-impl Served {
+impl Harness {
     async fn new() -> Self {
         let env = Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
@@ -37,7 +37,8 @@ impl Served {
         }
     }
 
-    /// Writes 8 KiB as another master would, without giving the API a turn.
+    /// Writes an 8 KiB ConfigMap directly to the store, as another server would, without yielding
+    /// to the API server.
     fn write(&self, name: &str) -> Revision {
         let metadata = json!({ "name": name, "namespace": "default", "labels": { "name": name } });
         let data = "x".repeat(8 << 10);
@@ -66,62 +67,62 @@ fn is_expired(event: WatchEvent<ConfigMap>) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn watches_expire_when_the_server_has_missed_changes() {
-    let s = Served::new().await;
-    let seen = s.write("a");
-    let overtake = async {
-        s.env.sleep(Duration::from_secs(1)).await;
-        s.write("a");
-        let compact = Command::Compact(s.write("a"));
-        s.store.machine().apply(&compact).unwrap();
+    let h = Harness::new().await;
+    let seen = h.write("a");
+    let compact_past_watch = async {
+        h.env.sleep(Duration::from_secs(1)).await;
+        h.write("a");
+        let compact = Command::Compact(h.write("a"));
+        h.store.machine().apply(&compact).unwrap();
     };
-    let (running, ()) = tokio::join!(s.event_after(seen), overtake);
+    let (running, ()) = tokio::join!(h.event_after(seen), compact_past_watch);
     assert!(is_expired(running));
-    assert!(is_expired(s.event_after(seen).await));
-    let listed = s.store.status().await.unwrap().revision;
-    s.write("b");
-    assert!(matches!(s.event_after(listed).await, WatchEvent::Added(_)));
+    assert!(is_expired(h.event_after(seen).await));
+    let listed = h.store.status().await.unwrap().revision;
+    h.write("b");
+    assert!(matches!(h.event_after(listed).await, WatchEvent::Added(_)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_resumes_behind_a_burst_for_a_minute() {
-    let s = Served::new().await;
-    let burst: Vec<_> = (0..1200).map(|_| s.write("a")).collect();
+async fn watch_can_resume_before_a_write_burst_for_one_minute() {
+    let h = Harness::new().await;
+    let burst: Vec<_> = (0..1200).map(|_| h.write("a")).collect();
     assert!(matches!(
-        s.event_after(burst[0]).await,
+        h.event_after(burst[0]).await,
         WatchEvent::Modified(_)
     ));
-    s.env.sleep(Duration::from_secs(61)).await;
-    s.write("a");
-    assert!(is_expired(s.event_after(burst[0]).await));
+    h.env.sleep(Duration::from_secs(61)).await;
+    h.write("a");
+    assert!(is_expired(h.event_after(burst[0]).await));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_is_behind_does_not_lead_a_watcher_back() {
-    let event = Served::new().await.event_after(Revision(9000)).await;
+async fn watch_from_future_revision_gets_bookmark_at_that_revision() {
+    let event = Harness::new().await.event_after(Revision(9000)).await;
     assert!(matches!(event, WatchEvent::Bookmark(b) if b.metadata.resource_version == "9000"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_are_of_one_revision_while_others_write() {
+async fn paginated_list_is_consistent_under_concurrent_writes() {
     for (labels, expected) in [
         ("", "ab8 cd6 ef4 gh2 ij"),
         ("name in (a,b,c,i,j,k)", "ab ci j"),
     ] {
-        let s = Served::new().await;
+        let h = Harness::new().await;
         for name in 'a'..='j' {
-            s.write(&name.to_string());
+            h.write(&name.to_string());
         }
         let mut params = ListParams::default().labels(labels).limit(2);
         let mut pages = vec![];
         while pages.is_empty() || params.continue_token.is_some() {
-            let page = s.maps.list(&params).await.unwrap();
-            let left = page.metadata.remaining_item_count.map(|n| n.to_string());
+            let page = h.maps.list(&params).await.unwrap();
+            let remaining = page.metadata.remaining_item_count.map(|n| n.to_string());
             pages.push(String::from_iter(
-                page.iter().map(|m| m.name_any()).chain(left),
+                page.iter().map(|m| m.name_any()).chain(remaining),
             ));
             params.continue_token = page.metadata.continue_;
-            s.write("k");
-            s.api.server().fresh().await.unwrap();
+            h.write("k");
+            h.api.server().fresh().await.unwrap();
         }
         assert_eq!(pages.join(" "), expected);
     }

@@ -1,4 +1,4 @@
-//! A whole cluster in one process, without a socket, in virtual time.
+//! Tests of a whole cluster in one process, most of them in virtual time.
 
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod};
 use kube::{
@@ -8,7 +8,7 @@ use kube::{
 };
 use luthier::{
     ControlPlane,
-    core::{Outcome, Reconciled},
+    core::{ReconcileEvent, ReconcileOutcome},
     runtime::Simulated,
 };
 use luthier_sim::{digest, run};
@@ -22,50 +22,50 @@ mod history;
 mod joining;
 mod thousand_nodes;
 
-/// Runs a cluster of `nodes` simulated machines until a Deployment of `replicas` is available, and digests its store.
+/// Runs a cluster of `nodes` simulated nodes until a Deployment of `replicas` is available, and
+/// returns the digest of its store.
 fn deploy(seed: u64, nodes: usize, replicas: i32) -> u64 {
-    run(seed, async move |world| {
-        let store: Arc<dyn Store> = Arc::new(MemoryStore::new(&world.env));
-        let cluster = ControlPlane::builder(world.env.clone())
-            .with_observer(Arc::new(complain))
+    run(seed, async move |sim| {
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new(&sim.env));
+        let cluster = ControlPlane::builder(sim.env.clone())
+            .with_observer(Arc::new(print_failure))
             .with_store(store.clone())
             .start()
             .await
-            .expect("starts");
+            .expect("the control plane should start");
         let mut kubelets = vec![];
         for i in 0..nodes {
-            let runtime = Simulated::new(world.env.node(&format!("machine-{i}"), None));
+            let runtime = Simulated::new(sim.env.node(&format!("machine-{i}"), None));
             let agent = cluster.worker(&format!("node-{i}"), runtime);
-            kubelets.push(agent.start().await.expect("registers"));
+            kubelets.push(agent.start().await.expect("the kubelet should register"));
         }
         let deployments = Api::<Deployment>::namespaced(cluster.admin(), "default");
         deployments
             .create(&PostParams::default(), &web(replicas))
             .await
-            .expect("is valid");
+            .expect("the write should be accepted");
         let available = move |d: Option<&Deployment>| {
             d.and_then(|d| d.status.as_ref())
                 .is_some_and(|s| s.available_replicas == Some(replicas))
         };
         let done = await_condition(deployments, "web", available);
-        world
-            .env
+        sim.env
             .timeout(Duration::from_secs(120), done)
             .await
-            .expect("within two virtual minutes")
-            .expect("no error");
+            .expect("the condition should hold before the timeout")
+            .expect("the watch should not fail");
         let pods = Api::<Pod>::all(cluster.admin())
             .list(&ListParams::default())
             .await
-            .expect("lists");
+            .expect("the read should succeed");
         assert_eq!(pods.items.len(), replicas as usize);
-        digest(&*store).await.expect("reads")
+        digest(&*store).await.expect("the read should succeed")
     })
 }
 
-/// Shows what went wrong if the test fails.
-fn complain(r: &Reconciled<'_>) {
-    if !matches!(r.outcome, Outcome::Done) {
+/// Prints a failed reconcile, which is shown if the test fails.
+fn print_failure(r: &ReconcileEvent<'_>) {
+    if !matches!(r.outcome, ReconcileOutcome::Done) {
         println!("{} {:?}: {:?}", r.name, r.key, r.outcome);
     }
 }
@@ -75,16 +75,16 @@ fn web(replicas: i32) -> Deployment {
     let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": "web", "image": "web" }] } });
     let spec = json!({ "replicas": replicas, "selector": { "matchLabels": labels }, "template": template });
     serde_json::from_value(json!({ "metadata": { "name": "web" }, "spec": spec }))
-        .expect("a Deployment")
+        .expect("the object should deserialize")
 }
 
 #[test]
-fn a_deployment_of_fifty_becomes_fifty_ready_pods() {
+fn deployment_of_fifty_replicas_becomes_available() {
     deploy(1, 3, 50);
 }
 
 #[test]
-fn one_seed_gives_one_history_and_another_seed_another() {
+fn store_digest_is_determined_by_seed() {
     let (first, again, other) = (deploy(7, 2, 5), deploy(7, 2, 5), deploy(8, 2, 5));
     assert_eq!(first, again);
     assert_ne!(first, other);

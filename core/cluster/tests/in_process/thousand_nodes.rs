@@ -1,10 +1,10 @@
-//! A thousand simulated machines, and ten thousand pods on them.
+//! A scale test: 10,000 pods on 1,000 simulated nodes.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, api::PostParams, runtime::wait::await_condition};
 use luthier::{
     ControlPlane,
-    core::{Outcome, Reconciled},
+    core::{ReconcileEvent, ReconcileOutcome},
     runtime::Simulated,
 };
 use luthier_sim::run;
@@ -17,23 +17,26 @@ const REPLICAS: i32 = 100;
 
 #[test]
 fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
-    run(1, async |world| {
-        let env = world.env;
-        let cluster = ControlPlane::builder(env.clone()).with_observer(Arc::new(complain));
-        let cluster = cluster.start().await.expect("starts");
+    run(1, async |sim| {
+        let env = sim.env;
+        let cluster = ControlPlane::builder(env.clone()).with_observer(Arc::new(print_failure));
+        let cluster = cluster
+            .start()
+            .await
+            .expect("the control plane should start");
         let mut kubelets = vec![];
         for i in 0..NODES {
             let runtime = Simulated::new(env.node(&format!("machine-{i}"), None));
             let agent = cluster.worker(&format!("node-{i}"), runtime);
             let agent = agent.informers(cluster.informers().clone()).events(false);
-            kubelets.push(agent.start().await.expect("registers"));
+            kubelets.push(agent.start().await.expect("the kubelet should register"));
         }
         let deployments = Api::<Deployment>::namespaced(cluster.admin(), "default");
         let names: Vec<_> = (0..DEPLOYMENTS).map(|i| format!("web-{i}")).collect();
         for name in &names {
             let new = deployment(name);
             let created = deployments.create(&PostParams::default(), &new).await;
-            created.expect("is valid");
+            created.expect("the write should be accepted");
         }
         let available = |d: Option<&Deployment>| {
             let status = d.and_then(|d| d.status.as_ref());
@@ -42,14 +45,15 @@ fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
         for name in &names {
             let done = await_condition(deployments.clone(), name, available);
             let done = env.timeout(Duration::from_secs(600), done).await;
-            done.expect("within ten virtual minutes").expect("no error");
+            done.expect("the condition should hold before the timeout")
+                .expect("the watch should not fail");
         }
     });
 }
 
-/// Shows what went wrong if the test fails.
-fn complain(r: &Reconciled<'_>) {
-    if !matches!(r.outcome, Outcome::Done) {
+/// Prints a failed reconcile, which is shown if the test fails.
+fn print_failure(r: &ReconcileEvent<'_>) {
+    if !matches!(r.outcome, ReconcileOutcome::Done) {
         println!("{} {:?}: {:?}", r.name, r.key, r.outcome);
     }
 }
@@ -60,5 +64,5 @@ fn deployment(name: &str) -> Deployment {
     let template = json!({ "metadata": { "labels": labels }, "spec": pod });
     let spec = json!({ "replicas": REPLICAS, "selector": { "matchLabels": labels }, "template": template });
     serde_json::from_value(json!({ "metadata": { "name": name }, "spec": spec }))
-        .expect("a Deployment")
+        .expect("the object should deserialize")
 }

@@ -1,40 +1,46 @@
+//! Running the controllers or the scheduler, with optional leader election.
+
 use kube::Client;
-use luthier_controllers::Parts;
-use luthier_core::{Leadership, Metrics, Observer, Options, Report, Runner, lead};
+use luthier_controllers::ControllerContext;
+use luthier_core::{Leadership, Metrics, Observer, Options, Runner, ShutdownReport, lead};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, LeaseElector, ObjectKey, fenced};
-use luthier_pki::Authority;
+use luthier_pki::CertificateAuthority;
 use luthier_sched_kube::{Profiles, Scheduling};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
-/// What one leader at a time does for a cluster.
+/// A control plane component of which one instance is active at a time.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Role {
-    /// The control loops, as their options choose. An authority signs the certificates of nodes that join.
-    Controllers(luthier_controllers::Options, Option<Arc<Authority>>),
-    /// The scheduler, for the pods that name one of these profiles.
+pub enum ControlPlaneComponent {
+    /// The controllers that the options select, with an optional CA to sign node certificates.
+    Controllers(
+        luthier_controllers::Options,
+        Option<Arc<CertificateAuthority>>,
+    ),
+    /// The scheduler, for pods whose `schedulerName` is one of these profiles.
     Scheduler(Profiles),
 }
 
-impl Role {
-    /// The name of the Lease in `kube-system`, and the user's after `system:`.
+impl ControlPlaneComponent {
+    /// Returns the component's name. Its Lease in `kube-system` has this name, and its user is
+    /// `system:<name>`.
     pub fn name(&self) -> &'static str {
         match self {
-            Role::Controllers(..) => "kube-controller-manager",
-            Role::Scheduler(_) => "kube-scheduler",
+            ControlPlaneComponent::Controllers(..) => "kube-controller-manager",
+            ControlPlaneComponent::Scheduler(_) => "kube-scheduler",
         }
     }
 
     fn add(&self, runner: &mut Runner, env: &Env, client: Client, informers: &Informers) {
         match self {
-            Role::Controllers(options, authority) => {
-                let mut parts = Parts::new(env.clone(), client, informers.clone())
+            ControlPlaneComponent::Controllers(options, authority) => {
+                let mut context = ControllerContext::new(env.clone(), client, informers.clone())
                     .with_options(options.clone());
-                parts.authority.clone_from(authority);
-                luthier_controllers::register(runner, &parts);
+                context.authority.clone_from(authority);
+                luthier_controllers::register(runner, &context);
             }
-            Role::Scheduler(profiles) => {
+            ControlPlaneComponent::Scheduler(profiles) => {
                 let scheduling =
                     Scheduling::with_profiles(env, client, informers, profiles.clone());
                 runner.add(scheduling, Options::default());
@@ -43,11 +49,11 @@ impl Role {
     }
 }
 
-/// Runs a [`Role`] against any API server, alone or elected among several.
+/// A runner for a [`ControlPlaneComponent`] against any API server, with optional leader election.
 #[derive(Clone)]
-pub struct Leading {
+pub struct ComponentRunner {
     env: Env,
-    role: Role,
+    component: ControlPlaneComponent,
     client: Client,
     informers: Informers,
     election: Option<(String, Duration)>,
@@ -56,22 +62,28 @@ pub struct Leading {
     observer: Option<Observer>,
 }
 
-impl Debug for Leading {
+impl Debug for ComponentRunner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leading")
-            .field("role", &self.role)
+        f.debug_struct("ComponentRunner")
+            .field("component", &self.component)
             .field("election", &self.election)
             .finish_non_exhaustive()
     }
 }
 
-impl Leading {
-    /// `client` writes, `informers` read. Nothing runs before [`run`](Self::run).
-    pub fn new(env: Env, role: Role, client: Client, informers: Informers) -> Self {
+impl ComponentRunner {
+    /// Creates a runner that writes through `client` and reads from `informers`. Start it with
+    /// [`run`](Self::run).
+    pub fn new(
+        env: Env,
+        component: ControlPlaneComponent,
+        client: Client,
+        informers: Informers,
+    ) -> Self {
         Self {
-            lease: ObjectKey::new("kube-system", role.name()),
+            lease: ObjectKey::new("kube-system", component.name()),
             env,
-            role,
+            component,
             client,
             informers,
             election: None,
@@ -80,7 +92,8 @@ impl Leading {
         }
     }
 
-    /// Runs only while elected, for terms of so long; `holder` tells this candidate from all others. Writes are fenced.
+    /// Enables leader election and fences all writes. `holder` must be unique among the candidates,
+    /// and `term` is the lease duration.
     pub fn with_election(self, holder: impl Into<String>, term: Duration) -> Self {
         Self {
             election: Some((holder.into(), term)),
@@ -88,23 +101,24 @@ impl Leading {
         }
     }
 
-    /// Is elected by this Lease instead of the role's own, to work beside those that have that one.
+    /// Sets the election's Lease, to run alongside instances that use the component's default
+    /// Lease.
     pub fn with_lease(self, lease: ObjectKey) -> Self {
         Self { lease, ..self }
     }
 
-    /// Counts into `metrics`.
+    /// Records metrics in `metrics`.
     pub fn with_metrics(self, metrics: Metrics) -> Self {
         Self { metrics, ..self }
     }
 
-    /// Tells `observer` of every reconcile.
+    /// Calls `observer` after every reconcile.
     pub fn with_observer(self, observer: Option<Observer>) -> Self {
         Self { observer, ..self }
     }
 
-    /// Runs until `cancel`, and ends in order.
-    pub async fn run(self, cancel: Cancel) -> Report {
+    /// Runs the component until `cancel` is cancelled, then shuts down gracefully.
+    pub async fn run(self, cancel: Cancel) -> ShutdownReport {
         let Some((holder, term)) = self.election.clone() else {
             return self.runner(None).run(cancel).await;
         };
@@ -123,7 +137,7 @@ impl Leading {
             |term| fenced(self.client.clone(), term),
         );
         let mut runner = Runner::new(self.env.clone());
-        self.role
+        self.component
             .add(&mut runner, &self.env, client, &self.informers);
         runner.count_into(self.metrics.clone());
         if let Some(observer) = &self.observer {
