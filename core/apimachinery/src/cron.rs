@@ -37,7 +37,7 @@ mod parse;
 #[cfg(test)]
 mod tests;
 
-use crate::Error;
+use crate::{Error, ErrorKind};
 use jiff::{Timestamp, tz::TimeZone};
 
 /// A parsed cron schedule. Create one with [`str::parse`].
@@ -105,11 +105,12 @@ pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
     if matches!(name, "" | "UTC" | "Local") {
         return Ok(TimeZone::UTC);
     }
+    let error = |message: &str| Error::new(ErrorKind::TimeZone, name, message);
     if name.contains("..") || name.starts_with(['/', '\\']) {
-        return Err(Error("time: invalid location name".into()));
+        return Err(error("time: invalid location name"));
     }
     match TimeZone::get(name) {
         Ok(zone) if !zone.is_unknown() => Ok(zone),
-        _ => Err(Error(format!("unknown time zone {name}"))),
+        _ => Err(error(&format!("unknown time zone {name}"))),
     }
 }

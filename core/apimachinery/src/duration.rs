@@ -1,6 +1,6 @@
 //! Durations in Go's syntax: an optional sign, then one or more decimal numbers, each with a unit.
 
-use crate::Error;
+use crate::{Error, ErrorKind};
 use jiff::SignedDuration;
 
 /// The magnitude of the most negative duration, about 292 years.
@@ -23,7 +23,10 @@ const MAX_NANOS: u64 = 1 << 63;
 /// # Errors
 /// If the syntax is wrong, or the nanoseconds do not fit an `i64`.
 pub fn parse(text: &str) -> Result<SignedDuration, Error> {
-    let error = |fault: &str| Error(format!("time: {fault} {}", quote(text)));
+    let error = |fault: &str| {
+        let message = format!("time: {fault} {}", quote(text));
+        Error::new(ErrorKind::Duration, text, message)
+    };
     let invalid = || error("invalid duration");
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     match rest {
@@ -139,7 +142,10 @@ mod tests {
             "3000000h",
         ] {
             let expected = format!("time: invalid duration \"{text}\"");
-            assert_eq!(parse(text), Err(Error(expected)));
+            assert_eq!(
+                parse(text),
+                Err(Error::new(ErrorKind::Duration, text, expected))
+            );
         }
         for (text, expected) in [
             ("3", r#"missing unit in duration "3""#),
@@ -147,7 +153,10 @@ mod tests {
             ("1h-2m", r#"unknown unit "h-" in duration "1h-2m""#),
             ("1é", r#"unknown unit "\xc3\xa9" in duration "1\xc3\xa9""#),
         ] {
-            assert_eq!(parse(text), Err(Error(format!("time: {expected}"))));
+            assert_eq!(
+                parse(text).unwrap_err().to_string(),
+                format!("time: {expected}")
+            );
         }
     }
 }

@@ -22,7 +22,7 @@
 //! # Guarantees
 //! - Parsing takes time linear in the input and does not panic.
 //! - An [`Error`] has the text that Kubernetes reports for the same input.
-//! - Nothing here reads a clock.
+//! - The crate never reads a clock.
 //!
 //! # Caveats
 //! Time zones other than UTC come from the machine's database, usually `/usr/share/zoneinfo`.
@@ -31,4 +31,4 @@ pub mod cron;
 pub mod duration;
 mod error;
 
-pub use error::Error;
+pub use error::{Error, ErrorKind};

@@ -1,7 +1,7 @@
 //! The grammar of schedules.
 
 use super::{Calendar, Field, Rule, Schedule, time_zone};
-use crate::{Error, duration};
+use crate::{Error, ErrorKind, duration};
 use std::{num::IntErrorKind, str::FromStr};
 
 /// The values that a field allows. `names[0]` stands for `min`.
@@ -25,23 +25,24 @@ impl FromStr for Schedule {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
+        let error = |message: String| Error::new(ErrorKind::Schedule, text, message);
         if text.is_empty() {
-            return Err(Error("empty spec string".into()));
+            return Err(error("empty spec string".into()));
         }
         let prefixed = text.strip_prefix("TZ=").or(text.strip_prefix("CRON_TZ="));
         let (zone, rest) = match prefixed.map(|p| p.split_once(' ')) {
             None => (None, text),
             Some(None) => {
                 let fault = "invalid schedule format: no schedule follows the time zone";
-                return Err(Error(fault.into()));
+                return Err(error(fault.into()));
             }
             Some(Some((name, rest))) => {
                 let zone = time_zone(name)
-                    .map_err(|e| Error(format!("provided bad location {name}: {e}")))?;
+                    .map_err(|e| error(format!("provided bad location {name}: {e}")))?;
                 (Some(zone), rest.trim())
             }
         };
-        let rule = rule(rest).map_err(Error)?;
+        let rule = rule(rest).map_err(error)?;
         Ok(Self { rule, zone })
     }
 }

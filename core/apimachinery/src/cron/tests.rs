@@ -92,7 +92,10 @@ fn invalid_schedules_are_rejected_with_upstreams_message() {
             "provided bad location Nope: unknown time zone Nope",
         ),
     ] {
-        assert_eq!(text.parse::<Schedule>(), Err(Error(expected.into())));
+        assert_eq!(
+            text.parse::<Schedule>(),
+            Err(Error::new(ErrorKind::Schedule, text, expected))
+        );
     }
     assert!("TZ=0".parse::<Schedule>().is_err());
 }
