@@ -3,7 +3,7 @@
 
 use crate::pod_containers::{ContainerRole, PodContainer, back_off, pod_containers};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_runtime::{
     ContainerId, ContainerStatus as RuntimeContainerStatus, PodStatus, SandboxId, State,
 };
@@ -46,7 +46,7 @@ pub struct StartFailure {
     /// The waiting reason during the second half of the back-off, such as `ImagePullBackOff`.
     pub then: StatusReason,
     /// The time of the failure.
-    pub at: Wall,
+    pub at: WallTime,
     /// The back-off before the next attempt.
     #[doc(alias = "back_off")]
     pub wait: Duration,
@@ -54,7 +54,7 @@ pub struct StartFailure {
 
 impl StartFailure {
     /// Returns the waiting reason to report at `now`.
-    fn current_reason(&self, now: Wall) -> &StatusReason {
+    fn current_reason(&self, now: WallTime) -> &StatusReason {
         if remaining(self.at, self.wait / 2, now).is_some() {
             &self.first
         } else {
@@ -160,13 +160,13 @@ impl PodActions {
 ///
 /// # Examples
 /// ```
-/// use luthier_env::Wall;
+/// use luthier_env::WallTime;
 /// use luthier_kubelet::{PodSyncState, compute_pod_actions};
 /// use luthier_runtime::{PodStatus, SandboxId, SandboxNetwork, SandboxStatus};
 ///
 /// let pod = serde_json::json!({"spec": {"containers": [{"name": "web", "image": "nginx"}]}});
 /// let pod = serde_json::from_value(pod)?;
-/// let (state, now) = (PodSyncState::default(), Wall(0));
+/// let (state, now) = (PodSyncState::default(), WallTime(0));
 ///
 /// // A new pod needs a sandbox first.
 /// let mut status = PodStatus::new("uid");
@@ -181,7 +181,7 @@ pub fn compute_pod_actions(
     pod: &Pod,
     view: &PodStatus,
     sync_state: &PodSyncState,
-    now: Wall,
+    now: WallTime,
 ) -> PodActions {
     let pod_containers = pod_containers(pod);
     let mut planner = Planner {
@@ -222,7 +222,7 @@ struct Planner<'a> {
     pod: &'a Pod,
     view: &'a PodStatus,
     sync_state: &'a PodSyncState,
-    now: Wall,
+    now: WallTime,
     sandbox: Option<&'a SandboxId>,
     actions: PodActions,
 }
@@ -526,7 +526,7 @@ pub(crate) fn terminated_in_api(pod: &Pod, pod_container: &PodContainer<'_>) -> 
 
 /// Returns the remainder of `wait` since `from`. It never exceeds `wait`, even if the clock went
 /// back.
-fn remaining(from: Wall, wait: Duration, now: Wall) -> Option<Duration> {
+fn remaining(from: WallTime, wait: Duration, now: WallTime) -> Option<Duration> {
     let passed = Duration::from_nanos(now.0.saturating_sub(from.0));
     wait.checked_sub(passed).filter(|rest| !rest.is_zero())
 }

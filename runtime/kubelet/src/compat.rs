@@ -4,7 +4,7 @@
 
 use crate::{Machine, PodActions, PodContainer};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use std::path::Path;
 
 #[deprecated(note = "renamed to `PodContainer`")]
@@ -73,7 +73,7 @@ pub fn members(pod: &Pod) -> Vec<PodContainer<'_>> {
 
 #[deprecated(note = "renamed to `set_transition_times`")]
 #[doc(hidden)]
-pub fn with_transitions(pod: &Pod, new: &mut PodStatus, now: Wall) {
+pub fn with_transitions(pod: &Pod, new: &mut PodStatus, now: WallTime) {
     crate::set_transition_times(pod, new, now);
 }
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::{
     },
 };
 use kube::{Api, api::PostParams};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_kube::controller_of;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,7 +71,7 @@ pub(crate) struct Token {
     pub(crate) text: String,
     /// The time of renewal: after 80 % of the token's lifetime, or after 24 hours if that is
     /// earlier.
-    pub(crate) renew: Wall,
+    pub(crate) renew: WallTime,
 }
 
 /// The names of the ConfigMaps and Secrets that a pod references.
@@ -343,6 +343,6 @@ async fn request(
     let renew = (lifetime * 4 / 5).min(Duration::from_secs(24 * 3600));
     Ok(Token {
         text,
-        renew: Wall(now.0 + renew.as_nanos() as u64),
+        renew: WallTime(now.0 + renew.as_nanos() as u64),
     })
 }

@@ -19,8 +19,8 @@ use crate::{
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use kube::Client;
-use luthier_core::{Options, Report, Runner};
-use luthier_env::{Cancel, Env, Mono, Task};
+use luthier_core::{Options, Runner, ShutdownReport};
+use luthier_env::{Cancel, Env, MonotonicTime, Task};
 use luthier_kube::{Informers, Objects, Recorder};
 use luthier_net::NetworkPlugin;
 use luthier_runtime::{ContainerRuntime, ContainerRuntimeExt, PodStatus};
@@ -75,7 +75,7 @@ pub struct Kubelet {
     pods: Objects<Pod>,
     port: Option<u16>,
     stop: Cancel,
-    runner: Task<Report>,
+    runner: Task<ShutdownReport>,
 }
 
 impl Kubelet {
@@ -138,11 +138,11 @@ impl Kubelet {
     }
 
     /// Stops the agent. Containers keep running.
-    pub async fn stop(mut self) -> Report {
+    pub async fn stop(mut self) -> ShutdownReport {
         self.halt().await
     }
 
-    async fn halt(&mut self) -> Report {
+    async fn halt(&mut self) -> ShutdownReport {
         self.stop.cancel();
         (&mut self.runner).await.unwrap_or_default()
     }
@@ -151,7 +151,7 @@ impl Kubelet {
     ///
     /// Containers get their preStop hooks and stop signals, and are killed after `grace`. The API
     /// is not updated, so an agent that starts later runs the same pods again.
-    pub async fn drain(mut self, grace: Duration) -> Report {
+    pub async fn drain(mut self, grace: Duration) -> ShutdownReport {
         let report = self.halt().await;
         let agent = &self.agent;
         let deadline = agent.env.now() + grace;
@@ -173,7 +173,7 @@ impl Drop for Kubelet {
     }
 }
 
-async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: Mono) {
+async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: MonotonicTime) {
     // Each round stops at least one container. Any that the runtime fails to stop is killed with
     // the sandbox.
     for _ in 0..100 {

@@ -23,7 +23,7 @@ use kube::{
     api::{GetParams, Patch, PatchParams, PostParams},
 };
 use luthier_core::error_chain;
-use luthier_env::{Cancel, Check, Impact, Mono};
+use luthier_env::{Cancel, Check, Impact, MonotonicTime};
 use luthier_kube::ApiError;
 use luthier_runtime::Feature;
 use serde_json::json;
@@ -205,7 +205,7 @@ impl NodeManager {
     async fn report(
         &self,
         written: &mut NodeStatus,
-        at: &mut Mono,
+        at: &mut MonotonicTime,
         owner: &mut OwnerReference,
     ) -> Result<(), String> {
         let agent = &self.agent;

@@ -8,7 +8,7 @@ use crate::{
     pod_containers::PodContainer,
 };
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_runtime::{ContainerId, ErrorKind};
 use std::{fmt, time::Duration};
 
@@ -71,14 +71,14 @@ impl fmt::Display for ProbeType {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeWorker {
     /// The time of the next run.
-    pub(crate) next: Mono,
+    pub(crate) next: MonotonicTime,
     /// The last result, and the number of consecutive runs that returned it.
     streak: (bool, u32),
 }
 
 impl ProbeWorker {
     /// Schedules the first run after the initial delay, counted from the container's start.
-    pub(crate) fn new(probe: &Probe, started: Mono) -> Self {
+    pub(crate) fn new(probe: &Probe, started: MonotonicTime) -> Self {
         Self {
             next: started + seconds(probe.initial_delay_seconds, 0),
             streak: (false, 0),
@@ -87,7 +87,12 @@ impl ProbeWorker {
 
     /// Records a result and schedules the next run. Returns the result once it has reached the
     /// success or failure threshold.
-    pub(crate) fn record_result(&mut self, probe: &Probe, ok: bool, now: Mono) -> Option<bool> {
+    pub(crate) fn record_result(
+        &mut self,
+        probe: &Probe,
+        ok: bool,
+        now: MonotonicTime,
+    ) -> Option<bool> {
         self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
         self.streak = match self.streak {
             (same, n) if same == ok => (ok, n.saturating_add(1)),
@@ -102,7 +107,7 @@ impl ProbeWorker {
     }
 
     /// Schedules the next run after one that had no result.
-    pub(crate) fn skip(&mut self, probe: &Probe, now: Mono) {
+    pub(crate) fn skip(&mut self, probe: &Probe, now: MonotonicTime) {
         self.next = now + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
     }
 }
@@ -168,8 +173,8 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    fn at(s: u64) -> Mono {
-        Mono(Duration::from_secs(s))
+    fn at(s: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_secs(s))
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Conversions of Kubernetes quantities (`500m`, `1.5Gi`) to integers.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use luthier_kube::Amount;
+use luthier_kube::ParsedQuantity;
 use std::collections::BTreeMap;
 
 /// Quantities by resource name, as in `requests` and `limits`.
@@ -9,25 +9,27 @@ pub(crate) type ResourceList = BTreeMap<String, Quantity>;
 
 /// Returns `q` in thousandths, rounded up, or `None` if it is invalid. CPU is counted this way.
 pub(crate) fn milli(q: &Quantity) -> Option<i64> {
-    Amount::of(q).map(Amount::to_milli)
+    ParsedQuantity::of(q).map(ParsedQuantity::to_milli)
 }
 
 /// Returns `q` rounded up to an integer, such as bytes or pods.
 pub(crate) fn whole(q: &Quantity) -> Option<i64> {
-    Amount::of(q).map(Amount::to_whole)
+    ParsedQuantity::of(q).map(ParsedQuantity::to_whole)
 }
 
 /// Returns `q / divisor`, rounded up. A missing or zero divisor counts as 1.
 pub(crate) fn divided(q: &Quantity, divisor: Option<&Quantity>) -> Option<i64> {
-    let q = Amount::of(q)?;
-    let by = divisor.and_then(Amount::of);
+    let q = ParsedQuantity::of(q)?;
+    let by = divisor.and_then(ParsedQuantity::of);
     by.and_then(|by| q.in_units_of(by)).or(Some(q.to_whole()))
 }
 
 /// Returns whether the named quantity is present and greater than zero.
 pub(crate) fn positive(amounts: Option<&ResourceList>, name: &str) -> bool {
-    let amount = amounts.and_then(|a| a.get(name)).and_then(Amount::of);
-    amount.is_some_and(|a| a > Amount::default())
+    let amount = amounts
+        .and_then(|a| a.get(name))
+        .and_then(ParsedQuantity::of);
+    amount.is_some_and(|a| a > ParsedQuantity::default())
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
     jiff::Timestamp,
 };
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_runtime::{PodStatus as RuntimePodStatus, SandboxNetwork};
 use std::net::IpAddr;
 
@@ -49,14 +49,15 @@ pub struct StatusContext {
 ///
 /// # Examples
 /// ```
-/// use luthier_env::Wall;
+/// use luthier_env::WallTime;
 /// use luthier_kubelet::{PodSyncState, StatusContext, compute_pod_actions, pod_status};
 ///
 /// let pod = serde_json::json!({"spec": {"containers": [{"name": "web", "image": "nginx"}]}});
 /// let pod = serde_json::from_value(pod)?;
 /// let (view, state) = (luthier_runtime::PodStatus::new("uid"), PodSyncState::default());
-/// let actions = compute_pod_actions(&pod, &view, &state, Wall(0));
-/// let status = pod_status(&pod, &view, &state, &actions, &StatusContext::default(), Wall(0));
+/// let actions = compute_pod_actions(&pod, &view, &state, WallTime(0));
+/// let context = StatusContext::default();
+/// let status = pod_status(&pod, &view, &state, &actions, &context, WallTime(0));
 /// assert_eq!(status.phase.as_deref(), Some("Pending"));
 /// # Ok::<(), serde_json::Error>(())
 /// ```
@@ -66,7 +67,7 @@ pub fn pod_status(
     sync_state: &PodSyncState,
     actions: &PodActions,
     context: &StatusContext,
-    now: Wall,
+    now: WallTime,
 ) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
     let builder = containers::StatusBuilder {
@@ -117,7 +118,11 @@ pub fn pod_status(
 }
 
 /// Returns the status of a pod that terminated before any container was started or reported.
-pub(crate) fn unstarted_status(pod: &Pod, verdict: Option<StatusReason>, now: Wall) -> PodStatus {
+pub(crate) fn unstarted_status(
+    pod: &Pod,
+    verdict: Option<StatusReason>,
+    now: WallTime,
+) -> PodStatus {
     let mut status = pod.status.clone().unwrap_or_default();
     if let Some(StatusReason { reason, message }) = verdict {
         status.phase = Some("Failed".to_owned());
@@ -174,7 +179,7 @@ fn some<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
 }
 
 /// Converts a wall-clock time to an API timestamp, which has whole seconds.
-pub(crate) fn time(at: Wall) -> Time {
+pub(crate) fn time(at: WallTime) -> Time {
     let seconds = i64::try_from(at.0 / 1_000_000_000).unwrap_or(i64::MAX);
     Time(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX))
 }

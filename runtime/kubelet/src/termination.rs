@@ -6,7 +6,7 @@ use crate::{
     pod_containers::{ContainerRole, PodContainer, pod_containers},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use luthier_runtime::{ContainerId, ContainerStatus, PodStatus};
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub(crate) async fn stop_container(
     pod: Option<&Pod>,
     container: &ContainerStatus,
     hook: bool,
-    deadline: Mono,
+    deadline: MonotonicTime,
 ) -> bool {
     let pod_container = pod.and_then(|p| {
         pod_containers(p)
@@ -91,7 +91,7 @@ async fn pre_stop(
     pod: &Pod,
     pod_container: &PodContainer<'_>,
     id: &ContainerId,
-    deadline: Mono,
+    deadline: MonotonicTime,
 ) {
     let hook = pod_container.container.lifecycle.as_ref();
     let Some(hook) = hook.and_then(|l| l.pre_stop.as_ref()) else {

@@ -5,7 +5,7 @@ use crate::{
     pod_containers::BACK_OFF_ANNOTATION,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_runtime::{
     ContainerId, ContainerStatus, Exit, PodStatus, SandboxId, SandboxNetwork, SandboxStatus, State,
 };
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 /// The current time of the tests, in seconds.
 pub(crate) const NOW: u64 = 100_000;
 
-pub(crate) fn seconds(s: u64) -> Wall {
-    Wall(s * 1_000_000_000)
+pub(crate) fn seconds(s: u64) -> WallTime {
+    WallTime(s * 1_000_000_000)
 }
 
 /// Builds a pod in the namespace `ns`. `containers` has words such as `a`, `a:OnFailure` (its

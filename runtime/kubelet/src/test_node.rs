@@ -13,7 +13,7 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Client, client::Body};
-use luthier_core::{Cache, Options, Runner, Shared};
+use luthier_core::{Cache, MemoryCache, Options, Runner};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ObjectKey, Objects, Recorder, key_of, time};
 use luthier_net::NetworkPlugin;
@@ -31,7 +31,7 @@ use std::{
 pub(crate) struct TestNode {
     pub(crate) env: Env,
     pub(crate) runtime: Simulated,
-    pub(crate) pods: Arc<Shared<ObjectKey, Pod>>,
+    pub(crate) pods: Arc<MemoryCache<ObjectKey, Pod>>,
     pub(crate) api: Arc<FakeApi>,
     pub(crate) agent: Arc<Agent>,
     plugin: Option<Arc<dyn NetworkPlugin>>,
@@ -68,10 +68,10 @@ impl TestNode {
         let runtime = runtime(Simulated::new(env.node("runtime", None)));
         let plugin = plugin(&env);
         let node = |p: &Pod| p.spec.iter().flat_map(|s| s.node_name.clone()).collect();
-        let pods = Arc::new(Shared::synced().with_index("node", node));
+        let pods = Arc::new(MemoryCache::synced().with_index("node", node));
         let api = Arc::new(FakeApi::default());
         let client = client(env.clone(), api.clone(), pods.clone());
-        let services: Objects<Service> = Arc::new(Shared::synced());
+        let services: Objects<Service> = Arc::new(MemoryCache::synced());
         let agent = Arc::new(Agent {
             env: env.clone(),
             client: client.clone(),
@@ -93,7 +93,7 @@ impl TestNode {
                 selinux: false,
             },
             tracker: Arc::default(),
-            nodes: Arc::new(Shared::synced()),
+            nodes: Arc::new(MemoryCache::synced()),
             last_node: Arc::default(),
             dns: ClusterDns::default(),
             api_address: None,
@@ -160,7 +160,7 @@ impl TestNode {
             return self.api.remove(&self.pods, &key_of(&pod));
         }
         let until = self.env.wall().0 + grace as u64 * 1_000_000_000;
-        pod.metadata.deletion_timestamp = Some(time(luthier_env::Wall(until)));
+        pod.metadata.deletion_timestamp = Some(time(luthier_env::WallTime(until)));
         pod.metadata.deletion_grace_period_seconds = Some(grace);
         self.api.put(&self.pods, pod);
     }
@@ -235,14 +235,14 @@ impl TestNode {
 }
 
 impl FakeApi {
-    fn put(&self, pods: &Shared<ObjectKey, Pod>, mut pod: Pod) {
+    fn put(&self, pods: &MemoryCache<ObjectKey, Pod>, mut pod: Pod) {
         let version = self.next();
         pod.metadata.resource_version = Some(version.to_string());
         pods.put(key_of(&pod), pod);
         pods.advance(version);
     }
 
-    fn remove(&self, pods: &Shared<ObjectKey, Pod>, key: &ObjectKey) {
+    fn remove(&self, pods: &MemoryCache<ObjectKey, Pod>, key: &ObjectKey) {
         pods.remove(key);
         pods.advance(self.next());
     }
@@ -255,7 +255,7 @@ impl FakeApi {
 
     fn handle(
         &self,
-        pods: &Shared<ObjectKey, Pod>,
+        pods: &MemoryCache<ObjectKey, Pod>,
         method: &Method,
         path: &str,
         body: &Value,
@@ -330,7 +330,7 @@ fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
     }
 }
 
-fn client(env: Env, api: Arc<FakeApi>, pods: Arc<Shared<ObjectKey, Pod>>) -> Client {
+fn client(env: Env, api: Arc<FakeApi>, pods: Arc<MemoryCache<ObjectKey, Pod>>) -> Client {
     let serve = tower::service_fn(move |request: Request<Body>| {
         let (env, api, pods) = (env.clone(), api.clone(), pods.clone());
         async move {

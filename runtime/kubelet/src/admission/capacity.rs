@@ -11,8 +11,8 @@ use crate::{
     quantity::ResourceList,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
-use luthier_env::Mono;
-use luthier_kube::{Amount, ObjectKey, controller_of, key_of, version_of};
+use luthier_env::MonotonicTime;
+use luthier_kube::{ObjectKey, ParsedQuantity, controller_of, key_of, version_of};
 use luthier_net::HostPort;
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -31,7 +31,7 @@ pub(crate) struct ResourceTracker {
     /// The sum of all entries. A node that has room for it needs no scan.
     total: Units,
     /// By controller UID, the count of its rejected pods and the time of the last.
-    rejections: BTreeMap<String, (u32, Mono)>,
+    rejections: BTreeMap<String, (u32, MonotonicTime)>,
 }
 
 #[derive(Debug)]
@@ -185,7 +185,7 @@ impl ResourceTracker {
 
     /// Counts a rejection and returns how long the pod stays Pending first. A controller replaces a
     /// failed pod at once, so without a delay it would fill the API with failed pods.
-    pub(crate) fn rejection_delay(&mut self, pod: &Pod, now: Mono) -> Duration {
+    pub(crate) fn rejection_delay(&mut self, pod: &Pod, now: MonotonicTime) -> Duration {
         let Some(owner) = controller_of(pod) else {
             return Duration::ZERO;
         };
@@ -217,7 +217,7 @@ pub(crate) fn allocatable(machine: &ResourceList, node: &Node) -> Units {
         all.flatten().filter(|(name, _)| is_extended(name))
     });
     let all = machine.iter().chain(of_node);
-    all.filter_map(|(name, q)| Some((name.clone(), units(name, Amount::of(q)?))))
+    all.filter_map(|(name, q)| Some((name.clone(), units(name, ParsedQuantity::of(q)?))))
         .collect()
 }
 
@@ -242,7 +242,7 @@ pub(crate) fn requests(pod: &Pod) -> Units {
 pub(crate) fn peak(
     pod: &Pod,
     which: fn(&ResourceRequirements) -> Option<&ResourceList>,
-) -> BTreeMap<&str, Amount> {
+) -> BTreeMap<&str, ParsedQuantity> {
     let (mut running, mut peak) = (BTreeMap::new(), BTreeMap::new());
     for pod_container in pod_containers(pod) {
         // Ephemeral containers, the only owned ones, have no resources.
@@ -250,8 +250,8 @@ pub(crate) fn peak(
             continue;
         };
         for (name, amount) in amounts(container.resources.as_ref().and_then(which)) {
-            let beside: &mut Amount = running.entry(name).or_default();
-            let most: &mut Amount = peak.entry(name).or_default();
+            let beside: &mut ParsedQuantity = running.entry(name).or_default();
+            let most: &mut ParsedQuantity = peak.entry(name).or_default();
             *most = (*most).max(*beside + amount);
             if pod_container.role != ContainerRole::Init {
                 *beside = *beside + amount;
@@ -262,12 +262,17 @@ pub(crate) fn peak(
 }
 
 /// Parses a resource list. A quantity that is too large to parse counts as the maximum.
-fn amounts(list: Option<&ResourceList>) -> impl Iterator<Item = (&str, Amount)> {
+fn amounts(list: Option<&ResourceList>) -> impl Iterator<Item = (&str, ParsedQuantity)> {
     let all = list.into_iter().flatten();
-    all.map(|(name, q)| (&**name, Amount::of(q).unwrap_or(Amount::whole(i64::MAX))))
+    all.map(|(name, q)| {
+        (
+            &**name,
+            ParsedQuantity::of(q).unwrap_or(ParsedQuantity::whole(i64::MAX)),
+        )
+    })
 }
 
-fn units(name: &str, amount: Amount) -> i128 {
+fn units(name: &str, amount: ParsedQuantity) -> i128 {
     i128::from(match name {
         "cpu" => amount.to_milli().max(0),
         _ => amount.to_whole().max(0),

@@ -12,7 +12,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use luthier_env::Mono;
+use luthier_env::MonotonicTime;
 use std::{sync::Arc, time::Duration};
 
 /// The retry interval of a pod that waits for another pod to free its resources.
@@ -27,7 +27,7 @@ pub(super) enum Admission {
     /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
     Placing(Option<Arc<Node>>),
     /// The pod fails at this time.
-    Rejected(StatusReason, Mono),
+    Rejected(StatusReason, MonotonicTime),
     Admitted,
 }
 
@@ -35,7 +35,11 @@ pub(super) enum Admission {
 ///
 /// # Errors
 /// The delay after which to retry.
-pub(super) fn decide(pod_sync: &PodSync<'_>, pod: &Pod, now: Mono) -> Result<(), Duration> {
+pub(super) fn decide(
+    pod_sync: &PodSync<'_>,
+    pod: &Pod,
+    now: MonotonicTime,
+) -> Result<(), Duration> {
     let agent = pod_sync.agent;
     let uid = &pod_sync.view.pod_uid;
     loop {

@@ -27,7 +27,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
-use luthier_env::{Mono, Wall};
+use luthier_env::{MonotonicTime, WallTime};
 use luthier_kube::Objects;
 use luthier_runtime::{ContainerId, ContainerStatus, Feature, PodStatus, State};
 use std::{
@@ -213,7 +213,7 @@ impl PodSync<'_> {
     }
 
     /// Stops the containers in order, and then the sandbox. Returns true once all have stopped.
-    fn terminate(&self, pod: Option<&Pod>, grace: Duration, now: Mono) -> bool {
+    fn terminate(&self, pod: Option<&Pod>, grace: Duration, now: MonotonicTime) -> bool {
         for child in ["work", "refresh", "resize", "storage"] {
             self.cx.stop_child(child);
         }
@@ -261,7 +261,7 @@ impl PodSync<'_> {
     }
 
     /// Stops a container while its pod keeps running.
-    fn kill_container(&self, pod: &Pod, stop: &ContainerToStop, now: Mono) {
+    fn kill_container(&self, pod: &Pod, stop: &ContainerToStop, now: MonotonicTime) {
         let Some(container) = self.view.by_id(&stop.id) else {
             return;
         };
@@ -304,7 +304,7 @@ impl PodSync<'_> {
         &self,
         pod: Option<&Pod>,
         container: &ContainerStatus,
-        deadline: Mono,
+        deadline: MonotonicTime,
         note: &str,
     ) {
         let id = container.id.clone();
@@ -370,7 +370,7 @@ impl PodSync<'_> {
         }
     }
 
-    fn start_work(&self, pod: &Arc<Pod>, actions: &PodActions, now: Mono) {
+    fn start_work(&self, pod: &Arc<Pod>, actions: &PodActions, now: MonotonicTime) {
         let ready = self.view.sandbox().filter(|s| s.ready);
         let nothing = actions.sandbox.is_none()
             && actions.start.is_empty()
@@ -434,7 +434,7 @@ impl PodSync<'_> {
     }
 
     /// Returns the time of the next sync in the absence of events.
-    fn next(&self, mut after: Option<Duration>, terminating: bool, now: Mono) -> Next {
+    fn next(&self, mut after: Option<Duration>, terminating: bool, now: MonotonicTime) -> Next {
         let mut sooner = |d: Duration| after = Some(after.map_or(d, |a| a.min(d)));
         if terminating {
             return after.map_or(Next::Done, Next::After);
@@ -449,7 +449,7 @@ impl PodSync<'_> {
 
 /// Checks `activeDeadlineSeconds`. Returns the failure reason if the deadline has passed, or else
 /// the time that is left.
-pub(crate) fn deadline(pod: &Pod, now: Wall) -> (Option<StatusReason>, Option<Duration>) {
+pub(crate) fn deadline(pod: &Pod, now: WallTime) -> (Option<StatusReason>, Option<Duration>) {
     let limit = pod.spec.as_ref().and_then(|s| s.active_deadline_seconds);
     let started = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
     let (Some(limit), Some(started)) = (limit, started) else {

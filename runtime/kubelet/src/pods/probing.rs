@@ -11,7 +11,7 @@ use crate::{
     probe::{ProbeType, ProbeWorker, run_once},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Mono, Wall};
+use luthier_env::{MonotonicTime, WallTime};
 use luthier_runtime::{ContainerId, State};
 use std::{
     sync::{Arc, Mutex},
@@ -24,7 +24,7 @@ pub(super) fn sync_probes(
     pod: &Arc<Pod>,
     sync_state: &PodSyncState,
     terminating: bool,
-    wall: Wall,
+    wall: WallTime,
 ) {
     let child = |probe_type: ProbeType, id: &ContainerId| format!("probe {probe_type} {id}");
     for pod_container in pod_containers(pod) {
@@ -54,7 +54,7 @@ pub(super) fn sync_probes(
                 let (agent, state) = (pod_sync.agent.clone(), pod_sync.state.clone());
                 let (pod, id, of) = (pod.clone(), newest.id.clone(), newest.name.clone());
                 let ago = Duration::from_nanos(wall.0.saturating_sub(started.0));
-                let started = Mono(agent.env.now() - Mono(ago));
+                let started = MonotonicTime(agent.env.now() - MonotonicTime(ago));
                 pod_sync.cx.child(name, async move {
                     run(&agent, &state, &pod, &of, &id, probe_type, started).await;
                 });
@@ -89,7 +89,7 @@ async fn run(
     name: &str,
     id: &ContainerId,
     probe_type: ProbeType,
-    started: Mono,
+    started: MonotonicTime,
 ) {
     let Some(pod_container) = pod_container(pod, name) else {
         return;

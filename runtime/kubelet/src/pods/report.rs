@@ -11,7 +11,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
 use luthier_core::error_chain;
-use luthier_env::Wall;
+use luthier_env::WallTime;
 use luthier_kube::{ApiError, version_of};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
@@ -40,7 +40,7 @@ pub(super) fn status(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
     mut status: PodStatus,
-    now: Wall,
+    now: WallTime,
 ) -> StatusSync {
     set_transition_times(pod, &mut status, now);
     if has_status(pod.status.as_ref(), &status) {

@@ -9,7 +9,7 @@ use crate::{
     probe::{ProbeType, ProbeWorker},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use luthier_env::{Check, Impact, Mono};
+use luthier_env::{Check, Impact, MonotonicTime};
 use luthier_runtime::ContainerId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,9 +42,9 @@ pub(super) struct PodWorkerState {
     /// stops.
     pub(super) addresses: Option<Vec<IpAddr>>,
     /// The time by which all containers of a terminating pod must have exited.
-    pub(super) deadline: Option<Mono>,
+    pub(super) deadline: Option<MonotonicTime>,
     /// The containers that are being stopped, with their deadlines.
-    pub(super) stopping: BTreeMap<ContainerId, Mono>,
+    pub(super) stopping: BTreeMap<ContainerId, MonotonicTime>,
     /// By container name, the attempt whose postStart hook has not succeeded.
     pub(super) post_start_pending: BTreeMap<String, u32>,
     pub(super) probe_workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
@@ -55,7 +55,7 @@ pub(super) struct PodWorkerState {
     /// The status that was last written.
     pub(super) sent: Option<PodStatus>,
     /// The time since which the status in the API has been out of date.
-    pub(super) stale: Option<Mono>,
+    pub(super) stale: Option<MonotonicTime>,
     /// The objects from which containers last got their environment.
     pub(super) environment: Option<Arc<Fetched>>,
     /// Whether this agent has set up all volumes.
@@ -67,7 +67,7 @@ pub(super) struct PodWorkerState {
     /// Whether the event for an unsupported pod was recorded.
     pub(super) refused: bool,
     /// The retry time and the current back-off after a sandbox, network or volume failure.
-    pub(super) setup_back_off: Option<(Mono, Duration)>,
+    pub(super) setup_back_off: Option<(MonotonicTime, Duration)>,
     /// Whether the pod's files were removed from disk.
     pub(super) clean: bool,
 }
@@ -104,7 +104,7 @@ impl PodWorkerState {
     }
 
     /// Records a failed pod setup. The back-off starts at 1 s and doubles up to 30 s.
-    pub(super) fn failed(&mut self, now: Mono) {
+    pub(super) fn failed(&mut self, now: MonotonicTime) {
         let wait = self
             .setup_back_off
             .map_or(Duration::from_secs(1), |(_, w)| {

@@ -79,7 +79,7 @@ pub(super) async fn handle(
     Ok(response)
 }
 
-fn options(query: &Query, now: luthier_env::Wall) -> Result<LogOptions, HttpError> {
+fn options(query: &Query, now: luthier_env::WallTime) -> Result<LogOptions, HttpError> {
     let number = |name: &str| -> Result<Option<u64>, HttpError> {
         let parse = |text: &str| {
             let invalid = |_| bad_request(format!("invalid {name}: {text:?}"));

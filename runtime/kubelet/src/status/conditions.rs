@@ -3,7 +3,7 @@
 use super::time;
 use crate::pod_containers::{ContainerRole, pod_containers};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
-use luthier_env::Wall;
+use luthier_env::WallTime;
 
 /// Returns the conditions that the kubelet owns.
 pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<PodCondition> {
@@ -34,7 +34,7 @@ pub(super) fn conditions(pod: &Pod, status: &PodStatus, sandbox: bool) -> Vec<Po
 ///
 /// A condition whose status is the same as in `pod` keeps its time. A new or changed one gets
 /// `now`.
-pub fn set_transition_times(pod: &Pod, new: &mut PodStatus, now: Wall) {
+pub fn set_transition_times(pod: &Pod, new: &mut PodStatus, now: WallTime) {
     let old = pod.status.as_ref().and_then(|s| s.conditions.as_deref());
     for c in new.conditions.iter_mut().flatten() {
         let before = old.iter().copied().flatten().find(|o| o.type_ == c.type_);

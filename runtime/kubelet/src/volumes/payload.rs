@@ -252,7 +252,7 @@ fn missing(kind: &str, name: &str, optional: Option<bool>) -> Result<(), String>
 mod tests {
     use super::*;
     use crate::fetch::Token;
-    use luthier_env::Wall;
+    use luthier_env::WallTime;
     use serde_json::{Value, from_value, json};
     use std::sync::Arc;
 
@@ -269,7 +269,7 @@ mod tests {
         fetched.secrets.insert("s".into(), secret);
         let token = Token {
             text: "T".into(),
-            renew: Wall(0),
+            renew: WallTime(0),
         };
         fetched.tokens.insert(("v".into(), "token".into()), token);
         let pod: Pod = from_value(json!({"metadata": {"labels": {"app": "x"}},
