@@ -1,21 +1,23 @@
-//! Most of an idle node's memory is its program, so a release is linked as small as this machine's linker and loader allow.
+//! Adds the size-reducing linker flags that this machine's linker and loader support to release
+//! builds. The binary accounts for most of an idle node's memory.
 
 use std::{env, fs, path::Path, process::Command};
 
-/// Folds identical functions (lld, gold, mold); packs relocations, all of which are read at the start (glibc 2.36).
+/// Identical code folding (lld, gold, mold), and packed relocations (glibc 2.36), which help
+/// because the loader reads every relocation at startup.
 const FLAGS: [&str; 2] = ["-Wl,--icf=all", "-Wl,-z,pack-relative-relocs"];
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     if var("PROFILE") == "release" && var("HOST") == var("TARGET") {
-        for flag in FLAGS.into_iter().filter(|flag| works(flag)) {
+        for flag in FLAGS.into_iter().filter(|flag| is_supported(flag)) {
             println!("cargo::rustc-link-arg-bins={flag}");
         }
     }
 }
 
-/// Whether an empty program can be linked with `flag`, and runs.
-fn works(flag: &str) -> bool {
+/// Returns whether an empty program links with `flag` and runs.
+fn is_supported(flag: &str) -> bool {
     let program = Path::new(&var("OUT_DIR")).join("probe");
     let source = program.with_extension("rs");
     let mut rustc = Command::new(var("RUSTC"));

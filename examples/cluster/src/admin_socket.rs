@@ -1,5 +1,5 @@
-//! The sockets by which the owner of a data directory reaches what runs there: the store, in etcd's protocol, and the master, to have it
-//! listen for others.
+//! Unix sockets for the owner of a data directory. One serves the store over the etcd API; the
+//! other asks the server to open its peer port.
 
 use crate::{
     Outcome,
@@ -23,16 +23,16 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// In the data directory, for its owner alone.
-const FOLDER: &str = "admin";
-const STORE: &str = "etcd.sock";
-const PEERS: &str = "peers.sock";
-/// The answer at [`PEERS`] that is no error.
+/// Subdirectory of the data directory that holds the sockets. Its mode is 0700.
+const DIRECTORY: &str = "admin";
+const STORE_SOCKET: &str = "etcd.sock";
+const PEERS_SOCKET: &str = "peers.sock";
+/// The success response on [`PEERS_SOCKET`].
 const OPEN: &str = "open";
 
 /// Serves the store until it stops.
 pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Outcome {
-    let listener = listen(data, STORE)?;
+    let listener = listen(data, STORE_SOCKET)?;
     let options = ServerOptions::default()
         .with_cluster(store.cluster())
         .with_member(Member::new(store.member(), "default"));
@@ -47,14 +47,15 @@ pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Outcome
     Ok(())
 }
 
-/// The bytes of a snapshot file, from the store that runs in `dir`.
+/// Streams a snapshot from the store that is running in `dir`.
 pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
-    let path = dir.join(FOLDER);
-    let folder = File::open(&path).map_err(|e| explain(&path, &e))?;
-    let options = ClientOptions::new([format!("unix://{}", socket(&folder, STORE))]);
+    let path = dir.join(DIRECTORY);
+    let directory = File::open(&path).map_err(|e| explain(&path, &e))?;
+    let options = ClientOptions::new([format!("unix://{}", socket(&directory, STORE_SOCKET))]);
     let failed = |e| {
         format!(
-            "the store in {} gives no snapshot: {e}. Without a majority, stop it and save again",
+            "cannot take a snapshot of the store in {}: {e}. If it has lost quorum, stop it and \
+             save again",
             dir.display()
         )
     };
@@ -62,18 +63,19 @@ pub(crate) async fn snapshot(env: &Env, dir: &Path) -> Outcome<BackupStream> {
     store.save().await.map_err(failed)
 }
 
-/// Requests that a master listen for others. Each is a connection, which is answered with [`OPEN`] or the words of an error.
+/// A listener for requests to open the peer port. Each connection is one request; the response is
+/// [`OPEN`] or an error message.
 pub(crate) struct PeerRequests(UnixListener);
 
-/// One of them, until it is answered.
+/// A pending request to open the peer port.
 pub(crate) struct PeerRequest(UnixStream);
 
 impl PeerRequests {
     pub(crate) fn listen(data: &DataDir) -> Outcome<Self> {
-        listen(data, PEERS).map(Self)
+        listen(data, PEERS_SOCKET).map(Self)
     }
 
-    /// `None` after `stop`.
+    /// Accepts the next request. Returns `None` once `stop` is cancelled.
     pub(crate) async fn next(&self, env: &Env, stop: &Cancel) -> Option<PeerRequest> {
         loop {
             luthier::env::select! {
@@ -88,38 +90,42 @@ impl PeerRequests {
 }
 
 impl PeerRequest {
-    pub(crate) async fn answer(mut self, outcome: Outcome) {
-        let words = outcome.err().unwrap_or_else(|| OPEN.to_owned());
-        let _ = self.0.write_all(words.as_bytes()).await;
+    pub(crate) async fn respond(mut self, outcome: Outcome) {
+        let response = outcome.err().unwrap_or_else(|| OPEN.to_owned());
+        let _ = self.0.write_all(response.as_bytes()).await;
     }
 }
 
-/// Has the master that runs in `dir` listen for others. `None`: no master answers there.
+/// Asks the server running in `dir` to open its peer port. Returns `None` if it does not respond.
 pub(crate) async fn request_peers(dir: &Path) -> Option<Outcome> {
-    let folder = File::open(dir.join(FOLDER)).ok()?;
-    let mut stream = UnixStream::connect(socket(&folder, PEERS)).await.ok()?;
-    let mut words = String::new();
-    stream.read_to_string(&mut words).await.ok()?;
-    match &words[..] {
+    let directory = File::open(dir.join(DIRECTORY)).ok()?;
+    let mut stream = UnixStream::connect(socket(&directory, PEERS_SOCKET))
+        .await
+        .ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    match &response[..] {
         "" => None,
         OPEN => Some(Ok(())),
-        _ => Some(Err(words)),
+        _ => Some(Err(response)),
     }
 }
 
 fn listen(data: &DataDir, name: &str) -> Outcome<UnixListener> {
-    let path = data.join(FOLDER);
+    let path = data.join(DIRECTORY);
     let bind = || {
         fs::create_dir_all(&path)?;
-        let folder = File::open(&path)?;
-        folder.set_permissions(Permissions::from_mode(0o700))?;
-        let _ = fs::remove_file(socket(&folder, name)); // of an earlier run; if it stays, binding says so
-        UnixListener::bind(socket(&folder, name))
+        let directory = File::open(&path)?;
+        directory.set_permissions(Permissions::from_mode(0o700))?;
+        // Remove the socket of an earlier run. If that fails, `bind` reports the error.
+        let _ = fs::remove_file(socket(&directory, name));
+        UnixListener::bind(socket(&directory, name))
     };
     bind().map_err(|e| explain(&path, &e))
 }
 
-/// By way of the open folder: a socket's path has 108 bytes at most, and a data directory may lie deeper.
-fn socket(folder: &File, name: &str) -> String {
-    format!("/proc/self/fd/{}/{name}", folder.as_raw_fd())
+/// Returns a socket path through the directory's file descriptor, because socket paths are limited
+/// to 108 bytes and the data directory's path may be longer.
+fn socket(directory: &File, name: &str) -> String {
+    format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }

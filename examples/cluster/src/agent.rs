@@ -1,16 +1,16 @@
-//! `luthier agent`: a worker that joins a cluster elsewhere.
+//! `luthier agent`: a node that joins an existing cluster.
 
 use crate::{
     Outcome,
     args::{Agent, JoinToken},
     data_dir::{DataDir, explain},
-    machine::asked_to_end,
+    machine::shutdown_signal,
     monitoring,
     network::KnownRanges,
+    node::{Access, Identity, RunningNode},
     peers,
     progress::Progress,
     settings::published,
-    worker::{Access, Identity, Worker},
 };
 use luthier::{
     Join, Joined,
@@ -25,29 +25,29 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// Between attempts to reach the master at the first start.
+/// Delay between attempts to reach the server at the first start.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: Agent) -> Outcome {
     let env = Env::real();
-    let asked = asked_to_end(&env);
+    let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.data.data_dir)?;
     if let Some(address) = args.metrics_bind_address {
         monitoring::serve(&env, address, String::new).await?;
     }
-    let shown = ServerIdentity::pending();
-    // The start waits for the master, for as long as that takes.
+    let serving = ServerIdentity::pending();
+    // Startup waits for the server without a timeout.
     let started = luthier::env::select! {
-        () = asked.cancelled() => None,
-        started = start(&env, &args, &data, &shown) => Some(started?),
+        () = shutdown.cancelled() => None,
+        started = start(&env, &args, &data, &serving) => Some(started?),
     };
-    if let Some((join, joined, worker)) = started {
+    if let Some((join, joined, node)) = started {
         luthier::env::select! {
-            () = asked.cancelled() => {}
-            () = keep_signed(&env, &join, &joined, &shown) => {}
+            () = shutdown.cancelled() => {}
+            () = renew_certificates(&env, &join, &joined, &serving) => {}
         }
-        worker.stop(false).await;
+        node.stop(false).await;
     }
     data.release();
     Ok(())
@@ -57,18 +57,19 @@ async fn start(
     env: &Env,
     args: &Agent,
     data: &DataDir,
-    shown: &ServerIdentity,
-) -> Outcome<(Join, Joined, Worker)> {
+    serving: &ServerIdentity,
+) -> Outcome<(Join, Joined, RunningNode)> {
     let progress = Progress::new(env);
     let identity = Identity::of(&args.node);
     let server = args.server.trim_end_matches('/').to_owned();
     progress.begin(format!("joining {server}"));
-    let folder = data.join("pki");
-    let mut join = Join::new(&server, &identity.name, vec![identity.address], &folder);
+    let pki_dir = data.join("pki");
+    let mut join = Join::new(&server, &identity.name, vec![identity.address], &pki_dir);
     if let Some(token) = token(&args.token)? {
-        // A join that failed leaves an authority behind, which binds the folder to no cluster.
-        if folder.join(format!("node-{}", identity.name)).exists() {
-            peers::check_authority(&folder, &token)?;
+        // A failed join leaves a CA certificate behind. Only a node certificate ties the directory
+        // to a cluster.
+        if pki_dir.join(format!("node-{}", identity.name)).exists() {
+            peers::check_authority(&pki_dir, &token)?;
         } else {
             wait_until_listening(env, &server).await;
         }
@@ -81,18 +82,18 @@ async fn start(
     let access = Access {
         client: joined.client.clone(),
         authority_pem: joined.authority_pem.clone(),
-        serving: shown.clone(),
+        serving: serving.clone(),
         api: resolve(&server),
         ranges: KnownRanges::default(),
         domain: published::agent_domain(env, &joined.client, data, domain).await?,
     };
-    let worker = Worker::start(env, &args.node, &identity, access, data, &progress).await?;
-    progress.done("pods can run here; what runs goes on when this program ends");
-    Ok((join, joined, worker))
+    let node = RunningNode::start(env, &args.node, &identity, access, data, &progress).await?;
+    progress.done("pods can run here; they keep running when the agent exits");
+    Ok((join, joined, node))
 }
 
-/// Waits for a master that is not up yet. Returns at once for a `server` that does not resolve,
-/// which the join reports.
+/// Waits until the server accepts connections. Returns immediately if `server` does not resolve;
+/// the join reports that error.
 async fn wait_until_listening(env: &Env, server: &str) {
     let Some(address) = server
         .strip_prefix("https://")
@@ -119,11 +120,11 @@ async fn wait_until_listening(env: &Env, server: &str) {
     }
 }
 
-/// Has the cluster sign anew what it knows the node by, and what the node's server shows, whenever that is due.
-async fn keep_signed(env: &Env, join: &Join, joined: &Joined, shown: &ServerIdentity) {
+/// Renews the node's client and serving certificates whenever they are due. Never returns.
+async fn renew_certificates(env: &Env, join: &Join, joined: &Joined, serving: &ServerIdentity) {
     let check = |subject| env.check("certificates", subject, Impact::Unhealthy);
-    let client = check("the node's client certificate, without which the cluster forgets it");
-    let server = check("the node's serving certificate, without which logs and exec fail");
+    let client = check("the node's client certificate, required to access the API server");
+    let server = check("the node's serving certificate, required for logs and exec");
     let next = |check: &Check, renewed: Outcome<Duration>| match renewed {
         Ok(due) => {
             check.passed();
@@ -135,26 +136,28 @@ async fn keep_signed(env: &Env, join: &Join, joined: &Joined, shown: &ServerIden
         }
     };
     loop {
-        let known = join.renew(env, joined).await;
-        let known = next(&client, known.map_err(|e| error_chain(&e)));
-        let served = keep_shown(env, join, joined, shown).await;
-        let served = next(&server, served.map_err(|e| error_chain(&*e)));
-        env.sleep(known.min(served)).await;
+        let client_due = join.renew(env, joined).await;
+        let client_due = next(&client, client_due.map_err(|e| error_chain(&e)));
+        let serving_due = renew_serving_certificate(env, join, joined, serving).await;
+        let serving_due = next(&server, serving_due.map_err(|e| error_chain(&*e)));
+        env.sleep(client_due.min(serving_due)).await;
     }
 }
 
-/// Logs, exec and port-forward need what is shown. Returns how long it is good for.
-async fn keep_shown(
+/// Installs a current serving certificate, which logs, exec and port-forward need. Returns the time
+/// until its renewal is due.
+async fn renew_serving_certificate(
     env: &Env,
     join: &Join,
     joined: &Joined,
-    shown: &ServerIdentity,
+    serving: &ServerIdentity,
 ) -> Result<Duration, Box<dyn Error>> {
     let signed = join.serving(env, &joined.client).await?;
-    shown.replace(&signed)?;
+    serving.replace(&signed)?;
     Ok(signed.validity()?.renew_in(env.wall()))
 }
 
+/// Parses the join token from `--token` or `--token-file`, if either is set.
 pub(crate) fn token(args: &JoinToken) -> Outcome<Option<luthier::pki::JoinToken>> {
     let text = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
@@ -164,7 +167,7 @@ pub(crate) fn token(args: &JoinToken) -> Outcome<Option<luthier::pki::JoinToken>
     text.trim()
         .parse()
         .map(Some)
-        .map_err(|_| "the token is none of ours: it looks like L1.<hash>.<id>.<secret>".to_owned())
+        .map_err(|_| "invalid join token: expected L1.<hash>.<id>.<secret>".to_owned())
 }
 
 fn resolve(server: &str) -> Option<SocketAddr> {

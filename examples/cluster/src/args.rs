@@ -1,5 +1,9 @@
-//! The command line. Names and meanings follow k3s where it has the same thing.
+//! Command-line definitions. Flags that k3s also has keep its names and meanings.
+//!
+//! The doc comments here are the help texts and the source of `docs/cli.md`.
 
+#[cfg(test)]
+mod cli_page_tests;
 mod store;
 
 pub(crate) use crate::kubeconfig::Kubeconfig;
@@ -8,12 +12,14 @@ pub(crate) use store::{ClusterState, Etcd, EtcdPeers, Quota, Restore, Snapshot};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-/// A Kubernetes-compatible cluster in one program: the whole of it, or any part.
+/// Run a Kubernetes-compatible cluster, or any of its components, from one binary
 #[derive(Debug, Parser)]
 #[command(
     name = "luthier",
     version,
-    after_help = "Without a command: `luthier up`, a cluster of one node in this terminal.\nLUTHIER_LOG sets what is logged, such as `info` or `luthier_kube=debug`; the default is warnings."
+    after_help = "Without a command, `luthier up` runs: a single-node cluster in the foreground.\n\
+        LUTHIER_LOG sets the log filter, such as `info` or `luthier_kube=debug`. The default \
+        level is `warn`."
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -22,36 +28,37 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a cluster of one node and show how to use it. Ctrl-C ends it and tidies up
+    /// Run a single-node cluster in the foreground. Ctrl-C stops it and removes its pods
     Up(Up),
-    /// Remove what a cluster left on this machine: containers, mounts, interfaces, rules, run files. Its data stay
+    /// Stop the cluster on this machine and remove its containers, mounts, network interfaces,
+    /// nftables rules and run files. The data directory is kept
     Down(Down),
-    /// Run a master, which is a worker too unless told otherwise
+    /// Run a server: the control plane and, unless --disable-agent is set, an agent
     Server(Server),
-    /// Run a worker that joins a cluster
+    /// Run an agent: a node that joins an existing cluster
     Agent(Agent),
-    /// Run the control loops alone, against any API server
+    /// Run only the controllers, against any Kubernetes API server
     Controllers(Controllers),
-    /// Run the scheduler alone, against any API server
+    /// Run only the scheduler, against any Kubernetes API server
     Scheduler(Scheduler),
-    /// Say where a pod could run and where not, and what would help
+    /// Explain which nodes a pod fits on, and why the others reject it
     #[command(subcommand)]
     Explain(Explain),
-    /// Say what would come of a change, with nothing touched
+    /// Simulate a change, such as a node drain, without applying it
     #[command(subcommand)]
     Simulate(Simulate),
-    /// Serve a store alone, to any client of etcd. Names and meanings of its flags are etcd's
+    /// Run a standalone etcd-compatible store. Flags keep etcd's names and meanings
     Etcd(Etcd),
-    /// Make, list and delete the tokens with which machines join
+    /// Create, list and delete join tokens for agents
     #[command(subcommand)]
     Token(Token),
-    /// Show, add and remove the masters of a cluster
+    /// List, add and remove the servers of a cluster
     #[command(subcommand)]
     Member(Member),
-    /// Save the state to a file, look at one, or begin a new cluster from one
+    /// Save, verify and restore snapshots of the store
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Read the store of a master that does not run, and say whether it is whole
+    /// Verify the integrity of a stopped server's store
     Check(Check),
     /// Import, list and remove the container images of a node
     #[command(subcommand)]
@@ -60,7 +67,7 @@ pub(crate) enum Command {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DataDir {
-    /// Where the cluster keeps everything
+    /// Directory that holds the store, keys and node state
     #[arg(
         short,
         long,
@@ -75,7 +82,7 @@ pub(crate) struct DataDir {
 pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) server: Server,
-    /// Leave pods running when the program ends
+    /// Leave pods running on exit
     #[arg(long)]
     pub(crate) keep: bool,
 }
@@ -90,79 +97,85 @@ pub(crate) struct Down {
 pub(crate) struct Server {
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// The address to listen on
+    /// IP address to listen on
     #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
     pub(crate) bind_address: IpAddr,
-    /// The address at which pods reach this server; --bind-address if that is one, or else the node's
+    /// IP address at which pods reach the API server [default: --bind-address if it is a specific
+    /// address, otherwise the node's IP]
     #[arg(long, value_name = "IP")]
     pub(crate) advertise_address: Option<IpAddr>,
-    /// The API's port; 0 takes a free one
+    /// HTTPS port of the API server; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub(crate) https_listen_port: u16,
-    /// A further name or address in the server's certificate; may be given several times
+    /// Additional DNS name or IP address for the server's TLS certificate; repeatable
     #[arg(long, value_name = "NAME", value_parser = host)]
     pub(crate) tls_san: Vec<String>,
-    /// Where the state is kept: `raft` (the default) survives anything but the disk, `memory` nothing
+    /// Storage backend: `raft` persists to disk, `memory` is lost on exit [default: raft]
     #[arg(long, value_enum, conflicts_with = "datastore_endpoint")]
     pub(crate) store: Option<StoreKind>,
     #[command(flatten)]
     pub(crate) quota: Quota,
     #[command(flatten)]
-    pub(crate) masters: Masters,
+    pub(crate) clustering: Clustering,
     #[command(flatten)]
     pub(crate) datastore: Datastore,
-    /// Addresses of services; one CIDR a family, separated by commas. Recorded; a new cluster has 10.43.0.0/16
+    /// Service IP ranges, comma-separated, one per IP family. Saved in the cluster [default for a
+    /// new cluster: 10.43.0.0/16]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) service_cidr: Vec<String>,
-    /// Ports of services on every node. Recorded; a new cluster has 30000-32767
+    /// Port range for NodePort Services. Saved in the cluster [default for a new cluster:
+    /// 30000-32767]
     #[arg(long, value_name = "FROM-TO")]
     pub(crate) service_node_port_range: Option<String>,
-    /// Record this start's value of these settings, instead of refusing one that differs; separated by commas
+    /// Overwrite these saved settings with the values given now, comma-separated. Without this
+    /// flag, a value that differs from the saved one is rejected
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     pub(crate) change_setting: Vec<crate::settings::Setting>,
-    /// How often an external etcd is compacted; 0 leaves that to others
+    /// Interval between compactions of an external etcd; 0 disables compaction
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub(crate) etcd_compaction_interval: Duration,
-    /// Write the administrator's kubeconfig there too
+    /// Also write the admin kubeconfig to this file
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
-    /// Optional parts to leave out, separated by commas
+    /// Optional components to disable, comma-separated
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     pub(crate) disable: Vec<crate::storage::Component>,
-    /// No worker in this process
+    /// Do not run an agent in this process
     #[arg(long)]
     pub(crate) disable_agent: bool,
-    /// No scheduler in this process
+    /// Do not run the scheduler in this process
     #[arg(long)]
     pub(crate) disable_scheduler: bool,
-    /// A KubeSchedulerConfiguration for the scheduler: profiles, plugins, extenders
+    /// Path to a KubeSchedulerConfiguration file (profiles, plugins, extenders)
     #[arg(long, value_name = "FILE", conflicts_with = "disable_scheduler")]
     pub(crate) scheduler_config: Option<PathBuf>,
-    /// Serve PodGroups (scheduling.k8s.io/v1alpha2), and place the pods of a gang together or not at all
+    /// Serve PodGroups (scheduling.k8s.io/v1alpha2) and enable gang scheduling
     #[arg(long)]
     pub(crate) enable_pod_groups: bool,
-    /// No control loops in this process
+    /// Do not run the controllers in this process
     #[arg(long)]
     pub(crate) disable_controller_manager: bool,
-    /// How long pods stay bound to a node that is lost, unless they say otherwise
+    /// Time before pods are evicted from an unreachable node, unless they set their own toleration
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) default_unreachable_toleration_seconds: i64,
-    /// How long pods stay bound to a node that is not ready, unless they say otherwise
+    /// Time before pods are evicted from a NotReady node, unless they set their own toleration
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) default_not_ready_toleration_seconds: i64,
     #[command(flatten)]
-    pub(crate) loops: LoopOptions,
+    pub(crate) loops: ControllerOptions,
     #[command(flatten)]
     pub(crate) node: Node,
 }
 
-/// How several masters come together.
+/// Flags for a cluster with several servers.
 #[derive(Args, Debug)]
-pub(crate) struct Masters {
-    /// Listen for other masters from the start, and not only after `luthier member add`. Remembered
+pub(crate) struct Clustering {
+    /// Open the peer port at startup instead of at the first `luthier member add`. Saved in the
+    /// data directory
     #[arg(long, conflicts_with = "datastore_endpoint")]
     pub(crate) cluster_init: bool,
-    /// Become a further master of the cluster that has one there, as https://host:port. Remembered
+    /// Join the cluster at this URL (https://host:port) as an additional server. Saved in the data
+    /// directory
     #[arg(
         short,
         long,
@@ -173,17 +186,18 @@ pub(crate) struct Masters {
     pub(crate) server: Option<String>,
     #[command(flatten)]
     pub(crate) token: JoinToken,
-    /// Where the stores of masters reach each other
+    /// Port for Raft traffic between servers
     #[arg(long, value_name = "PORT", default_value_t = 2380)]
     pub(crate) peer_port: u16,
-    /// Learn what the others know and have no vote, until `luthier member promote`
+    /// Join as a non-voting Raft learner; promote with `luthier member promote`
     #[arg(long, requires = "server")]
     pub(crate) learner: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Datastore {
-    /// Keep the state in an etcd instead: its members as https://host:port, separated by commas. Remembered
+    /// Store the state in an external etcd at these endpoints (https://host:port), comma-separated.
+    /// Saved in the data directory
     #[arg(
         long,
         value_name = "URLS",
@@ -191,16 +205,17 @@ pub(crate) struct Datastore {
         conflicts_with = "quota_backend_bytes"
     )]
     pub(crate) datastore_endpoint: Vec<String>,
-    /// The authority that signed the certificates of that etcd
+    /// CA certificate used to verify the external etcd
     #[arg(long, value_name = "FILE", requires = "datastore_endpoint")]
     pub(crate) datastore_cafile: Option<PathBuf>,
-    /// The certificate to show there
+    /// TLS client certificate for the external etcd
     #[arg(long, value_name = "FILE", requires = "datastore_keyfile")]
     pub(crate) datastore_certfile: Option<PathBuf>,
-    /// The certificate's key
+    /// Private key for --datastore-certfile
     #[arg(long, value_name = "FILE", requires = "datastore_certfile")]
     pub(crate) datastore_keyfile: Option<PathBuf>,
-    /// A user there, as name:password. Others can see it in the list of processes: prefer the variable
+    /// Credentials for the external etcd, as name:password. Prefer the environment variable: flags
+    /// are visible in the process list
     #[arg(
         long,
         value_name = "USER",
@@ -211,39 +226,40 @@ pub(crate) struct Datastore {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct LoopOptions {
-    /// Addresses of pods; one CIDR a family, separated by commas. Recorded; a new cluster has 10.42.0.0/16
+pub(crate) struct ControllerOptions {
+    /// Pod IP ranges, comma-separated, one per IP family. Saved in the cluster [default for a new
+    /// cluster: 10.42.0.0/16]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<String>,
-    /// How long a node may be silent before it counts as lost
+    /// Time without a heartbeat after which a node is marked unreachable
     #[arg(long, value_name = "TIME", default_value = "50s", value_parser = positive_duration)]
     pub(crate) node_monitor_grace_period: Duration,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Node {
-    /// The node's name; the host's name if not given
+    /// Node name [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// The node's address; that of the default route if not given
+    /// IP address of the node [default: the source address of the default route]
     #[arg(short = 'i', long, value_name = "IP")]
     pub(crate) node_ip: Option<IpAddr>,
-    /// A label for the node, as key=value; may be given several times
+    /// Label to register the node with; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) node_label: Vec<String>,
-    /// A taint for the node, as key=value:effect; may be given several times
+    /// Taint to register the node with; repeatable
     #[arg(long, value_name = "KEY=VALUE:EFFECT")]
     pub(crate) node_taint: Vec<String>,
-    /// What runs containers. By default `oci` as root, beside host programs, and `process` otherwise
+    /// Container runtime [default: oci as root, otherwise process]
     #[arg(long, value_enum)]
     pub(crate) runtime: Option<RuntimeKind>,
-    /// Whether pods may run programs of this machine, as `image: host:/path`
+    /// Allow pods to run host programs (`image: host:/path`)
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) host_programs: bool,
-    /// The most pods that this node admits
+    /// Maximum number of pods on this node
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_pods: u32,
-    /// Sysctls that pods may set beyond the safe ones, separated by commas; a trailing `*` matches a prefix
+    /// Unsafe sysctls that pods may set, comma-separated; a trailing `*` matches a prefix
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
     #[command(flatten)]
@@ -256,10 +272,11 @@ pub(crate) struct Node {
 
 #[derive(Args, Debug)]
 pub(crate) struct Agent {
-    /// A master, as https://host:port
+    /// URL of a server to join (https://host:port)
     #[arg(short, long, value_name = "URL", env = "LUTHIER_URL")]
     pub(crate) server: String,
-    /// Serve /metrics, /livez, /readyz and /healthz there, over plain HTTP and to anyone
+    /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
+    /// authentication
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
     #[command(flatten)]
@@ -273,7 +290,8 @@ pub(crate) struct Agent {
 #[derive(Args, Debug)]
 #[group(required = false, multiple = false)]
 pub(crate) struct JoinToken {
-    /// The token from `luthier token create`. Others can see it in the list of processes: prefer --token-file
+    /// Join token, from `luthier token create` for an agent or `luthier member add` for a server.
+    /// Prefer --token-file: flags are visible in the process list
     #[arg(
         short,
         long,
@@ -282,7 +300,7 @@ pub(crate) struct JoinToken {
         hide_env_values = true
     )]
     pub(crate) token: Option<String>,
-    /// A file that holds the token
+    /// File that contains the join token
     #[arg(long, value_name = "FILE", env = "LUTHIER_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
 }
@@ -291,7 +309,7 @@ pub(crate) struct JoinToken {
 pub(crate) struct Controllers {
     #[command(flatten)]
     pub(crate) api: Kubeconfig,
-    /// The loops to run, by name; `*` means all and `-name` leaves one out
+    /// Controllers to run, comma-separated; `*` enables all and `-name` disables one
     #[arg(
         long,
         value_name = "NAMES",
@@ -300,56 +318,59 @@ pub(crate) struct Controllers {
         allow_hyphen_values = true
     )]
     pub(crate) controllers: Vec<String>,
-    /// The data directory whose authority signs the certificates of joining nodes; without it none are signed here
+    /// Data directory of a server, whose CA signs the certificates of joining nodes. Without it,
+    /// this process signs no certificates
     #[arg(long, value_name = "DIR")]
     pub(crate) signing_data_dir: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) loops: LoopOptions,
+    pub(crate) loops: ControllerOptions,
     #[command(flatten)]
-    pub(crate) part: Part,
+    pub(crate) component: ComponentOptions,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Scheduler {
-    /// A KubeSchedulerConfiguration: profiles, plugins, extenders. Its clientConnection.kubeconfig goes before --kubeconfig
+    /// Path to a KubeSchedulerConfiguration file (profiles, plugins, extenders). Its
+    /// clientConnection.kubeconfig overrides --kubeconfig
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Place the pods of a PodGroup together or not at all. The API server must serve that kind
+    /// Enable gang scheduling of PodGroups. The API server must serve scheduling.k8s.io/v1alpha2
     #[arg(long)]
     pub(crate) enable_pod_groups: bool,
     #[command(flatten)]
     pub(crate) api: Kubeconfig,
     #[command(flatten)]
-    pub(crate) part: Part,
+    pub(crate) component: ComponentOptions,
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Part {
-    /// Serve /metrics, /livez, /readyz and /healthz there, over plain HTTP and to anyone
+pub(crate) struct ComponentOptions {
+    /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
+    /// authentication
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
-    /// How long a leader may be silent before another takes over
+    /// Time after the last Lease renewal at which another instance may become the leader
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration)]
     pub(crate) leader_elect_lease_duration: Duration,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Explain {
-    /// Why a pod waits, node by node
+    /// Show for each node whether the pod fits, and what would make it fit
     Pod {
-        /// The pod's name
+        /// Name of the pod
         name: String,
-        /// The pod's namespace
+        /// Namespace of the pod
         #[arg(short, long, value_name = "NAME", default_value = "default")]
         namespace: String,
         #[command(flatten)]
-        question: Question,
+        query: Query,
     },
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Question {
-    /// Judge by this KubeSchedulerConfiguration
+pub(crate) struct Query {
+    /// Evaluate with this KubeSchedulerConfiguration file
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     #[command(flatten)]
@@ -358,39 +379,39 @@ pub(crate) struct Question {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Simulate {
-    /// Where the pods of these nodes would go if they were drained
+    /// Show where the pods of these nodes would be rescheduled after a drain
     Drain {
-        /// The nodes' names
+        /// Names of the nodes to drain
         #[arg(required = true)]
         nodes: Vec<String>,
         #[command(flatten)]
-        question: Question,
+        query: Query,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Token {
-    /// Make a token and print it
+    /// Create a join token and print it
     Create {
         #[command(flatten)]
         api: Kubeconfig,
-        /// How long it is good for; 0 means for ever
+        /// Lifetime of the token; 0 means that it never expires
         #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
         ttl: Duration,
-        /// What it is for
+        /// Description shown by `luthier token list`
         #[arg(long, value_name = "TEXT", default_value = "")]
         description: String,
     },
-    /// Show the tokens there are, without their secrets
+    /// List join tokens, without their secrets
     List {
         #[command(flatten)]
         api: Kubeconfig,
     },
-    /// Delete tokens by their ids
+    /// Delete join tokens by ID
     Delete {
         #[command(flatten)]
         api: Kubeconfig,
-        /// The ids, as `luthier token list` shows them
+        /// Token IDs, as shown by `luthier token list`
         #[arg(required = true)]
         ids: Vec<String>,
     },
@@ -398,36 +419,36 @@ pub(crate) enum Token {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Member {
-    /// Print the command that makes another machine a master. To be run on a master
+    /// Print the command that joins another machine as a server. Run this on an existing server
     Add {
         #[command(flatten)]
         data: DataDir,
-        /// How long it is good for
+        /// Lifetime of the token in the printed command
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
         ttl: Duration,
     },
-    /// Show the masters
+    /// List the servers
     List {
         #[command(flatten)]
         api: Kubeconfig,
     },
-    /// Remove a master for good
+    /// Remove a server from the cluster permanently
     Remove {
         #[command(flatten)]
         api: Kubeconfig,
-        /// As `luthier member list` shows it
+        /// Member ID, as shown by `luthier member list`
         id: String,
     },
-    /// Let a master vote that was started with --learner
+    /// Promote a server that joined with --learner to a voting member
     Promote {
         #[command(flatten)]
         api: Kubeconfig,
-        /// As `luthier member list` shows it
+        /// Member ID, as shown by `luthier member list`
         id: String,
     },
-    /// Make this master, which must not run, the only one: for when most of the others are lost for good
+    /// Make this stopped server the only member, after quorum is permanently lost
     Recover {
-        /// Say what would be kept and lost, and change nothing
+        /// Report what would be kept and lost, without changing anything
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -437,30 +458,30 @@ pub(crate) enum Member {
 
 #[derive(Args, Debug)]
 pub(crate) struct Check {
-    /// The master's data directory
+    /// Data directory of the server
     #[arg(value_name = "DIR", default_value = "./luthier-data")]
     pub(crate) dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StoreKind {
-    /// Gone with the process
+    /// In memory; lost on exit
     Memory,
-    /// A replicated log on disk
+    /// Replicated Raft log on disk
     Raft,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RuntimeKind {
-    /// Programs of the host, as `image: host:/path`
+    /// Host programs only (`image: host:/path`)
     Process,
-    /// Containers from images, beside programs of the host; needs root
+    /// OCI containers and host programs; requires root
     Oci,
 }
 
-/// `1h30m`, `90s`, `500ms`, or seconds without a unit.
+/// Parses a duration such as `7d`, `1h30m` or `500ms`. A number without a unit is in seconds.
 fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}` is no time such as 90s, 5m or 24h");
+    let invalid = || "expected a duration, such as 90s, 5m or 24h".to_owned();
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
@@ -469,14 +490,14 @@ fn duration(text: &str) -> Result<Duration, String> {
         Some(parts) => parts,
         None => ("0", text),
     };
-    let days = Duration::from_secs(86_400) * days.parse().map_err(|_| wrong())?;
-    let rest = luthier_apimachinery::duration::parse(rest).map_err(|_| wrong())?;
-    Ok(days + Duration::try_from(rest).map_err(|_| wrong())?)
+    let days = Duration::from_secs(86_400) * days.parse().map_err(|_| invalid())?;
+    let rest = luthier_apimachinery::duration::parse(rest).map_err(|_| invalid())?;
+    Ok(days + Duration::try_from(rest).map_err(|_| invalid())?)
 }
 
 fn positive_duration(text: &str) -> Result<Duration, String> {
     let time = Some(duration(text)?).filter(|time| !time.is_zero());
-    time.ok_or_else(|| "expected a time above zero".to_owned())
+    time.ok_or_else(|| "expected a duration greater than zero".to_owned())
 }
 
 /// Accepts an IP address, a DNS name, or a wildcard such as `*.example.com`.
@@ -492,7 +513,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definitions_are_consistent() {
         Cli::command().debug_assert();
     }
 
@@ -516,12 +537,12 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn duration_accepts_units_and_bare_seconds() {
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
         assert_eq!(duration("40"), Ok(Duration::from_secs(40)));
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
-        for wrong in ["", "s", "5x", "-1s", "1h-"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
+        for invalid in ["", "s", "5x", "-1s", "1h-"] {
+            assert!(duration(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The datastore of a master: the choice that its data directory remembers, and the connection to
-//! an external etcd.
+//! A server's datastore: the choice saved in its data directory, and the connection to an external
+//! etcd.
 
 use crate::{
     Outcome,
     args::{Datastore, Server, StoreKind},
-    data_dir::{CLUSTER, DataDir, explain, write_whole},
+    data_dir::{CLUSTER_ID_FILE, DataDir, explain, write_atomically},
     settings::{self, Setting},
 };
 use luthier::{
@@ -25,7 +25,7 @@ use std::{
 const FILE: &str = "datastore";
 const REMEDY: &str = "pass --change-setting datastore";
 
-/// Where a master keeps the cluster's state.
+/// The storage backend of a server.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub(crate) enum Choice {
@@ -34,7 +34,8 @@ pub(crate) enum Choice {
     Etcd(Etcd),
 }
 
-/// The flags of an external etcd, but for the user, whose password is not written down.
+/// The connection settings of an external etcd. The user is omitted so that its password is never
+/// saved.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) struct Etcd {
     pub(crate) endpoints: Vec<String>,
@@ -44,61 +45,63 @@ pub(crate) struct Etcd {
 }
 
 impl Choice {
-    /// Returns what the data directory `dir` remembers.
+    /// Returns the choice saved in the data directory `dir`, if any.
     pub(crate) fn recorded(dir: &Path) -> Outcome<Option<Self>> {
         let file = dir.join(FILE);
         match fs::read(&file) {
-            Ok(json) => serde_json::from_slice(&json)
-                .map_err(|e| format!("{} is damaged, or of a newer release: {e}", file.display())),
+            Ok(json) => serde_json::from_slice(&json).map_err(|e| {
+                format!(
+                    "{} is corrupt or was written by a newer release: {e}",
+                    file.display()
+                )
+            }),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
             Err(e) => Err(explain(&file, &e)),
         }
     }
 
-    /// Returns the datastore of this start: what the flags name, or else what is remembered.
-    /// Refuses a choice that would leave the cluster's state behind.
+    /// Returns the datastore selected by the flags, or else the saved one. Rejects a choice that
+    /// would abandon the cluster's state.
     pub(crate) fn of(args: &Server, data: &DataDir) -> Outcome<Self> {
-        let joins = args.masters.server.is_some();
-        let asked = match (Etcd::of(&args.datastore)?, args.store) {
+        let joins = args.clustering.server.is_some();
+        let requested = match (Etcd::of(&args.datastore)?, args.store) {
             (Some(etcd), _) => Some(Self::Etcd(etcd)),
             (None, Some(StoreKind::Memory)) => Some(Self::Memory),
             (None, Some(StoreKind::Raft)) => Some(Self::Raft),
-            (None, None) => (joins || args.masters.cluster_init).then_some(Self::Raft),
+            (None, None) => (joins || args.clustering.cluster_init).then_some(Self::Raft),
         };
         if args.change_setting.contains(&Setting::Datastore) {
-            return Ok(asked.unwrap_or(Self::Raft));
+            return Ok(requested.unwrap_or(Self::Raft));
         }
         let refuse = |old: &str| {
             Err(format!(
-                "this master keeps its state in {old}, and the flags name another datastore. Leave \
-                 them out; or to switch without copying any data, {REMEDY}"
+                "this server keeps its state in {old}, but the flags select another datastore. \
+                 Remove them; or to switch without copying any data, {REMEDY}"
             ))
         };
-        match (Self::recorded(&data.join(""))?, asked) {
+        match (Self::recorded(&data.join(""))?, requested) {
             (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
-            // Members move; `check_content` and the keys show whether it is the same cluster.
+            // Endpoints may change; `check_content` and the keys verify the cluster's identity.
             (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
             (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
             (Some(Self::Raft), Some(Self::Memory | Self::Etcd(_))) if data.has_store() => {
                 refuse(&data.join("store").to_string_lossy())
             }
-            // An earlier release ran a master here, and never opened a store of its own.
+            // An earlier release ran a server here without opening a local store.
             (None, None)
                 if data.join("kubeconfig").exists()
                     && !data.has_store()
-                    && !data.join(CLUSTER).exists() =>
+                    && !data.join(CLUSTER_ID_FILE).exists() =>
             {
-                Err(
-                    "this master has kept its state in another datastore: pass its \
-                     --datastore-endpoint, or --store raft to begin an empty cluster"
-                        .to_owned(),
-                )
+                Err("this server previously used another datastore: pass its \
+                     --datastore-endpoint, or --store raft to start an empty cluster"
+                    .to_owned())
             }
-            (_, asked) => Ok(asked.unwrap_or(Self::Raft)),
+            (_, requested) => Ok(requested.unwrap_or(Self::Raft)),
         }
     }
 
-    /// Refuses an empty etcd where this master has had a cluster in one.
+    /// Rejects an empty etcd if this server previously kept a cluster in etcd.
     pub(crate) async fn check_content(
         &self,
         args: &Server,
@@ -111,17 +114,17 @@ impl Choice {
             && !settings::has_cluster(store).await?
         {
             return Err(format!(
-                "{new} holds no cluster, but this master has kept one in {old}. Correct \
-                 --datastore-endpoint or restore the etcd; or to begin an empty cluster, {REMEDY}"
+                "{new} holds no cluster, but this server previously used {old}. Correct \
+                 --datastore-endpoint or restore the etcd; or to start an empty cluster, {REMEDY}"
             ));
         }
         Ok(())
     }
 
-    /// Remembers the choice. Call it once the store holds a cluster.
+    /// Saves the choice. Call it once the store holds a cluster.
     pub(crate) fn record(&self, data: &DataDir) -> Outcome {
         let json = serde_json::to_string(self).map_err(|e| e.to_string())?;
-        write_whole(&data.join(FILE), &(json + "\n"))
+        write_atomically(&data.join(FILE), &(json + "\n"))
     }
 }
 
@@ -152,34 +155,35 @@ impl std::fmt::Display for Etcd {
 pub(crate) async fn connect(env: &Env, etcd: &Etcd, user: Option<&str>) -> Outcome<EtcdStore> {
     let mut options = ClientOptions::new(&etcd.endpoints);
     if let Some(authority) = &etcd.cafile {
-        let ours = match (&etcd.certfile, &etcd.keyfile) {
+        let client = match (&etcd.certfile, &etcd.keyfile) {
             (Some(certificate), Some(key)) => {
                 Some(credentials("--datastore-certfile", certificate, key)?)
             }
             _ => None,
         };
-        let tls = pki::client_config(env, &read(authority)?, ours.as_ref());
+        let tls = pki::client_config(env, &read(authority)?, client.as_ref());
         let tls = tls.map_err(|e| format!("--datastore-cafile: {}: {e}", authority.display()))?;
         options = options.with_tls(Arc::new(tls));
     } else if etcd.endpoints.iter().any(|e| e.starts_with("https")) {
-        return Err("--datastore-endpoint: https needs --datastore-cafile".to_owned());
+        return Err("--datastore-endpoint: https requires --datastore-cafile".to_owned());
     }
     if let Some(user) = user {
         let (name, password) = user
             .split_once(':')
-            .ok_or("--datastore-user is no name:password")?;
+            .ok_or("invalid value for --datastore-user: expected name:password")?;
         options = options.with_user(name, password);
     }
     let connected = EtcdStore::connect(env, options).await;
     connected.map_err(|e| format!("--datastore-endpoint: {e}"))
 }
 
-/// A certificate and its key, from files.
+/// Loads a certificate and its private key from PEM files.
 pub(crate) fn credentials(flag: &str, certificate: &Path, key: &Path) -> Outcome<Credentials> {
     let read = Credentials::new(read(certificate)?, read(key)?);
     read.map_err(|e| format!("{flag}: {}: {e}", certificate.display()))
 }
 
+/// Reads a text file. The error names the path.
 pub(crate) fn read(path: &Path) -> Outcome<String> {
     fs::read_to_string(path).map_err(|e| explain(path, &e))
 }
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn etcd_is_remembered_and_another_or_an_empty_datastore_is_refused() {
+    async fn saved_etcd_is_reused_and_other_or_empty_datastore_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let choose = |flags| Choice::of(&server(flags), &data);
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn own_store_is_not_left_for_another_datastore() {
+    fn switch_away_from_local_store_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let choose = |flags| Choice::of(&server(flags), &data);

@@ -1,4 +1,5 @@
-//! `luthier down`: removes what a cluster left on this machine.
+//! `luthier down`: stops a cluster and removes its containers, mounts and network from this
+//! machine.
 
 use crate::{Outcome, data_dir::DataDir};
 use luthier::env::Env;
@@ -10,49 +11,49 @@ use nix::{
 };
 use std::{path::Path, time::Duration};
 
-/// How long a running cluster may take to end.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time that a running server or agent gets to exit after SIGTERM.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(path: &Path) -> Outcome {
     let env = Env::real();
     if !path.join("id").exists() {
         return Err(format!(
-            "{} holds no cluster: name its folder with --data-dir",
+            "{} is not a Luthier data directory: set --data-dir",
             path.display()
         ));
     }
-    if let Some(pid) = DataDir::user(path) {
-        println!("ending process {pid} ...");
+    if let Some(pid) = DataDir::lock_holder(path) {
+        println!("stopping process {pid} ...");
         kill(Pid::from_raw(pid), Signal::SIGTERM)
-            .map_err(|e| format!("process {pid} cannot be ended: {e}"))?;
+            .map_err(|e| format!("cannot stop process {pid}: {e}"))?;
         let ended = async {
-            while DataDir::user(path).is_some() {
+            while DataDir::lock_holder(path).is_some() {
                 env.sleep(Duration::from_millis(50)).await;
             }
         };
-        env.timeout(PATIENCE, ended)
+        env.timeout(SHUTDOWN_TIMEOUT, ended)
             .await
-            .map_err(|_| format!("process {pid} did not end within a minute"))?;
+            .map_err(|_| format!("process {pid} did not exit within 60 s of SIGTERM"))?;
     }
     let data = DataDir::open(path)?;
     purge(&env, &data).await?;
     data.release();
     println!(
-        "nothing of the cluster runs here any more; its data are in {}",
+        "the cluster is stopped on this machine; its data is kept in {}",
         path.display()
     );
     Ok(())
 }
 
-/// Ends every container and removes its traces.
+/// Kills every container and removes its files, mounts and network.
 pub(crate) async fn purge(env: &Env, data: &DataDir) -> Outcome {
     let run_dir = data.run_dir()?;
     let options = Options::new(data.join("containers"), ProcessOptions::new(&run_dir));
     let purged = luthier_runtime_oci::purge(env, &options).await;
     let volumes = luthier::kubelet::unmount_volumes(&data.join("agent"));
     let network = crate::network::purge(env, data).await;
-    purged.map_err(|e| format!("something is left: {e}"))?;
-    volumes.map_err(|e| format!("something is left: {e}"))?;
+    purged.map_err(|e| format!("cannot remove all containers: {e}"))?;
+    volumes.map_err(|e| format!("cannot unmount all volumes: {e}"))?;
     network?;
     if let Err(e) = std::fs::remove_dir(&run_dir)
         && e.kind() != std::io::ErrorKind::NotFound

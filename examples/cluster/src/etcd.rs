@@ -1,4 +1,4 @@
-//! `luthier etcd`: a store and nothing else, for clients of etcd.
+//! `luthier etcd`: a standalone store that serves the etcd API.
 
 mod peers;
 
@@ -7,8 +7,8 @@ use crate::{
     args::Etcd,
     data_dir::DataDir,
     datastore::{credentials, read},
-    machine::asked_to_end,
-    master::open_store,
+    machine::shutdown_signal,
+    server::open_store,
 };
 use luthier::{
     env::Env,
@@ -31,9 +31,9 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     for url in &args.listen_client_urls {
         listeners.push(listen("--listen-client-urls", url.trim(), tls.as_ref()).await?);
     }
-    let mut probed = vec![];
+    let mut metrics_listeners = vec![];
     for url in &args.listen_metrics_urls {
-        probed.push(listen("--listen-metrics-urls", url.trim(), tls.as_ref()).await?);
+        metrics_listeners.push(listen("--listen-metrics-urls", url.trim(), tls.as_ref()).await?);
     }
     let urls = match &args.advertise_client_urls[..] {
         [] => listeners.iter().map(|l| l.url.clone()).collect(),
@@ -45,11 +45,11 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     let network = peers::network(&env, &args.name, &args.peers).await?;
     let network = network.map(|n| n.with_client_urls(urls.clone()));
     if let Some(Network { address, .. }) = &network {
-        println!("waiting for the other members, who reach this one at https://{address}");
+        println!("waiting for the other members; this member's peer URL is https://{address}");
     }
-    let stop = asked_to_end(&env);
+    let stop = shutdown_signal(&env);
     let store = luthier::env::select! {
-        () = stop.cancelled() => return Err("ended before the store was open".to_owned()),
+        () = stop.cancelled() => return Err("interrupted before the store opened".to_owned()),
         store = open_store(&env, &data, Options::default().with_limits(limits), network) => store?,
     };
     let options = ServerOptions::default()
@@ -60,13 +60,13 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
         .with_progress(args.watch_progress_notify_interval);
     let server = EtcdServer::new(&env, store.clone(), options);
     let mut serving = vec![];
-    for Listening { url, listener, tls } in probed {
+    for Listener { url, listener, tls } in metrics_listeners {
         let (server, stop) = (server.clone(), stop.clone());
         let serve = async move { server.serve_probes(listener, tls, stop).await };
         serving.push(env.spawn("etcd/probes", serve));
         println!("metrics and health are served at {url}");
     }
-    for Listening { url, listener, tls } in listeners {
+    for Listener { url, listener, tls } in listeners {
         let (server, stop) = (server.clone(), stop.clone());
         let serve = async move { server.serve(listener, tls, stop).await };
         serving.push(env.spawn("etcd", serve));
@@ -85,25 +85,27 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     ended
 }
 
-struct Listening {
+struct Listener {
     url: String,
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
 }
 
-async fn listen(flag: &str, url: &str, tls: Option<&Arc<ServerConfig>>) -> Outcome<Listening> {
+async fn listen(flag: &str, url: &str, tls: Option<&Arc<ServerConfig>>) -> Outcome<Listener> {
     let failed = |why: String| format!("{flag}: {url}: {why}");
     let (scheme, address) = url
         .split_once("://")
-        .ok_or_else(|| failed("it is no URL such as http://localhost:2379".to_owned()))?;
+        .ok_or_else(|| failed("expected a URL, such as http://localhost:2379".to_owned()))?;
     let tls = match (scheme, tls) {
         ("http", _) => None,
         ("https", Some(tls)) => Some(tls.clone()),
-        ("https", None) => return Err(failed("https needs --cert-file and --key-file".to_owned())),
-        _ => {
+        ("https", None) => {
             return Err(failed(
-                "it begins neither with http:// nor with https://".to_owned(),
+                "https requires --cert-file and --key-file".to_owned(),
             ));
+        }
+        _ => {
+            return Err(failed("expected the scheme http:// or https://".to_owned()));
         }
     };
     let listener = TcpListener::bind(address.trim_end_matches('/')).await;
@@ -116,22 +118,22 @@ async fn listen(flag: &str, url: &str, tls: Option<&Arc<ServerConfig>>) -> Outco
         Some((host, _)) => format!("{scheme}://{host}:{port}"),
         None => url.to_owned(),
     };
-    Ok(Listening { url, listener, tls })
+    Ok(Listener { url, listener, tls })
 }
 
 fn tls(args: &Etcd) -> Outcome<Option<Arc<ServerConfig>>> {
     let (Some(certificate), Some(key)) = (&args.cert_file, &args.key_file) else {
         return Ok(None);
     };
-    let shown = credentials("--cert-file", certificate, key)?;
-    let shown = ServerIdentity::new(&shown).map_err(|e| format!("--cert-file: {e}"))?;
+    let identity = credentials("--cert-file", certificate, key)?;
+    let identity = ServerIdentity::new(&identity).map_err(|e| format!("--cert-file: {e}"))?;
     let tls = ServerConfig::builder_with_provider(pki::provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| e.to_string())?;
     let tls = match &args.trusted_ca_file {
         None => tls.with_no_client_auth(),
         Some(file) => {
-            let roots = Arc::new(authorities(file)?);
+            let roots = Arc::new(trusted_roots(file)?);
             let clients = WebPkiClientVerifier::builder_with_provider(roots, pki::provider());
             let clients = clients
                 .build()
@@ -139,12 +141,12 @@ fn tls(args: &Etcd) -> Outcome<Option<Arc<ServerConfig>>> {
             tls.with_client_cert_verifier(clients)
         }
     };
-    let mut tls = tls.with_cert_resolver(Arc::new(shown));
+    let mut tls = tls.with_cert_resolver(Arc::new(identity));
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Some(Arc::new(tls)))
 }
 
-fn authorities(file: &Path) -> Outcome<RootCertStore> {
+fn trusted_roots(file: &Path) -> Outcome<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(read(file)?.as_bytes()) {
         let added = certificate.map_err(|e| e.to_string());

@@ -1,4 +1,4 @@
-//! `luthier image`: imports, lists and removes a node's images, whether the node runs or not.
+//! `luthier image`: imports, lists and removes the images of a running or stopped node.
 
 use crate::{Outcome, args::DataDir, data_dir::explain};
 use clap::Subcommand;
@@ -11,14 +11,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The hex digits of an id that `list` shows, and the fewest that `rm` takes for an id.
+/// Number of hex digits of an image ID that `list` shows, and the minimum that `rm` accepts.
 const SHORT_ID_DIGITS: usize = 12;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Import the images of an archive: `docker save` or an OCI layout; plain, gzip or zstd
+    /// Import images from a `docker save` or OCI layout archive (plain, gzip or zstd)
     Import {
-        /// The archive; `-` is standard input
+        /// Path to the archive; `-` reads standard input
         #[arg(value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
@@ -30,9 +30,10 @@ pub(crate) enum Command {
         #[command(flatten)]
         data: DataDir,
     },
-    /// Remove names, and an image with its last name. Running containers keep their files
+    /// Remove image references; an image is deleted with its last one. Running containers keep
+    /// their files
     Rm {
-        /// A name with a tag or digest, or an id as `list` shows it
+        /// Image reference with a tag or digest, or an ID as shown by `luthier image list`
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
         #[command(flatten)]
@@ -62,7 +63,7 @@ fn open(data_dir: &Path) -> Outcome<ImageStore> {
     if !data_dir.is_dir() {
         let path = data_dir.display();
         return Err(format!(
-            "{path} is not a directory: name the node's with --data-dir"
+            "{path} is not a directory: set --data-dir to the node's data directory"
         ));
     }
     ImageStore::open(data_dir.join("containers")).map_err(|e| e.to_string())
@@ -76,7 +77,7 @@ fn import(file: &Path, data_dir: &Path) -> Outcome {
     if !from_stdin {
         fs::metadata(file).map_err(|e| format!("{}: {e}", file.display()))?;
     }
-    // A node that is started there later finds the images
+    // Create the data directory, so that images can be imported before the node's first start.
     let mut builder = fs::DirBuilder::new();
     (builder.recursive(true).mode(0o700).create(data_dir)).map_err(|e| explain(data_dir, &e))?;
     let store = open(data_dir)?;
@@ -101,7 +102,9 @@ fn remove(store: &ImageStore, name: &str) -> Outcome {
     let mut by_id = (images.iter().map(|image| image.id.as_str()))
         .filter(|id| digits.len() >= SHORT_ID_DIGITS && hex(id).starts_with(digits));
     let target = match (by_id.next(), by_id.next()) {
-        (Some(_), Some(_)) => return Err(format!("several ids start with {digits}")),
+        (Some(_), Some(_)) => {
+            return Err(format!("image ID {digits} is ambiguous: give more digits"));
+        }
         (id, _) => id.unwrap_or(name),
     };
     match store.remove(target).map_err(|e| e.to_string())? {

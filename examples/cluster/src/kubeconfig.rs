@@ -1,4 +1,4 @@
-//! Kubeconfigs: the one that a command reads, and the administrator's that a master writes.
+//! Loads the kubeconfig for client commands, and writes a server's admin kubeconfig.
 
 use crate::{Outcome, data_dir::explain};
 use clap::Args;
@@ -6,7 +6,7 @@ use kube::{Client, Config, config::Kubeconfig as File};
 use luthier::{
     core::error_chain,
     env::Env,
-    pki::{self, Directory, Template},
+    pki::{self, CertificateTemplate, PkiDir},
 };
 use std::{
     env, fs,
@@ -19,11 +19,11 @@ use tempfile::NamedTempFile;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Kubeconfig {
-    /// The kubeconfig that says which API server, and as whom. By default the files of KUBECONFIG,
-    /// or else the one in LUTHIER_DATA_DIR or ./luthier-data
+    /// Path to the kubeconfig file [default: the files in KUBECONFIG, otherwise the kubeconfig in
+    /// LUTHIER_DATA_DIR or ./luthier-data]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Use the administrator's kubeconfig in this data directory
+    /// Use the admin kubeconfig in this data directory
     #[arg(short, long, value_name = "DIR", conflicts_with = "kubeconfig")]
     data_dir: Option<PathBuf>,
 }
@@ -61,8 +61,8 @@ impl Kubeconfig {
         }
     }
 
-    /// Returns `why`, preceded by the files that it is about.
-    pub(crate) fn blame(&self, why: &str) -> String {
+    /// Prefixes the error message `why` with the kubeconfig paths.
+    pub(crate) fn error_with_paths(&self, why: &str) -> String {
         let paths = self.paths();
         let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         format!("{}: {why}", paths.join(":"))
@@ -71,18 +71,19 @@ impl Kubeconfig {
     pub(crate) fn read(&self) -> Outcome<File> {
         let merge = |all: File, path| all.merge(File::read_from(path)?);
         let merged = self.paths().into_iter().try_fold(File::default(), merge);
-        merged.map_err(|e| self.blame(&e.to_string()))
+        merged.map_err(|e| self.error_with_paths(&e.to_string()))
     }
 
     pub(crate) fn client(&self, env: &Env) -> Outcome<Client> {
-        let config = Config::try_from(self.read()?).map_err(|e| self.blame(&error_chain(&e)))?;
-        luthier::connect(env, config).map_err(|e| self.blame(&error_chain(&e)))
+        let config =
+            Config::try_from(self.read()?).map_err(|e| self.error_with_paths(&error_chain(&e)))?;
+        luthier::connect(env, config).map_err(|e| self.error_with_paths(&error_chain(&e)))
     }
 }
 
-/// Writes the administrator's kubeconfig, readable by its owner alone.
-pub(crate) fn write_admin(pki: &Directory, server: SocketAddr, path: &Path) -> Outcome {
-    let template = Template::client("luthier-admin").with_group("system:masters");
+/// Writes the admin kubeconfig with mode 0600.
+pub(crate) fn write_admin(pki: &PkiDir, server: SocketAddr, path: &Path) -> Outcome {
+    let template = CertificateTemplate::client("luthier-admin").with_group("system:masters");
     let admin = pki
         .credentials("admin", &template)
         .map_err(|e| e.to_string())?;
@@ -91,26 +92,27 @@ pub(crate) fn write_admin(pki: &Directory, server: SocketAddr, path: &Path) -> O
     write_private(path, text.as_bytes()).map_err(|e| explain(path, &e))
 }
 
-/// Replaces the file rather than overwriting it: somebody may have the old one open.
+/// Replaces the file instead of overwriting it, because another user may have the old one open.
 fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let old = fs::metadata(path).ok();
     if old.as_ref().is_some_and(|old| !old.is_file()) {
         return fs::write(path, content); // a pipe or a terminal
     }
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-    let folder = path.parent().unwrap_or(&path);
+    let directory = path.parent().unwrap_or(&path);
     let replace = || {
-        let mut new = NamedTempFile::new_in(folder)?;
+        let mut new = NamedTempFile::new_in(directory)?;
         new.write_all(content)?;
-        // Root may write a user's `~/.kube/config`, but gives nothing away in a shared folder.
-        let owner = fs::metadata(folder)?.uid();
+        // Keep the owner when root writes a user's `~/.kube/config`, but not in a shared directory,
+        // where any user could have created the file.
+        let owner = fs::metadata(directory)?.uid();
         if let Some(old) = old.as_ref().filter(|old| old.uid() == owner) {
             fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
         }
         new.persist(&path).map(drop).map_err(|e| e.error)
     };
     match replace() {
-        // The file is a mount point, its folder is read-only, or the disk is full.
+        // The file is a mount point, its directory is read-only, or the disk is full.
         Err(_) if old.is_some() => {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
             fs::write(&path, content)

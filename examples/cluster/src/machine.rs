@@ -1,9 +1,9 @@
-//! What this machine is called and where it is reached.
+//! The host's name, IP address and shutdown signals.
 
 use luthier::env::{Cancel, Env};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-/// The host's name as a node may have it.
+/// Returns the hostname, converted to a valid node name.
 pub(crate) fn name() -> String {
     let name = nix::unistd::gethostname()
         .ok()
@@ -28,38 +28,39 @@ pub(crate) fn name() -> String {
     }
 }
 
-/// The address from which packets leave for the world; loopback where there is no way out. Nothing is sent.
+/// Returns the source address of the default route, or loopback if there is none. Sends no packet.
 pub(crate) fn address() -> IpAddr {
-    let ask = || {
+    let probe = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
         socket.local_addr()
     };
-    ask().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
+    probe().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
 }
 
-/// Cancelled once someone wants this program to end. From now on it does not end by itself then.
-pub(crate) fn asked_to_end(env: &Env) -> Cancel {
+/// Returns a token that is cancelled on SIGINT, SIGTERM or SIGHUP. After this call, those signals
+/// no longer terminate the process.
+pub(crate) fn shutdown_signal(env: &Env) -> Cancel {
     use tokio::signal::unix::{SignalKind, signal};
-    let asked = Cancel::new();
-    let ends = [
+    let shutdown = Cancel::new();
+    let kinds = [
         SignalKind::interrupt(),
         SignalKind::terminate(),
         SignalKind::hangup(),
     ];
-    let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = ends.map(signal) else {
-        tracing::error!("signals cannot be received: end the program with SIGKILL");
-        return asked;
+    let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = kinds.map(signal) else {
+        tracing::error!("cannot install signal handlers: stop the process with SIGKILL");
+        return shutdown;
     };
-    let told = asked.clone();
+    let trigger = shutdown.clone();
     let wait = async move {
         luthier::env::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
             _ = hangup.recv() => {}
         }
-        told.cancel();
+        trigger.cancel();
     };
     env.spawn("signals", wait).detach();
-    asked
+    shutdown
 }

@@ -1,55 +1,57 @@
-//! The `luthier` command: a whole cluster, or any part of one.
+//! The `luthier` command, which runs a cluster or any of its components.
 
 mod admin_socket;
 mod agent;
 mod args;
-mod ask;
+mod components;
 mod data_dir;
 mod datastore;
 mod down;
 mod etcd;
+mod explain;
 mod image;
 mod keys;
 mod kubeconfig;
 mod machine;
-mod master;
 mod member;
 mod monitoring;
 mod network;
-mod parts;
+mod node;
 mod peers;
 mod progress;
 mod registry;
+mod server;
 mod settings;
 mod snapshot;
 mod storage;
 mod token;
 mod up;
-mod worker;
 
 use args::{Cli, Command};
 use clap::Parser;
 use std::{io::IsTerminal, process::ExitCode};
 
-/// Why a command ended, in words for the one who typed it.
+/// The result of a command. The error is a message for the user.
 type Outcome<T = ()> = Result<T, String>;
 
-/// The log filter, unless `LUTHIER_LOG` is set. A target is a prefix, so `luthier` covers all our
-/// crates. kube's client logs each failed request, which the health checks report rate-limited.
-const LOGGED: &str = "error,luthier=warn,luthier_env::health=info,kube_client::client=off";
+/// The log filter used when `LUTHIER_LOG` is unset. Targets match by prefix, so `luthier` covers
+/// every Luthier crate. kube's client is silenced because it logs each failed request; the health
+/// checks report those failures with a rate limit.
+const DEFAULT_LOG_FILTER: &str =
+    "error,luthier=warn,luthier_env::health=info,kube_client::client=off";
 
 fn main() -> ExitCode {
-    // Pods are held by this program too, started anew as a shim for each.
+    // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
     luthier_runtime_oci::run_if_asked();
     let cli = Cli::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("LUTHIER_LOG");
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     tracing_subscriber::fmt()
         .with_ansi(std::io::stderr().is_terminal() && !no_color)
-        .with_env_filter(filter.unwrap_or_else(|_| LOGGED.into()))
+        .with_env_filter(filter.unwrap_or_else(|_| DEFAULT_LOG_FILTER.into()))
         .with_writer(std::io::stderr)
         .init();
-    // Fails only where it is installed already
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     let workers = match cli.command {
         Some(Command::Etcd(_)) => luthier_store_etcd::EtcdServer::worker_threads(),
@@ -65,7 +67,7 @@ fn main() -> ExitCode {
             runtime.shutdown_background();
             result
         }
-        Err(e) => Err(format!("no threads to run on: {e}")),
+        Err(e) => Err(format!("cannot start the async runtime: {e}")),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -82,10 +84,10 @@ async fn run(cli: Cli) -> Outcome {
         Some(Command::Up(args)) => up::run(args).await,
         Some(Command::Server(args)) => up::serve(args).await,
         Some(Command::Agent(args)) => agent::run(args).await,
-        Some(Command::Controllers(args)) => parts::controllers(args).await,
-        Some(Command::Scheduler(args)) => parts::scheduler(args).await,
-        Some(Command::Explain(what)) => ask::explain(what).await,
-        Some(Command::Simulate(what)) => ask::what_if(what).await,
+        Some(Command::Controllers(args)) => components::controllers(args).await,
+        Some(Command::Scheduler(args)) => components::scheduler(args).await,
+        Some(Command::Explain(command)) => explain::explain(command).await,
+        Some(Command::Simulate(command)) => explain::simulate_drain(command).await,
         Some(Command::Etcd(args)) => etcd::run(args).await,
         Some(Command::Token(command)) => token::run(command).await,
         Some(Command::Member(command)) => member::run(command).await,

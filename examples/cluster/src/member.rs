@@ -1,12 +1,13 @@
-//! `luthier member`: the masters of a cluster; `luthier check`: what one has on its disk.
+//! `luthier member`, which manages a cluster's servers, and `luthier check`, which verifies a
+//! store.
 
 use crate::{
     Outcome, admin_socket,
     args::{DataDir, Kubeconfig, Member},
-    data_dir::{CLUSTER, recorded_cluster},
+    components::client,
+    data_dir::{CLUSTER_ID_FILE, recorded_cluster},
     machine,
-    parts::client,
-    peers::{self, LABEL, PROMOTE, keys_for, name},
+    peers::{self, LABEL, PROMOTE, keys_secret_name, name},
     token,
 };
 use k8s_openapi::{
@@ -21,8 +22,8 @@ use kube::{
     api::{DeleteParams, ListParams, Patch, PatchParams, PostParams},
     runtime::{conditions::is_deleted, wait::await_condition},
 };
-use luthier::{env::Env, pki::MasterKeys};
-use luthier_store_raft::{MemberStatus, RaftStore, Remains};
+use luthier::{env::Env, pki::ControlPlaneKeys};
+use luthier_store_raft::{DataDirReport, MemberStatus, RaftStore};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::{
@@ -41,37 +42,38 @@ pub(crate) async fn run(command: Member) -> Outcome {
     }
 }
 
-/// What is said of a cluster that has no list of masters.
-const UNLISTED: &str = "this cluster has no list of masters: `luthier member add` begins one, on a master that runs with --store raft";
+/// The message for a cluster without a member list.
+const NO_MEMBER_LIST: &str = "this cluster has no member list: run `luthier member add` on a \
+    server that uses --store raft to create one";
 
-async fn listed(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
+async fn member_maps(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
     let maps = Api::namespaced(client(api)?, "kube-system");
     let all = maps.list(&ListParams::default().labels(LABEL)).await;
     Ok((maps, all.map_err(|e| e.to_string())?.items))
 }
 
-/// One or more.
-async fn masters(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
-    match listed(api).await? {
-        (_, all) if all.is_empty() => Err(UNLISTED.to_owned()),
+/// Returns the members' ConfigMaps. Fails if there are none.
+async fn require_members(api: &Kubeconfig) -> Outcome<(Api<ConfigMap>, Vec<ConfigMap>)> {
+    match member_maps(api).await? {
+        (_, all) if all.is_empty() => Err(NO_MEMBER_LIST.to_owned()),
         found => Ok(found),
     }
 }
 
-fn said<'a>(master: &'a ConfigMap, what: &str) -> &'a str {
-    let data = master.data.as_ref();
-    data.and_then(|d| d.get(what)).map_or("", String::as_str)
+fn field<'a>(member: &'a ConfigMap, key: &str) -> &'a str {
+    let data = member.data.as_ref();
+    data.and_then(|d| d.get(key)).map_or("", String::as_str)
 }
 
 async fn list(api: &Kubeconfig) -> Outcome {
-    let (_, all) = listed(api).await?;
+    let (_, all) = member_maps(api).await?;
     println!("{:18} {:24} {:8} LEADS", "ID", "STORE", "VOTES");
     if all.is_empty() {
-        eprintln!("{UNLISTED}");
+        eprintln!("{NO_MEMBER_LIST}");
     }
-    for master in all {
-        let id = master.name_any().replace("master-", "");
-        let of = |what| said(&master, what);
+    for member in all {
+        let id = member.name_any().replace("master-", "");
+        let of = |key| field(&member, key);
         println!(
             "{id:18} {:24} {:8} {}",
             of("address"),
@@ -83,39 +85,49 @@ async fn list(api: &Kubeconfig) -> Outcome {
 }
 
 async fn remove(api: &Kubeconfig, id: &str) -> Outcome {
-    let (maps, all) = masters(api).await?;
-    let master = find(&all, id)?;
-    let others = all.iter().filter(|m| said(m, "votes") == "true");
-    if others.filter(|m| m.uid() != master.uid()).count() == 0 {
-        return Err("it is the only master that votes: add another one first".to_owned());
+    let (maps, all) = require_members(api).await?;
+    let member = find(&all, id)?;
+    let others = all.iter().filter(|m| field(m, "votes") == "true");
+    if others.filter(|m| m.uid() != member.uid()).count() == 0 {
+        return Err("cannot remove the only voting server: add another one first".to_owned());
     }
-    let (name, uid) = (master.name_any(), master.uid().unwrap_or_default());
+    let (name, uid) = (member.name_any(), member.uid().unwrap_or_default());
     let deleted = maps.delete(&name, &DeleteParams::default()).await;
     deleted.map_err(|e| e.to_string())?;
-    let gone = await_condition(maps, &name, is_deleted(&uid));
-    match Env::real().timeout(Duration::from_secs(60), gone).await {
-        Ok(Ok(_)) => println!("{id} removed: it stops, and its data directory is of no more use"),
+    let removed = await_condition(maps, &name, is_deleted(&uid));
+    match Env::real().timeout(Duration::from_secs(60), removed).await {
+        Ok(Ok(_)) => println!("{id} removed: the server stops, and its store cannot be reused"),
         Ok(Err(_)) => println!(
-            "{id} is being removed. The master that was asked no longer answers, as when it is that one: ask another for `luthier member list`"
+            "{id} is being removed. The API server stopped responding, which is expected if it is \
+             the removed one: run `luthier member list` against another server"
         ),
-        Err(_) => return Err("it is not out after a minute: do most masters run?".to_owned()),
+        Err(_) => {
+            return Err(format!(
+                "server {id} is still a member after 60 s: check that a majority is running"
+            ));
+        }
     }
     Ok(())
 }
 
 async fn promote(api: &Kubeconfig, id: &str) -> Outcome {
-    let (maps, all) = masters(api).await?;
+    let (maps, all) = require_members(api).await?;
     let name = find(&all, id)?.name_any();
-    let wish = json!({ "metadata": { "annotations": { PROMOTE: "" } } });
-    let asked = maps
-        .patch(&name, &PatchParams::default(), &Patch::Merge(wish))
+    let patch = json!({ "metadata": { "annotations": { PROMOTE: "" } } });
+    let patched = maps
+        .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
         .await;
-    asked.map_err(|e| e.to_string())?;
-    let votes = |m: Option<&ConfigMap>| m.is_some_and(|m| said(m, "votes") == "true");
+    patched.map_err(|e| e.to_string())?;
+    let votes = |m: Option<&ConfigMap>| m.is_some_and(|m| field(m, "votes") == "true");
     let done = await_condition(maps, &name, votes);
     match Env::real().timeout(Duration::from_secs(60), done).await {
-        Ok(Ok(_)) => println!("{id} votes"),
-        _ => return Err("it does not vote after a minute, and will once it has caught up: does it run, and most other masters?".to_owned()),
+        Ok(Ok(_)) => println!("{id} is now a voting member"),
+        _ => {
+            return Err(format!(
+                "server {id} is still a learner after 60 s, and is promoted once it catches up: check \
+             that it and a majority of the voters are running"
+            ));
+        }
     }
     Ok(())
 }
@@ -123,26 +135,27 @@ async fn promote(api: &Kubeconfig, id: &str) -> Outcome {
 fn find<'a>(all: &'a [ConfigMap], id: &str) -> Outcome<&'a ConfigMap> {
     let name = u64::from_str_radix(id, 16).map(name).unwrap_or_default();
     let found = all.iter().find(|m| m.name_any() == name);
-    found.ok_or_else(|| format!("there is no master {id}: see `luthier member list`"))
+    found.ok_or_else(|| format!("server {id} not found: see `luthier member list`"))
 }
 
-/// Puts what all masters share where the holder of a new token finds it, sealed with a key that only the token has.
+/// Creates a server token and prints the join command. The shared keys are stored in a Secret that
+/// only this token can read, encrypted with a key that only the token contains.
 async fn add(data: &DataDir, ttl: Duration) -> Outcome {
     let (env, dir) = (Env::real(), &data.data_dir);
     let api = Kubeconfig::at(dir.join("kubeconfig"));
-    // without an answer, the list of masters tells whether it listens all the same
+    // If the server does not respond, the member list shows whether its peer port is open.
     admin_socket::request_peers(dir).await.transpose()?;
-    let (_, all) = masters(&api).await?;
-    let stores: Vec<_> = all.iter().map(|m| said(m, "address")).collect();
+    let (_, all) = require_members(&api).await?;
+    let stores: Vec<_> = all.iter().map(|m| field(m, "address")).collect();
     let mut key = [0; 32];
     env.secret("master key", &mut key);
-    let sealed = MasterKeys::load(&dir.join("pki")).and_then(|keys| keys.seal(&env, &key));
+    let sealed = ControlPlaneKeys::load(&dir.join("pki")).and_then(|keys| keys.seal(&env, &key));
     let sealed = sealed.map_err(|e| e.to_string())?;
 
-    let (token, secret) = token::make(&env, &api, ttl, "a master").await?;
+    let (token, secret) = token::issue(&env, &api, ttl, "a server").await?;
     let (id, client) = (token.id(), client(&api)?);
-    let name = keys_for(id);
-    // it all goes with the token
+    let name = keys_secret_name(id);
+    // The token owns these objects, so they are garbage-collected with it.
     let owner = secret.owner_ref(&()).ok_or("the token has no name")?;
     let metadata = json!({ "name": name, "ownerReferences": [owner] });
     let group = "rbac.authorization.k8s.io";
@@ -184,11 +197,11 @@ where
 {
     let object: K = serde_json::from_value(object).map_err(|e| e.to_string())?;
     let all = Api::<K>::namespaced(client.clone(), "kube-system");
-    let made = all.create(&PostParams::default(), &object).await;
-    made.map(drop).map_err(|e| e.to_string())
+    let created = all.create(&PostParams::default(), &object).await;
+    created.map(drop).map_err(|e| e.to_string())
 }
 
-/// Where others reach the API that a kubeconfig of this machine names.
+/// Returns the server URL from a local kubeconfig, with 127.0.0.1 replaced by `own`.
 fn client_address(api: &Kubeconfig, own: IpAddr) -> Outcome<String> {
     let file = api.read()?;
     let mut servers = file.clusters.into_iter().filter_map(|c| c.cluster?.server);
@@ -201,24 +214,28 @@ fn client_address(api: &Kubeconfig, own: IpAddr) -> Outcome<String> {
     }))
 }
 
-/// Where a master keeps its store.
+/// Returns the store directory inside the data directory `dir`.
 fn store(dir: &Path) -> Outcome<PathBuf> {
     let store = dir.join("store");
     match store.is_dir() {
         true => Ok(store),
-        false => Err(format!("{} is no master's data directory", dir.display())),
+        false => Err(format!(
+            "{} is not a server's data directory",
+            dir.display()
+        )),
     }
 }
 
-/// What a master that does not run has in its store, unless that is of another cluster.
-pub(crate) async fn remains(dir: &Path) -> Outcome<Remains> {
+/// Reads a stopped server's store. Fails if it belongs to another cluster.
+pub(crate) async fn read_stopped_store(dir: &Path) -> Outcome<DataDirReport> {
     let found = RaftStore::read(&Env::real(), store(dir)?).await;
     let found = found.map_err(|e| e.to_string())?;
-    let record = dir.join(CLUSTER);
+    let record = dir.join(CLUSTER_ID_FILE);
     match recorded_cluster(&record).filter(|own| *own != found.cluster) {
         None => Ok(found),
         Some(own) => Err(format!(
-            "the store in {} is of another cluster: {:x}, not {own:x}. If all of it was put there on purpose, remove {}",
+            "the store in {} belongs to another cluster: {:x}, not {own:x}. If the whole store was \
+             replaced on purpose, remove {}",
             dir.display(),
             found.cluster,
             record.display()
@@ -229,37 +246,42 @@ pub(crate) async fn remains(dir: &Path) -> Outcome<Remains> {
 async fn recover(dir: &Path, dry_run: bool) -> Outcome {
     check(dir).await?;
     println!(
-        "A recovery keeps all of that, removes the other masters, and loses every later revision that they have."
+        "Recovery keeps this state, removes the other servers, and loses every later revision \
+         that they have."
     );
     if dry_run {
         return Ok(());
     }
-    let left = RaftStore::recover(&Env::real(), store(dir)?).await;
-    let left = left.map_err(|e| e.to_string())?;
-    println!("{} is the only master now.", dir.display());
+    let recovered = RaftStore::recover(&Env::real(), store(dir)?).await;
+    let recovered = recovered.map_err(|e| e.to_string())?;
+    println!("{} is now the only member.", dir.display());
     println!(
-        "Clients list everything again, as the next revision is {}. Start it, and add others with `luthier member add`.",
-        left.state.status().revision.next()
+        "The next revision is {}, so clients will relist. Start the server, then add others with \
+         `luthier member add`.",
+        recovered.state.status().revision.next()
     );
     Ok(())
 }
 
+/// Verifies a stopped server's store and prints a summary.
 pub(crate) async fn check(dir: &Path) -> Outcome {
-    let found = remains(dir).await?;
+    let found = read_stopped_store(dir).await?;
     let status = found.state.status();
-    println!("{} is whole", dir.display());
+    println!("{} is intact", dir.display());
     if let Some((file, at)) = &found.torn {
         println!(
-            "  but for an unfinished last record in {file} at byte {at}, as a crash leaves one: a start drops it"
+            "  except for a torn last WAL record in {file} at byte {at}, which is normal after a \
+             crash and is dropped at the next start"
         );
     }
     println!(
-        "  master {:x}, revision {}, {} keys",
+        "  member {:x}, revision {}, {} keys",
         found.member, status.revision, status.keys
     );
     let (term, index) = found.last;
     println!(
-        "  its last entry is {index} of term {term}: of several masters, the one with the greatest term, then entry, has the most"
+        "  last log entry: index {index}, term {term} (the server with the highest term, then \
+         index, is the most up to date)"
     );
     if found.uncertain > 0 {
         println!(
@@ -269,7 +291,7 @@ pub(crate) async fn check(dir: &Path) -> Outcome {
     }
     let others = found.members.iter().filter(|m| m.id != found.member);
     for MemberStatus { id, address, .. } in others {
-        println!("  another master is {id:x}, at {address}");
+        println!("  other member {id:x} at {address}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `/metrics` and the health endpoints of a part that runs without an API server beside it.
+//! `/metrics` and the health endpoints of an agent or a standalone component.
 
 use crate::Outcome;
 use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
@@ -7,12 +7,12 @@ use luthier::env::Env;
 use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Semaphore};
 
-/// Further connections wait.
-const CONNECTIONS: usize = 16;
-/// For one request and its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent connections. Further ones wait in the accept queue.
+const MAX_CONNECTIONS: usize = 16;
+/// Time limit for reading one request and writing its response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers over plain HTTP, to anyone, until the process ends.
+/// Serves the endpoints over plain HTTP, without authentication, until the process exits.
 pub(crate) async fn serve(
     env: &Env,
     address: SocketAddr,
@@ -23,14 +23,14 @@ pub(crate) async fn serve(
     let (metrics, health) = (Arc::new(metrics), env.health().clone());
     let service = service_fn(move |request: Request<_>| {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
-        // Such a part takes no requests, so it is ready exactly when it is healthy.
+        // These components serve no API requests, so readiness is the same as health.
         let path = if path == "/readyz" { "/healthz" } else { path };
         let (status, text) = match health.respond(path, query, false) {
             Some(response) => response,
             None if path == "/metrics" => (200, format!("{}{health}", metrics())),
             None => (
                 404,
-                "there are /metrics, /livez, /readyz and /healthz\n".to_owned(),
+                "not found: try /metrics, /livez, /readyz and /healthz\n".to_owned(),
             ),
         };
         let response = Response::builder().status(status);
@@ -40,22 +40,22 @@ pub(crate) async fn serve(
                 .body(text),
         )
     });
-    let (tasks, places) = (env.clone(), Arc::new(Semaphore::new(CONNECTIONS)));
+    let (tasks, permits) = (env.clone(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
     let accepting = async move {
-        while let Ok(place) = places.clone().acquire_owned().await {
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 tasks.sleep(Duration::from_secs(1)).await; // out of file descriptors, most likely
                 continue;
             };
-            let answer = http1::Builder::new()
+            let connection = http1::Builder::new()
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service.clone());
             let clock = tasks.clone();
-            let answer = async move {
-                let _ = clock.timeout(PATIENCE, answer).await;
-                drop(place);
+            let connection = async move {
+                let _ = clock.timeout(REQUEST_TIMEOUT, connection).await;
+                drop(permit);
             };
-            tasks.spawn("metrics request", answer).detach();
+            tasks.spawn("metrics request", connection).detach();
         }
     };
     env.spawn("metrics", accepting).detach();

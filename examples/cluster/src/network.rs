@@ -1,19 +1,19 @@
-//! A node's network: its flags, the choice of plugin and dataplane, and the loops that feed them.
+//! Node networking: flags, the choice of plugin and Service dataplane, and their controllers.
 
 mod dns;
 
 use crate::{
     Outcome,
     data_dir::{DataDir, explain},
+    node::{Access, Identity},
     progress::Progress,
     settings::Settings,
-    worker::{Access, Identity},
 };
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier::{
-    core::{Options, Report, Runner},
+    core::{Options, Runner, ShutdownReport},
     env::{Cancel, Env, Task},
     kube::Informers,
     kubelet::Builder,
@@ -29,35 +29,36 @@ use std::{
     time::Duration,
 };
 
-/// The folder of the pod network's state, inside the data directory.
+/// Subdirectory of the data directory that holds the pod network's state.
 const DIRECTORY: &str = "network";
-/// The position of the DNS address in the service range, as in k3s.
+/// Offset of the cluster DNS address in the Service range, as in k3s.
 const DNS_ADDRESS_INDEX: u32 = 10;
-/// That position in the default service range.
+/// The cluster DNS address in the default Service range.
 const DEFAULT_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NetworkArgs {
-    /// The network of pods. By default `ptp` as root with the `oci` runtime, and `none` otherwise
+    /// Pod network plugin [default: ptp as root with the oci runtime, otherwise none]
     #[arg(long, value_enum, env = "LUTHIER_NETWORK")]
     network: Option<NetworkKind>,
-    /// The address of the cluster's DNS; the tenth of the service range if not given
+    /// IP address of the cluster DNS [default: the tenth address of the Service range]
     #[arg(long, value_name = "IP", value_parser = dns_address)]
     cluster_dns: Option<IpAddr>,
-    /// The domain of the cluster's names. Recorded; a new cluster has cluster.local
+    /// Cluster DNS domain. Saved in the cluster [default for a new cluster: cluster.local]
     #[arg(long, value_name = "NAME", value_parser = domain)]
     pub(crate) cluster_domain: Option<String>,
-    /// The name servers for names outside the cluster; those of /etc/resolv.conf if not given
+    /// Resolver configuration for names outside the cluster [default: /etc/resolv.conf]
     #[arg(long, value_name = "FILE", value_parser = readable)]
     resolv_conf: Option<PathBuf>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 enum NetworkKind {
-    /// An address for each pod, ClusterIPs and cluster DNS. Needs root
+    /// Per-pod IP addresses, ClusterIPs and cluster DNS; requires root
     Ptp,
-    /// Pods share the machine's network, and a proxy serves node ports. Nothing is changed
+    /// Pods use the host network and a userspace proxy serves NodePorts; the host's network
+    /// configuration is not changed
     None,
 }
 
@@ -80,7 +81,8 @@ fn readable(text: &str) -> Outcome<PathBuf> {
     std::path::absolute(text).map_err(|e| e.to_string())
 }
 
-/// The ranges that a master has from its settings. An agent learns them from the API.
+/// The Service and pod CIDRs from a server's settings. Empty on an agent, which reads them from the
+/// API.
 #[derive(Debug, Default)]
 pub(crate) struct KnownRanges {
     services: Vec<IpNet>,
@@ -101,7 +103,7 @@ impl KnownRanges {
     }
 }
 
-/// What the network is started with.
+/// The inputs of [`Network::start`].
 pub(crate) struct Context<'a> {
     pub(crate) env: &'a Env,
     pub(crate) args: &'a NetworkArgs,
@@ -121,7 +123,7 @@ pub(crate) struct Network {
     pods: Option<PodNetwork>,
     api: Option<SocketAddr>,
     stop: Cancel,
-    loops: Task<Report>,
+    loops: Task<ShutdownReport>,
 }
 
 #[derive(Clone, Debug)]
@@ -135,7 +137,8 @@ struct PodNetwork {
 }
 
 impl Network {
-    /// Sets the network up and starts its loops. The runtime and the kubelet come after it.
+    /// Sets up the network and starts its controllers. Call it before starting the runtime and the
+    /// kubelet.
     pub(crate) async fn start(cx: Context<'_>) -> Outcome<Self> {
         let (env, name) = (cx.env, &cx.identity.name);
         let pods = open(&cx).await?;
@@ -149,13 +152,14 @@ impl Network {
             let mut ranges = Ranges::new(cx.informers, name, Arc::new(pods.ptp.clone()));
             let dataplane: Arc<dyn ServiceDataplane> = match pods.nft.clone() {
                 Some(nft) => {
-                    let failed = |e| format!("Services cannot be served: {e}");
+                    let failed = |e| format!("cannot set up the Service dataplane: {e}");
                     let kernel = NftServices::open(env, nft, pods.id, addresses.clone());
                     let kernel = Arc::new(kernel.map_err(failed)?);
                     let saved = set_ranges(kernel.clone(), pods.ptp.ranges());
                     saved.await.map_err(failed)?;
-                    let fed = kernel.clone();
-                    ranges = ranges.with_consumer(move |ranges| set_ranges(fed.clone(), ranges));
+                    let consumer = kernel.clone();
+                    ranges =
+                        ranges.with_consumer(move |ranges| set_ranges(consumer.clone(), ranges));
                     kernel
                 }
                 None => Arc::new(proxy.with_local_ranges(pods.ptp.ranges().services)),
@@ -195,7 +199,7 @@ impl Network {
         self.pods.is_some()
     }
 
-    /// Gives the kubelet the plugin and the DNS settings.
+    /// Configures the kubelet's network plugin and DNS settings.
     pub(crate) fn configure(&self, mut kubelet: Builder) -> Builder {
         if let Some(path) = &self.args.resolv_conf {
             kubelet = kubelet.resolv_conf(path);
@@ -212,11 +216,11 @@ impl Network {
         }
     }
 
-    /// Ends the loops. Unless `teardown`, the kernel goes on carrying the pods' traffic.
+    /// Stops the controllers. Unless `teardown` is set, the kernel keeps forwarding pod traffic.
     pub(crate) async fn stop(self, teardown: bool) {
         self.stop.cancel();
         let _ = self.loops.await;
-        // It waits for attachments that are under way, which `purge` cannot.
+        // Unlike `purge`, `teardown` waits for attachments in progress.
         if let Some(pods) = self.pods.filter(|_| teardown)
             && let Err(e) = pods.ptp.teardown().await
         {
@@ -240,10 +244,10 @@ async fn set_ranges(dataplane: Arc<NftServices>, ranges: NodeRanges) -> luthier_
     dataplane.set_ranges(pods, ranges.services).await
 }
 
-/// Opens the pod network, unless the node is to have none.
+/// Opens the pod network. Returns `None` if pods use the host network.
 async fn open(cx: &Context<'_>) -> Outcome<Option<PodNetwork>> {
-    let asked = cx.args.network;
-    let why_not = match (asked, obstacle(cx)) {
+    let requested = cx.args.network;
+    let fallback_reason = match (requested, unsupported_reason(cx)) {
         (Some(NetworkKind::None), _) => None,
         (Some(NetworkKind::Ptp), Some(why)) => return Err(format!("--network ptp: {why}")),
         (None, Some(why)) => Some(why),
@@ -255,7 +259,7 @@ async fn open(cx: &Context<'_>) -> Outcome<Option<PodNetwork>> {
                 Err(e) if inherited || matches!(e.kind, ErrorKind::Corrupt(_)) => {
                     return Err(format!("{e}; `luthier down` removes the network"));
                 }
-                Err(e) if asked.is_none() => Some(e.to_string()),
+                Err(e) if requested.is_none() => Some(e.to_string()),
                 Err(e) => {
                     purge(cx.env, cx.data).await?;
                     return Err(format!("--network ptp: {e}"));
@@ -263,21 +267,21 @@ async fn open(cx: &Context<'_>) -> Outcome<Option<PodNetwork>> {
             }
         }
     };
-    if let Some(why) = why_not {
+    if let Some(why) = fallback_reason {
         cx.progress.note(&format!(
             "pods share this machine's network, without addresses of their own, ClusterIPs or \
              cluster DNS: {why}"
         ));
     }
-    // The table of an earlier run would take the node ports away from the proxy.
+    // An nftables table left by an earlier run would divert NodePorts from the proxy.
     if let Err(why) = purge(cx.env, cx.data).await {
         tracing::warn!("{why}");
     }
     Ok(None)
 }
 
-/// Returns why this node cannot have a pod network, as far as the flags show.
-fn obstacle(cx: &Context<'_>) -> Option<String> {
+/// Returns the reason, if any, why the flags or the user rule out a pod network.
+fn unsupported_reason(cx: &Context<'_>) -> Option<String> {
     let known = &cx.access.ranges;
     let lacks_ipv4 = |ranges: &[IpNet]| {
         let all_ipv6 = ranges.iter().all(|range| range.addr().is_ipv6());
@@ -290,9 +294,9 @@ fn obstacle(cx: &Context<'_>) -> Option<String> {
     let addresses = [Some(cx.identity.address), cx.args.cluster_dns];
     let address = addresses.into_iter().flatten().find(IpAddr::is_ipv6);
     if !nix::unistd::geteuid().is_root() {
-        Some("a pod network needs root".to_owned())
+        Some("a pod network requires root".to_owned())
     } else if !cx.oci {
-        Some("a pod network needs --runtime oci".to_owned())
+        Some("a pod network requires --runtime oci".to_owned())
     } else {
         let ipv6 = ipv6
             .map(|r| r.to_string())
@@ -358,7 +362,7 @@ async fn open_ptp(
     })
 }
 
-/// Finds `nft`, and checks that the kernel answers it.
+/// Finds `nft` and checks that the kernel supports nftables.
 async fn usable_nft(env: &Env) -> luthier_net::Result<Nft> {
     let nft = Nft::find(env)?;
     nft.run("list tables\n").await?;
@@ -388,5 +392,5 @@ pub(crate) async fn purge(env: &Env, data: &DataDir) -> Outcome {
     }
     let pods = Ptp::purge(env, &options).await;
     pods.and(services)
-        .map_err(|e| format!("a part of the pod network is left: {e}"))
+        .map_err(|e| format!("cannot remove all of the pod network: {e}"))
 }

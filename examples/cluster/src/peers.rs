@@ -1,12 +1,12 @@
-//! Several masters: how one joins the others, how their stores reach each other, and what the API tells of them.
+//! Clusters with several servers: joining, the Raft peer transport, and the member list in the API.
 
 use crate::{
     Outcome,
     admin_socket::PeerRequests,
     agent,
-    args::{Masters, Server},
-    data_dir::{DataDir, write_whole},
-    worker::Identity,
+    args::{Clustering, Server},
+    data_dir::{DataDir, write_atomically},
+    node::Identity,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -16,7 +16,7 @@ use kube::{
 use luthier::{
     Join,
     env::{Cancel, Env},
-    pki::{self, Directory, JoinToken, MasterKeys, Subject, Template},
+    pki::{self, CertificateTemplate, ControlPlaneKeys, JoinToken, PkiDir, Subject},
     store::Membership,
 };
 use luthier_store_raft::{MemberStatus, Network, RaftStore, TcpTransport, Tls};
@@ -31,125 +31,127 @@ use std::{
     time::Duration,
 };
 
-/// What the certificates are for by which stores know each other, and of which group their holders are.
-const NAME: &str = "store.luthier";
-const MASTERS: &str = "luthier:masters";
-/// In the data directory of a master that has others, or may have them.
-const REMEMBERED: &str = "peer-address";
+/// The DNS name in peer certificates.
+const PEER_DNS_NAME: &str = "store.luthier";
+/// The group that a peer certificate must belong to.
+const PEER_GROUP: &str = "luthier:masters";
+/// Name of the file that holds the peer address. It exists once the peer port has been opened.
+const ADDRESS_FILE: &str = "peer-address";
 
-/// The object that holds what all masters share, for the holder of this token.
-pub(crate) fn keys_for(id: &str) -> String {
+/// Returns the name of the Secret that holds the shared keys for the token with this ID.
+pub(crate) fn keys_secret_name(id: &str) -> String {
     format!("master-keys-{id}")
 }
 
-/// Gets what all masters share, if this one is to join them and has not. Returns the addresses of their stores.
-pub(crate) async fn join(env: &Env, args: &Masters, data: &DataDir) -> Outcome<Vec<String>> {
+/// Fetches the shared keys if this server is joining for the first time, and returns the peer
+/// addresses of the existing members. Returns an empty list otherwise.
+pub(crate) async fn join(env: &Env, args: &Clustering, data: &DataDir) -> Outcome<Vec<String>> {
     let Some(server) = &args.server else {
         if args.token.token.is_some() || args.token.token_file.is_some() {
             tracing::warn!(
-                "a token has no effect without --server: `luthier token create` makes the tokens \
+                "a token has no effect without --server: `luthier token create` issues the tokens \
                  of this cluster"
             );
         }
         return Ok(vec![]);
     };
-    let (token, folder) = (agent::token(&args.token), data.join("pki"));
+    let (token, pki_dir) = (agent::token(&args.token), data.join("pki"));
     if let Ok(Some(token)) = &token {
-        check_authority(&folder, token)?;
+        check_authority(&pki_dir, token)?;
     }
     if data.has_store() {
-        return Ok(vec![]); // its store knows the others
+        return Ok(vec![]); // the store already has the membership
     }
-    let token =
-        token?.ok_or("--server needs a --token, which `luthier member add` prints on a master")?;
+    let token = token?
+        .ok_or("--server requires --token: run `luthier member add` on an existing server")?;
     let key = token.master_key().ok_or(
-        "this token is for workers: `luthier member add`, on a master, prints one for masters",
+        "this token is for agents: run `luthier member add` on a server to get a server token",
     )?;
-    let greeting = Join::new(server, "master", vec![], &folder);
-    let authority = greeting.greet(env, &token).await;
+    let joining = Join::new(server, "master", vec![], &pki_dir);
+    let authority = joining.greet(env, &token).await;
     let authority = authority.map_err(|e| e.to_string())?;
-    let client = greeting
+    let client = joining
         .bearer(&authority, &token)
         .map_err(|e| e.to_string())?;
     let found = Api::<Secret>::namespaced(client, "kube-system")
-        .get(&keys_for(token.id()))
+        .get(&keys_secret_name(token.id()))
         .await;
     let found = found.map_err(|e| {
-        format!("{server} does not let this machine in (has the token expired?): {e}")
+        format!("cannot fetch the cluster's keys from {server} (the token may have expired): {e}")
     })?;
     let data = found.data.unwrap_or_default();
     let of = |name: &str| data.get(name).map(|d| &d.0[..]).unwrap_or_default();
-    let keys = MasterKeys::open(of("keys"), key).map_err(|e| e.to_string())?;
-    keys.save(&folder).map_err(|e| e.to_string())?;
+    let keys = ControlPlaneKeys::open(of("keys"), key).map_err(|e| e.to_string())?;
+    keys.save(&pki_dir).map_err(|e| e.to_string())?;
     let stores = String::from_utf8_lossy(of("stores"));
     Ok(stores.split_whitespace().map(str::to_owned).collect())
 }
 
-/// Refuses a folder whose keys are not those of the token's cluster.
-pub(crate) fn check_authority(folder: &Path, token: &JoinToken) -> Outcome {
-    let Ok(own) = fs::read_to_string(folder.join("authority.pem")) else {
+/// Rejects a `pki` directory whose CA is not the one that the token pins.
+pub(crate) fn check_authority(pki_dir: &Path, token: &JoinToken) -> Outcome {
+    let Ok(own) = fs::read_to_string(pki_dir.join("authority.pem")) else {
         return Ok(());
     };
     if token
         .pins(&own)
-        .map_err(|e| format!("{}: {e}", folder.display()))?
+        .map_err(|e| format!("{}: {e}", pki_dir.display()))?
     {
         return Ok(());
     }
     Err(format!(
-        "{} has the keys of another cluster: choose a new folder with --data-dir",
-        folder.display()
+        "{} has the keys of another cluster: choose a new directory with --data-dir",
+        pki_dir.display()
     ))
 }
 
-/// The address at which other masters reach the one in `dir`.
+/// Returns the advertised peer IP of the server whose data directory is `dir`.
 pub(crate) fn address(dir: &Path) -> Option<IpAddr> {
-    let remembered = fs::read_to_string(dir.join(REMEMBERED)).ok()?;
-    Some(remembered.parse::<SocketAddr>().ok()?.ip())
+    let address_file = fs::read_to_string(dir.join(ADDRESS_FILE)).ok()?;
+    Some(address_file.parse::<SocketAddr>().ok()?.ip())
 }
 
-/// Where this master's store listens for the others. It stays closed until there are to be some.
-pub(crate) struct Port {
+/// The listener for Raft peer traffic. It stays closed until the cluster is to have more servers.
+pub(crate) struct PeerPort {
     env: Env,
-    pki: Directory,
+    pki: PkiDir,
     listen: SocketAddr,
     advertised: IpAddr,
     name: String,
-    remembered: PathBuf,
+    address_file: PathBuf,
     open: bool,
 }
 
-impl Port {
+impl PeerPort {
     pub(crate) fn new(
         env: &Env,
         args: &Server,
         data: &DataDir,
-        pki: &Directory,
+        pki: &PkiDir,
         node: &Identity,
     ) -> Self {
-        let only_there = !args.bind_address.is_unspecified() && args.node.node_ip.is_none();
+        let use_bind_address = !args.bind_address.is_unspecified() && args.node.node_ip.is_none();
         Self {
             env: env.clone(),
             pki: pki.clone(),
-            listen: SocketAddr::new(args.bind_address, args.masters.peer_port),
-            advertised: if only_there {
+            listen: SocketAddr::new(args.bind_address, args.clustering.peer_port),
+            advertised: if use_bind_address {
                 args.bind_address
             } else {
                 node.address
             },
             name: node.name.clone(),
-            remembered: data.join(REMEMBERED),
+            address_file: data.join(ADDRESS_FILE),
             open: false,
         }
     }
 
-    /// The network that the store begins with; `None` if it begins alone.
+    /// Returns the peer network to open the store with, or `None` if the port stays closed.
     pub(crate) async fn at_start(
         &mut self,
-        args: &Masters,
+        args: &Clustering,
         join: Vec<String>,
     ) -> Outcome<Option<Network>> {
-        self.open = args.cluster_init || args.server.is_some() || self.remembered.exists();
+        self.open = args.cluster_init || args.server.is_some() || self.address_file.exists();
         if !self.open {
             return Ok(None);
         }
@@ -158,7 +160,8 @@ impl Port {
         Ok(Some(network))
     }
 
-    /// Until `stop`: opens when `luthier member add` asks for it, and from then on keeps the list of masters.
+    /// Spawns a task that opens the port when `luthier member add` requests it, and keeps the
+    /// member list in sync while it is open. Runs until `stop` is cancelled.
     pub(crate) async fn serve(
         mut self,
         data: &DataDir,
@@ -169,22 +172,26 @@ impl Port {
         let env = self.env.clone();
         let maps = Api::namespaced(client, "kube-system");
         if self.open {
-            keep_listed(&env, raft.clone(), maps.clone(), stop.clone()).await;
-        } else if let Err(e) = list(&raft, &[], &maps).await {
-            // a snapshot brings the list of the cluster that it was taken of
-            tracing::warn!("masters of a former cluster may still be listed: {e}");
+            start_member_sync(&env, raft.clone(), maps.clone(), stop.clone()).await;
+        } else if let Err(e) = sync_members(&raft, &[], &maps).await {
+            // A restored snapshot contains the member list of the original cluster.
+            tracing::warn!("cannot clear the member list of a previous cluster: {e}");
         }
         let requests = match PeerRequests::listen(data) {
             Ok(requests) => requests,
-            Err(why) => return tracing::error!("only --cluster-init lets masters join: {why}"),
-        };
-        let answer = async move {
-            while let Some(request) = requests.next(&self.env, &stop).await {
-                let opened = self.open_for(&raft, &maps, &stop).await;
-                request.answer(opened).await;
+            Err(why) => {
+                return tracing::error!(
+                    "servers can join only after a restart with --cluster-init: {why}"
+                );
             }
         };
-        env.spawn("peer port", answer).detach();
+        let serving = async move {
+            while let Some(request) = requests.next(&self.env, &stop).await {
+                let opened = self.open_for(&raft, &maps, &stop).await;
+                request.respond(opened).await;
+            }
+        };
+        env.spawn("peer port", serving).detach();
     }
 
     async fn open_for(
@@ -197,7 +204,7 @@ impl Port {
             let connected = raft.connect(self.bind().await?).await;
             connected.map_err(|e| e.to_string())?;
             self.open = true;
-            keep_listed(&self.env, raft.clone(), maps.clone(), stop.clone()).await;
+            start_member_sync(&self.env, raft.clone(), maps.clone(), stop.clone()).await;
         }
         Ok(())
     }
@@ -207,65 +214,79 @@ impl Port {
         let at = self.listen;
         let transport = TcpTransport::bind(&self.env, at, tls).await;
         let transport = transport.map_err(|e| {
-            format!("cannot listen for other masters on {at}: {e}; the master's --peer-port takes another port")
+            format!(
+                "cannot listen for peers on {at}: {e}; restart the server with another --peer-port"
+            )
         })?;
         let address = SocketAddr::new(self.advertised, transport.address().port()).to_string();
-        write_whole(&self.remembered, &address)?;
+        write_atomically(&self.address_file, &address)?;
         Ok(Network::new(transport, address).with_name(&self.name))
     }
 }
 
-fn tls(env: &Env, pki: &Directory) -> pki::Result<Tls> {
+fn tls(env: &Env, pki: &PkiDir) -> pki::Result<Tls> {
     let authority = pki.authority().certificate_pem();
-    let serves = Template::server("master", [NAME]).with_group(MASTERS);
-    let speaks = Template::client("master").with_group(MASTERS);
-    let server = pki::server_config(env, &pki.identity("store-server", &serves)?, authority)?;
+    let server_params =
+        CertificateTemplate::server("master", [PEER_DNS_NAME]).with_group(PEER_GROUP);
+    let client_params = CertificateTemplate::client("master").with_group(PEER_GROUP);
+    let server = pki::server_config(
+        env,
+        &pki.identity("store-server", &server_params)?,
+        authority,
+    )?;
     let mut client = pki::client_config(env, authority, None)?;
-    client.client_auth_cert_resolver = Arc::new(pki.identity("store-client", &speaks)?);
-    let name = ServerName::try_from(NAME).expect("it is a name");
-    Ok(Tls::new(server, Arc::new(client), name, is_master))
+    client.client_auth_cert_resolver = Arc::new(pki.identity("store-client", &client_params)?);
+    let name = ServerName::try_from(PEER_DNS_NAME).expect("the constant is a valid DNS name");
+    Ok(Tls::new(server, Arc::new(client), name, is_peer))
 }
 
-fn is_master(certificate: &CertificateDer<'_>) -> bool {
-    Subject::of(certificate).is_ok_and(|s| s.groups.iter().any(|g| g == MASTERS))
+fn is_peer(certificate: &CertificateDer<'_>) -> bool {
+    Subject::of(certificate).is_ok_and(|s| s.groups.iter().any(|g| g == PEER_GROUP))
 }
 
-/// Marks the objects that stand for masters.
+/// The label on the ConfigMaps that represent members.
 pub(crate) const LABEL: &str = "luthier.dev/master";
-/// Holds such an object until its master has left the others.
+/// The finalizer that keeps a member's ConfigMap until the member has been removed.
 const FINALIZER: &str = "luthier.dev/member";
-/// On such an object: its master is to vote.
+/// The annotation that requests promotion of a learner.
 pub(crate) const PROMOTE: &str = "luthier.dev/promote";
-/// How often the objects and the members are compared.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval between syncs of the ConfigMaps with the Raft membership.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps a ConfigMap for each master, and does what is asked there: one that is deleted removes its master. Whoever leads the
-/// store sees to it. Returns after the first time, so that `luthier member` works as soon as the API answers.
-async fn keep_listed(env: &Env, raft: Arc<RaftStore>, maps: Api<ConfigMap>, stop: Cancel) {
-    list_if_leading(&raft, &maps).await;
+/// Maintains one ConfigMap per member and applies the changes requested through them: deleting one
+/// removes its member. Only the Raft leader acts.
+///
+/// Returns after the first sync, so that `luthier member` works as soon as the API is up.
+async fn start_member_sync(env: &Env, raft: Arc<RaftStore>, maps: Api<ConfigMap>, stop: Cancel) {
+    sync_if_leader(&raft, &maps).await;
     let clock = env.clone();
-    let again = async move {
-        while clock.timeout(LOOK, stop.cancelled()).await.is_err() {
-            list_if_leading(&raft, &maps).await;
+    let resync = async move {
+        while clock
+            .timeout(SYNC_INTERVAL, stop.cancelled())
+            .await
+            .is_err()
+        {
+            sync_if_leader(&raft, &maps).await;
         }
     };
-    env.spawn("masters", again).detach();
+    env.spawn("masters", resync).detach();
 }
 
-async fn list_if_leading(raft: &RaftStore, maps: &Api<ConfigMap>) {
+async fn sync_if_leader(raft: &RaftStore, maps: &Api<ConfigMap>) {
     let members = raft.members().await.unwrap_or_default();
     if members.iter().any(|m| m.leads && m.id == raft.member())
-        && let Err(e) = list(raft, &members, maps).await
+        && let Err(e) = sync_members(raft, &members, maps).await
     {
-        tracing::warn!("the list of masters is not up to date: {e}");
+        tracing::warn!("cannot update the member list: {e}");
     }
 }
 
+/// Returns the name of the ConfigMap that represents the member `id`.
 pub(crate) fn name(id: u64) -> String {
     format!("master-{id:x}")
 }
 
-async fn list(
+async fn sync_members(
     raft: &RaftStore,
     members: &[MemberStatus],
     maps: &Api<ConfigMap>,
@@ -278,14 +299,14 @@ async fn list(
         if map.metadata.deletion_timestamp.is_some() {
             match raft.remove_member(member.id).await {
                 Ok(()) => continue,
-                Err(e) => tracing::warn!("a master cannot be removed yet: {e}"),
+                Err(e) => tracing::warn!("cannot remove a server yet: {e}"),
             }
         }
         if map.annotations().contains_key(PROMOTE)
             && !member.votes
             && let Err(e) = raft.promote_member(member.id).await
         {
-            tracing::warn!("a master cannot be promoted yet: {e}");
+            tracing::warn!("cannot promote a server yet: {e}");
         }
         let data = json!({
             "address": member.address,
@@ -304,9 +325,13 @@ async fn list(
         }
     }
     for (name, map) in found {
-        let free = json!({ "metadata": { "finalizers": null } });
-        maps.patch(&name, &PatchParams::default(), &Patch::Merge(free))
-            .await?;
+        let clear_finalizers = json!({ "metadata": { "finalizers": null } });
+        maps.patch(
+            &name,
+            &PatchParams::default(),
+            &Patch::Merge(clear_finalizers),
+        )
+        .await?;
         if map.metadata.deletion_timestamp.is_none() {
             maps.delete(&name, &DeleteParams::default()).await?;
         }

@@ -1,13 +1,14 @@
-//! What the program tells while it starts: a line for each step, with the time it took; on a terminal also what it waits for.
+//! Startup progress: one line per completed step with the elapsed time, and a spinner on a
+//! terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
-use luthier::env::{Env, Mono};
+use luthier::env::{Env, MonotonicTime};
 use std::{io::IsTerminal, time::Duration};
 
 #[derive(Debug)]
 pub(crate) struct Progress {
     env: Env,
-    begun: Mono,
+    started: MonotonicTime,
     bar: Option<ProgressBar>,
 }
 
@@ -16,40 +17,41 @@ impl Progress {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new_spinner();
             bar.set_style(
-                ProgressStyle::with_template("{spinner} {msg}").expect("the template is right"),
+                ProgressStyle::with_template("{spinner} {msg}")
+                    .expect("the spinner template is valid"),
             );
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
         Self {
             env: env.clone(),
-            begun: env.now(),
+            started: env.now(),
             bar,
         }
     }
 
-    /// What comes next.
-    pub(crate) fn begin(&self, what: impl Into<String>) {
+    /// Shows the current step next to the spinner.
+    pub(crate) fn begin(&self, message: impl Into<String>) {
         if let Some(bar) = &self.bar {
-            bar.set_message(what.into());
+            bar.set_message(message.into());
         }
     }
 
-    /// What is done.
-    pub(crate) fn done(&self, what: &str) {
+    /// Prints a completed step with the time since startup.
+    pub(crate) fn done(&self, message: &str) {
         let line = format!(
-            "{:>7.3} s  {what}",
-            (self.env.now() - self.begun).as_secs_f64()
+            "{:>7.3} s  {message}",
+            (self.env.now() - self.started).as_secs_f64()
         );
-        self.say(&line);
+        self.print(&line);
     }
 
-    /// Something worth knowing.
-    pub(crate) fn note(&self, what: &str) {
-        self.say(&format!("     note  {what}"));
+    /// Prints a note for the user.
+    pub(crate) fn note(&self, message: &str) {
+        self.print(&format!("     note  {message}"));
     }
 
-    fn say(&self, line: &str) {
+    fn print(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(line),
             None => eprintln!("{line}"),

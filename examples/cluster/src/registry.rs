@@ -1,4 +1,4 @@
-//! The flags that choose where a node pulls images from.
+//! Flags that configure image registries.
 
 use crate::{Outcome, data_dir::DataDir};
 use clap::Args;
@@ -7,10 +7,11 @@ use std::path::PathBuf;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RegistryArgs {
-    /// Mirrors, logins and certificates of registries, as in k3s [default: registries.yaml in the data directory]
+    /// Registry configuration file in k3s format: mirrors, credentials and TLS [default:
+    /// registries.yaml in the data directory]
     #[arg(long, value_name = "FILE")]
     private_registry: Option<PathBuf>,
-    /// Never pull from a registry itself if it has mirrors
+    /// Do not fall back to a registry's default endpoint if it has mirrors
     #[arg(long)]
     disable_default_registry_endpoint: bool,
 }

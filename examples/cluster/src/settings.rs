@@ -1,5 +1,5 @@
-//! The settings that all masters of a cluster must share. They are recorded in the store at the
-//! first start, and checked at every later one.
+//! The settings that all servers of a cluster must share. They are recorded in the store at the
+//! first start and checked at every later one.
 
 pub(crate) mod published;
 #[cfg(test)]
@@ -9,9 +9,9 @@ use crate::{Outcome, args::Server, keys};
 use clap::ValueEnum;
 use ipnet::IpNet;
 use luthier::{
-    apiserver::sealing::Sealer,
+    apiserver::encryption::Encryptor,
     env::Env,
-    pki::Directory,
+    pki::PkiDir,
     store::{self, ErrorKind, Revision, Store, StoreExt},
 };
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ const VERSION: u32 = 1;
 
 pub(crate) const DEFAULT_CLUSTER_CIDR: &str = "10.42.0.0/16";
 pub(crate) const DEFAULT_DOMAIN: &str = "cluster.local";
-/// The settings that flags choose, with their defaults.
+/// The settings that are set by flags, with their defaults.
 const FLAGS: [(Setting, &str); 4] = [
     (Setting::ServiceCidr, "10.43.0.0/16"),
     (Setting::ServiceNodePortRange, "30000-32767"),
@@ -34,17 +34,17 @@ const FLAGS: [(Setting, &str); 4] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Setting {
-    /// Existing Services keep their addresses
+    /// Service IP ranges; existing Services keep their addresses
     ServiceCidr,
-    /// Existing Services keep their ports
+    /// NodePort range; existing Services keep their ports
     ServiceNodePortRange,
-    /// Existing nodes keep their pod networks
+    /// Pod IP ranges; existing nodes keep their pod CIDRs
     ClusterCidr,
-    /// Running pods keep their search domains
+    /// Cluster DNS domain; running pods keep their search domains
     ClusterDomain,
-    /// Those in the folder `pki`. Secrets that they cannot open are set aside
+    /// The keys in the `pki` directory; Secrets that they cannot decrypt are hidden from the API
     Keys,
-    /// No data is copied
+    /// Storage backend; no data is copied
     Datastore,
 }
 
@@ -56,7 +56,7 @@ impl Setting {
     }
 }
 
-/// Values in canonical text, by the name of their flag or key file.
+/// Setting values in canonical form, keyed by flag name or key file name.
 pub(crate) type Values = BTreeMap<String, String>;
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -65,19 +65,19 @@ struct Record {
     settings: Values,
 }
 
-/// What one start of a master asks for.
+/// The settings requested by a starting server.
 #[derive(Debug)]
 pub(crate) struct Request {
     /// The flags that were given.
     flags: Values,
     changes: Vec<Setting>,
-    /// The key files that were not there, and were generated.
+    /// The key files that were missing and have been generated.
     pub(crate) missing_keys: Vec<&'static str>,
-    /// Whether other masters may run with flags that this one was never given.
+    /// Whether other servers may be running with flags that this one was not given.
     pub(crate) has_peers: bool,
 }
 
-/// The settings that a master runs with.
+/// The effective settings of a server.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) services: Vec<IpNet>,
@@ -90,11 +90,11 @@ pub(crate) struct Settings {
 /// Returns whether an API server has ever initialized `store`.
 pub(crate) async fn has_cluster(store: &dyn Store) -> Outcome<bool> {
     let namespace = store.get("/registry/core/namespaces/default").await;
-    Ok(namespace.map_err(unreadable)?.is_some())
+    Ok(namespace.map_err(read_error)?.is_some())
 }
 
 impl Request {
-    /// Checks the form of the flags.
+    /// Parses and validates the flags.
     pub(crate) fn of(args: &Server) -> Outcome<Self> {
         let ports = args
             .service_node_port_range
@@ -130,18 +130,18 @@ impl Request {
         })
     }
 
-    /// Checks this start against the record, and records what is new or was asked to change.
-    pub(crate) async fn agree(
+    /// Checks the request against the record, and saves new settings and requested changes.
+    pub(crate) async fn reconcile(
         &self,
         env: &Env,
         store: &dyn Store,
-        pki: &Directory,
-        folder: &Path,
+        pki: &PkiDir,
+        pki_dir: &Path,
     ) -> Outcome<Settings> {
-        let sealer = Sealer::new(env.clone(), pki.sealing_key());
+        let encryptor = Encryptor::new(env.clone(), pki.sealing_key());
         let changes_keys = self.changes.contains(&Setting::Keys);
         loop {
-            // In this order: a new cluster's first master writes the record before any object.
+            // The order matters: a new cluster's first server writes the record before any object.
             let is_new = !has_cluster(store).await?;
             let (recorded, revision) = load(store).await?;
             let mut values = recorded.clone();
@@ -154,51 +154,55 @@ impl Request {
                 }
             }
             if !changes_keys && !foreign.is_empty() {
-                return Err(keys::refusal(folder, &foreign));
+                return Err(keys::refusal(pki_dir, &foreign));
             }
             if !changes_keys && recorded.is_empty() {
-                keys::check_secrets(store, &sealer, folder).await?;
+                keys::check_secrets(store, &encryptor, pki_dir).await?;
             }
-            let earlier = Earlier::read(store, is_new).await?;
-            let settings = self.resolve(values, earlier.as_ref())?;
+            let existing = ExistingCluster::read(store, is_new).await?;
+            let settings = self.resolve(values, existing.as_ref())?;
             if settings.recorded != recorded && !save(store, &settings.recorded, revision).await? {
-                continue; // another master wrote the record first
+                continue; // another server wrote the record first
             }
             if changes_keys {
-                let sorted = keys::sort_secrets(store, &sealer).await;
-                sorted.map_err(|e| format!("cannot set unreadable Secrets aside: {e}"))?;
+                let sorted = keys::quarantine_secrets(store, &encryptor).await;
+                sorted.map_err(|e| format!("cannot move undecryptable Secrets: {e}"))?;
             }
             return Ok(settings);
         }
     }
 
-    /// Decides each flag's value. `earlier` is `None` for a new cluster.
-    fn resolve(&self, mut recorded: Values, earlier: Option<&Earlier>) -> Outcome<Settings> {
+    /// Resolves each flag's effective value. `existing` is `None` for a new cluster.
+    fn resolve(
+        &self,
+        mut recorded: Values,
+        existing: Option<&ExistingCluster>,
+    ) -> Outcome<Settings> {
         let mut effective = Values::new();
         for (setting, default) in FLAGS {
             let name = setting.name();
             let (given, is_change) = (self.flags.get(&name), self.changes.contains(&setting));
-            let (value, is_certain) = match (recorded.get(&name), given, earlier) {
+            let (value, is_certain) = match (recorded.get(&name), given, existing) {
                 (_, None, _) if is_change => {
-                    return Err(format!("--change-setting {name} needs --{name}"));
+                    return Err(format!("--change-setting {name} requires --{name}"));
                 }
                 (Some(old), Some(new), _) if old != new && !is_change => {
                     return Err(format!(
-                        "--{name} is {new}, but the cluster has recorded {old}. Leave the flag \
-                         out; or to change it, add --change-setting {name} and then restart the \
-                         other masters"
+                        "--{name} is {new}, but the cluster has recorded {old}. Remove the flag, \
+                         or add --change-setting {name} to change the setting and then restart \
+                         the other servers"
                     ));
                 }
                 (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
                 // Earlier releases recorded nothing. A wrong guess would lock out the right value.
-                (None, given, Some(earlier)) if setting == Setting::ServiceCidr => {
+                (None, given, Some(existing)) if setting == Setting::ServiceCidr => {
                     let value = given
-                        .or(earlier.service_cidr.as_ref())
+                        .or(existing.service_cidr.as_ref())
                         .map_or(default, |v| v);
-                    (value.to_owned(), is_change || earlier.is_in_use(value))
+                    (value.to_owned(), is_change || existing.is_in_use(value))
                 }
                 (None, Some(new), _) => (new.clone(), true),
-                (None, None, _) => (default.to_owned(), earlier.is_none() || !self.has_peers),
+                (None, None, _) => (default.to_owned(), existing.is_none() || !self.has_peers),
             };
             if is_certain {
                 recorded.insert(name.clone(), value.clone());
@@ -214,7 +218,7 @@ impl Request {
             recorded,
         };
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
-        if earlier.is_none() || self.changes.iter().any(changes_ranges) {
+        if existing.is_none() || self.changes.iter().any(changes_ranges) {
             settings.check_ranges()?;
         }
         Ok(settings)
@@ -245,22 +249,22 @@ impl Settings {
     }
 }
 
-/// What the objects of an existing cluster show of its service range.
+/// The Service range of an existing cluster, as inferred from its objects.
 #[derive(Debug)]
-struct Earlier {
+struct ExistingCluster {
     /// From the ServiceCIDR `kubernetes`, if it agrees with `api_address`.
     service_cidr: Option<String>,
     /// The address of the Service `kubernetes`, which is the first of the range.
     api_address: Option<IpAddr>,
 }
 
-impl Earlier {
+impl ExistingCluster {
     async fn read(store: &dyn Store, is_new: bool) -> Outcome<Option<Self>> {
         if is_new {
             return Ok(None);
         }
         let field = async |key: &'static str, pointer| {
-            let kv = store.get(key).await.map_err(unreadable)?;
+            let kv = store.get(key).await.map_err(read_error)?;
             let object = kv.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
             Outcome::Ok(object.and_then(|o| Some(o.pointer(pointer)?.as_str()?.to_owned())))
         };
@@ -273,12 +277,12 @@ impl Earlier {
             "/registry/networking.k8s.io/servicecidrs/kubernetes",
             "/spec/cidrs/0",
         );
-        let mut earlier = Self {
+        let mut existing = Self {
             service_cidr: None,
             api_address: address.and_then(|address| address.parse().ok()),
         };
-        earlier.service_cidr = range.await?.filter(|range| earlier.is_in_use(range));
-        Ok(Some(earlier))
+        existing.service_cidr = range.await?.filter(|range| existing.is_in_use(range));
+        Ok(Some(existing))
     }
 
     fn is_in_use(&self, ranges: &str) -> bool {
@@ -302,13 +306,13 @@ pub(crate) fn first_address(range: IpNet) -> IpAddr {
 }
 
 async fn load(store: &dyn Store) -> Outcome<(Values, Revision)> {
-    let Some(kv) = store.get(KEY).await.map_err(unreadable)? else {
+    let Some(kv) = store.get(KEY).await.map_err(read_error)? else {
         return Ok(Default::default());
     };
     match serde_json::from_slice::<Record>(&kv.value) {
         Ok(record) if record.version <= VERSION => Ok((record.settings, kv.modified)),
         Ok(_) => Err(format!("{KEY} in the store was written by a newer release")),
-        Err(e) => Err(format!("{KEY} in the store is damaged: {e}")),
+        Err(e) => Err(format!("{KEY} in the store is corrupt: {e}")),
     }
 }
 
@@ -321,7 +325,7 @@ async fn save(store: &dyn Store, settings: &Values, revision: Revision) -> Outco
     let json = serde_json::to_vec(&record).map_err(|e| e.to_string())?;
     match store.update(KEY, revision, json).await {
         Ok(written) => Ok(written.is_some()),
-        // Only a running master can make room.
+        // Not fatal: only a running server can free space.
         Err(e) if *e.kind() == ErrorKind::NoSpace => {
             tracing::warn!("the cluster's settings are not recorded until the next start: {e}");
             Ok(true)
@@ -330,7 +334,7 @@ async fn save(store: &dyn Store, settings: &Values, revision: Revision) -> Outco
     }
 }
 
-fn unreadable(error: store::Error) -> String {
+fn read_error(error: store::Error) -> String {
     format!("cannot read the cluster's settings: {error}")
 }
 
@@ -347,7 +351,9 @@ pub(crate) fn canonical_cidrs(flag: &str, texts: &[String]) -> Outcome<Option<St
 pub(crate) fn cidrs<'a>(flag: &str, texts: impl Iterator<Item = &'a str>) -> Outcome<Vec<IpNet>> {
     let read = |text: &str| {
         let range = text.trim().parse::<IpNet>();
-        range.map_err(|_| format!("{flag}: `{text}` is no network such as 10.42.0.0/16"))
+        range.map_err(|_| {
+            format!("invalid value `{text}` for {flag}: expected a CIDR, such as 10.42.0.0/16")
+        })
     };
     texts.map(read).collect()
 }
@@ -359,7 +365,8 @@ fn ports(text: &str) -> Outcome<RangeInclusive<u16>> {
     match parts {
         Some((from, to)) if 0 < from && from <= to => Ok(from..=to),
         _ => Err(format!(
-            "--service-node-port-range: `{text}` is no range such as 30000-32767"
+            "invalid value `{text}` for --service-node-port-range: expected a port range, such as \
+             30000-32767"
         )),
     }
 }

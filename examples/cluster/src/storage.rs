@@ -1,4 +1,4 @@
-//! The StorageClass `local-path`: its flags, and the node's part.
+//! The `local-path` StorageClass: its flags and its node-side controller.
 
 use crate::{Outcome, data_dir::DataDir};
 use clap::{Args, ValueEnum};
@@ -10,7 +10,7 @@ use luthier::{
 };
 use std::path::PathBuf;
 
-/// An optional part of the cluster, by its name in k3s.
+/// An optional component, named as in k3s.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Component {
     /// The StorageClass local-path and its provisioner
@@ -19,13 +19,13 @@ pub(crate) enum Component {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StorageArgs {
-    /// Where this node keeps the volumes of the StorageClass local-path; `storage` in the data
-    /// directory if not given
+    /// Directory for this node's local-path volumes [default: `storage` in the data directory]
     #[arg(long, value_name = "DIR")]
     default_local_storage_path: Option<PathBuf>,
 }
 
-/// The loop that creates and removes the directories of volumes. Dropping it stops the loop.
+/// A handle to the controller that creates and removes volume directories. Dropping it stops the
+/// controller.
 #[derive(Debug)]
 pub(crate) struct LocalStorage(Cancel);
 

@@ -1,9 +1,9 @@
-//! `luthier token`: the tokens with which machines join.
+//! `luthier token`: creates, lists and deletes join tokens.
 
 use crate::{
     Outcome,
     args::{Kubeconfig, Token},
-    parts::client,
+    components::client,
 };
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{
@@ -14,8 +14,8 @@ use luthier::{env::Env, kube::time, pki::JoinToken};
 use serde_json::json;
 use std::time::Duration;
 
-const TYPE: &str = "bootstrap.kubernetes.io/token";
-const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
+const TOKEN_ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
 pub(crate) async fn run(command: Token) -> Outcome {
     match command {
@@ -34,13 +34,13 @@ fn secrets(api: &Kubeconfig) -> Outcome<Api<Secret>> {
 }
 
 async fn create(api: &Kubeconfig, ttl: Duration, description: &str) -> Outcome {
-    let (token, _) = make(&Env::real(), api, ttl, description).await?;
+    let (token, _) = issue(&Env::real(), api, ttl, description).await?;
     println!("{token}");
     Ok(())
 }
 
-/// A new token, and the object by which the API knows it.
-pub(crate) async fn make(
+/// Creates a join token. Returns it with its bootstrap token Secret.
+pub(crate) async fn issue(
     env: &Env,
     api: &Kubeconfig,
     ttl: Duration,
@@ -50,7 +50,7 @@ pub(crate) async fn make(
     env.secret("join token", &mut random);
     let text: String = random
         .iter()
-        .map(|b| char::from(LETTERS[usize::from(*b) % LETTERS.len()]))
+        .map(|b| char::from(TOKEN_ALPHABET[usize::from(*b) % TOKEN_ALPHABET.len()]))
         .collect();
     let (id, secret) = text.split_at(6);
     let mut data = json!({
@@ -61,22 +61,22 @@ pub(crate) async fn make(
         "description": description,
     });
     if !ttl.is_zero() {
-        let end = luthier::env::Wall(env.wall().0.saturating_add(ttl.as_nanos() as u64));
+        let end = luthier::env::WallTime(env.wall().0.saturating_add(ttl.as_nanos() as u64));
         data["expiration"] = serde_json::to_value(time(end)).map_err(|e| e.to_string())?;
     }
-    let object = json!({ "metadata": { "name": format!("bootstrap-token-{id}") }, "type": TYPE, "stringData": data });
+    let object = json!({ "metadata": { "name": format!("bootstrap-token-{id}") }, "type": SECRET_TYPE, "stringData": data });
     let object: Secret = serde_json::from_value(object).map_err(|e| e.to_string())?;
-    let made = secrets(api)?
+    let created = secrets(api)?
         .create(&PostParams::default(), &object)
         .await
         .map_err(|e| e.to_string())?;
     let token = JoinToken::pinning(&authority(api)?, id, secret).map_err(|e| e.to_string())?;
-    Ok((token, made))
+    Ok((token, created))
 }
 
-/// The certificate of the cluster's authority, from the kubeconfig.
+/// Returns the cluster's CA certificate from the kubeconfig, as PEM.
 pub(crate) fn authority(api: &Kubeconfig) -> Outcome<String> {
-    let said = |why: &str| api.blame(why);
+    let invalid = |why: &str| api.error_with_paths(why);
     let file = api.read()?;
     let context = file
         .contexts
@@ -90,21 +90,25 @@ pub(crate) fn authority(api: &Kubeconfig) -> Outcome<String> {
         .iter()
         .find(|c| Some(c.name.as_str()) == name)
         .and_then(|c| c.cluster.as_ref());
-    let cluster = cluster.ok_or_else(|| said("it names no cluster"))?;
+    let cluster = cluster.ok_or_else(|| invalid("the current context has no cluster"))?;
     if let Some(path) = &cluster.certificate_authority {
         return std::fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
     }
     let data = cluster
         .certificate_authority_data
         .as_ref()
-        .ok_or_else(|| said("it holds no authority that a token could name"))?;
-    let pem: ByteString = serde_json::from_value(json!(data)).map_err(|e| said(&e.to_string()))?;
-    String::from_utf8(pem.0).map_err(|e| said(&e.to_string()))
+        .ok_or_else(|| invalid("no certificate authority for the token to pin"))?;
+    let pem: ByteString =
+        serde_json::from_value(json!(data)).map_err(|e| invalid(&e.to_string()))?;
+    String::from_utf8(pem.0).map_err(|e| invalid(&e.to_string()))
 }
 
 async fn list(api: &Kubeconfig) -> Outcome {
-    let only = ListParams::default().fields(&format!("type={TYPE}"));
-    let found = secrets(api)?.list(&only).await.map_err(|e| e.to_string())?;
+    let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
+    let found = secrets(api)?
+        .list(&params)
+        .await
+        .map_err(|e| e.to_string())?;
     println!("{:8} {:22} DESCRIPTION", "ID", "EXPIRES");
     for secret in found {
         let data = secret.data.unwrap_or_default();
@@ -131,10 +135,10 @@ async fn list(api: &Kubeconfig) -> Outcome {
 async fn delete(api: &Kubeconfig, ids: &[String]) -> Outcome {
     let secrets = secrets(api)?;
     for id in ids {
-        let gone = secrets
+        let deleted = secrets
             .delete(&format!("bootstrap-token-{id}"), &DeleteParams::default())
             .await;
-        gone.map_err(|e| format!("{id}: {e}"))?;
+        deleted.map_err(|e| format!("{id}: {e}"))?;
         println!("{id} deleted");
     }
     Ok(())

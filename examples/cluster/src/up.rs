@@ -1,21 +1,21 @@
-//! `luthier up` and `luthier server`: a master that is a worker too.
+//! `luthier up` and `luthier server`: a control plane and an agent in one process.
 
 use crate::{
     Outcome,
     args::{Cli, Command, Server, Up},
     data_dir::DataDir,
     down,
-    machine::asked_to_end,
-    master::Master,
+    machine::shutdown_signal,
     network::KnownRanges,
+    node::{Access, Identity, RunningNode},
     progress::Progress,
-    worker::{Access, Identity, Worker},
+    server::RunningServer,
 };
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, runtime::wait::await_condition};
 use luthier::{
     env::{Cancel, Env},
-    pki::Template,
+    pki::CertificateTemplate,
 };
 use std::{path::Path, time::Duration};
 
@@ -29,26 +29,26 @@ const HOST_EXAMPLE: &str = "  kubectl create deployment hello --image=host:/bin/
 ";
 
 impl Cli {
-    /// The arguments of `up`, of a command line that has it.
+    /// Returns the arguments of `up`. Panics for any other command.
     pub(crate) fn up(self) -> Up {
         match self.command {
             Some(Command::Up(up)) => up,
-            _ => unreachable!("this command line is ours"),
+            _ => unreachable!("the caller parsed an `up` command line"),
         }
     }
 }
 
-/// A cluster in this terminal.
+/// Runs `luthier up`, which removes its pods on exit unless `--keep` is set.
 pub(crate) async fn run(args: Up) -> Outcome {
     let env = Env::real();
-    let asked = asked_to_end(&env);
+    let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.server.data.data_dir)?;
-    let running = start(&env, &args.server, &data, &asked).await?;
-    let config = shown(&running.0.kubeconfig);
+    let running = start(&env, &args.server, &data, &shutdown).await?;
+    let config = display_path(&running.0.kubeconfig);
     println!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     );
-    let pod_network = running.1.as_ref().is_some_and(Worker::has_pod_network);
+    let pod_network = running.1.as_ref().is_some_and(RunningNode::has_pod_network);
     let example = if pod_network {
         SERVICE_EXAMPLE
     } else {
@@ -56,15 +56,15 @@ pub(crate) async fn run(args: Up) -> Outcome {
     };
     println!("{example}");
     println!(
-        "Ctrl-C ends it{}.",
+        "Ctrl-C stops the cluster{}.",
         if args.keep {
-            "; pods go on"
+            "; pods keep running"
         } else {
-            " and its pods; the data stay"
+            " and its pods; the data directory is kept"
         }
     );
-    let ended = until_ended(&running.0, &asked).await;
-    println!("\nending ...");
+    let ended = wait_for_shutdown(&running.0, &shutdown).await;
+    println!("\nstopping ...");
     stop(running, !args.keep).await;
     if !args.keep {
         down::purge(&env, &data).await?;
@@ -73,23 +73,23 @@ pub(crate) async fn run(args: Up) -> Outcome {
     ended
 }
 
-/// A master until it is told to end. What runs goes on.
+/// Runs `luthier server` until a shutdown signal arrives. Pods keep running afterwards.
 pub(crate) async fn serve(args: Server) -> Outcome {
     let env = Env::real();
-    let asked = asked_to_end(&env);
+    let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.data.data_dir)?;
-    let running = start(&env, &args, &data, &asked).await?;
-    let ended = until_ended(&running.0, &asked).await;
+    let running = start(&env, &args, &data, &shutdown).await?;
+    let ended = wait_for_shutdown(&running.0, &shutdown).await;
     stop(running, false).await;
     data.release();
     ended
 }
 
-/// Waits until the end is asked for, or fails when the store stops before.
-async fn until_ended(master: &Master, asked: &Cancel) -> Outcome {
+/// Waits for a shutdown signal. Fails if the store stops first.
+async fn wait_for_shutdown(server: &RunningServer, shutdown: &Cancel) -> Outcome {
     luthier::env::select! {
-        () = asked.cancelled() => Ok(()),
-        why = master.lost() => Err(why),
+        () = shutdown.cancelled() => Ok(()),
+        why = server.store_stopped() => Err(why),
     }
 }
 
@@ -97,22 +97,25 @@ async fn start(
     env: &Env,
     args: &Server,
     data: &DataDir,
-    asked: &Cancel,
-) -> Outcome<(Master, Option<Worker>)> {
+    shutdown: &Cancel,
+) -> Outcome<(RunningServer, Option<RunningNode>)> {
     let progress = Progress::new(env);
-    progress.begin("starting the API");
-    let master = luthier::env::select! {
-        // it may wait for other masters
-        () = asked.cancelled() => return Err("ended before the API was there".to_owned()),
-        master = Master::start(env, args, data) => master?,
+    progress.begin("starting the API server");
+    let server = luthier::env::select! {
+        // Startup may block until the other servers form a quorum.
+        () = shutdown.cancelled() => return Err("interrupted before the API server started".to_owned()),
+        server = RunningServer::start(env, args, data) => server?,
     };
-    progress.done(&format!("the API answers at https://{}", master.address));
     progress.done(&format!(
-        "an administrator's way in is {}",
-        shown(&master.kubeconfig)
+        "the API server is listening at https://{}",
+        server.address
+    ));
+    progress.done(&format!(
+        "the administrator's kubeconfig is {}",
+        display_path(&server.kubeconfig)
     ));
     if args.disable_agent {
-        return Ok((master, None));
+        return Ok((server, None));
     }
     let identity = Identity::of(&args.node);
     progress.begin(format!("starting node {}", identity.name));
@@ -121,51 +124,50 @@ async fn start(
         identity.address.to_string(),
         "127.0.0.1".to_owned(),
     ];
-    let template = Template::kubelet_server(&identity.name, names);
-    let serving = master.pki.for_nodes();
+    let template = CertificateTemplate::kubelet_server(&identity.name, names);
+    let serving = server.pki.for_nodes();
     let serving = serving.and_then(|pki| pki.identity("kubelet-serving", &template));
     let user = luthier::apiserver::Identity::new(format!("system:node:{}", identity.name))
         .group("system:nodes");
     let access = Access {
-        client: master.cluster.api().client(user),
-        authority_pem: master.pki.authority().certificate_pem().to_owned(),
+        client: server.cluster.api().client(user),
+        authority_pem: server.pki.authority().certificate_pem().to_owned(),
         serving: serving.map_err(|e| e.to_string())?,
-        api: Some(master.address),
-        ranges: KnownRanges::of(&master.settings),
-        domain: master.settings.domain.clone(),
+        api: Some(server.address),
+        ranges: KnownRanges::of(&server.settings),
+        domain: server.settings.domain.clone(),
     };
-    let worker = luthier::env::select! {
-        () = asked.cancelled() => return Ok((master, None)),
-        worker = Worker::start(env, &args.node, &identity, access, data, &progress) => worker,
+    let node = luthier::env::select! {
+        () = shutdown.cancelled() => return Ok((server, None)),
+        node = RunningNode::start(env, &args.node, &identity, access, data, &progress) => node,
     };
-    let worker = match worker {
-        Ok(worker) => worker,
+    let node = match node {
+        Ok(node) => node,
         Err(e) => {
-            master.stop().await;
+            server.stop().await;
             return Err(e);
         }
     };
-    let nodes = Api::<Node>::all(master.cluster.admin());
+    let nodes = Api::<Node>::all(server.cluster.admin());
     let ready = await_condition(nodes, &identity.name, is_ready);
     let ready = luthier::env::select! {
-        () = asked.cancelled() => return Ok((master, Some(worker))),
+        () = shutdown.cancelled() => return Ok((server, Some(node))),
         ready = env.timeout(Duration::from_secs(60), ready) => ready,
     };
     match ready {
         Ok(Ok(_)) => progress.done(&format!("node {} is ready", identity.name)),
         _ => {
-            progress
-                .note("the node is not ready after a minute: `kubectl describe node` tells why");
+            progress.note("the node is not ready after 60 s: see `kubectl describe node`");
         }
     }
-    Ok((master, Some(worker)))
+    Ok((server, Some(node)))
 }
 
-async fn stop((master, worker): (Master, Option<Worker>), pods: bool) {
-    if let Some(worker) = worker {
-        worker.stop(pods).await;
+async fn stop((server, node): (RunningServer, Option<RunningNode>), stop_pods: bool) {
+    if let Some(node) = node {
+        node.stop(stop_pods).await;
     }
-    master.stop().await;
+    server.stop().await;
 }
 
 pub(crate) fn is_ready(node: Option<&Node>) -> bool {
@@ -176,11 +178,11 @@ pub(crate) fn is_ready(node: Option<&Node>) -> bool {
         .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// A path as one would type it here.
-fn shown(path: &Path) -> String {
-    let here = std::env::current_dir().and_then(|d| d.canonicalize()).ok();
-    let short = here.and_then(|here| {
-        path.strip_prefix(here)
+/// Formats `path` relative to the working directory if it is inside it.
+fn display_path(path: &Path) -> String {
+    let cwd = std::env::current_dir().and_then(|d| d.canonicalize()).ok();
+    let short = cwd.and_then(|cwd| {
+        path.strip_prefix(cwd)
             .ok()
             .map(|p| format!("./{}", p.display()))
     });

@@ -1,4 +1,4 @@
-//! The commands for a store alone. Names and meanings follow etcd.
+//! Flags of `luthier etcd` and `luthier snapshot`. Names and meanings follow etcd.
 
 use super::{DataDir, duration};
 use clap::{Args, Subcommand, ValueEnum, builder::RangedU64ValueParser};
@@ -9,10 +9,10 @@ use std::{path::PathBuf, time::Duration};
 pub(crate) struct Etcd {
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// The member's name
+    /// Name of this member
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) name: String,
-    /// Where to listen, separated by commas
+    /// URLs to listen on for client traffic, comma-separated
     #[arg(
         long,
         value_name = "URLS",
@@ -20,34 +20,34 @@ pub(crate) struct Etcd {
         value_delimiter = ','
     )]
     pub(crate) listen_client_urls: Vec<String>,
-    /// Where clients are told to come; where it listens, if not given
+    /// Client URLs to advertise, comma-separated [default: the listen URLs]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub(crate) advertise_client_urls: Vec<String>,
-    /// Where to serve metrics and health, and no keys
+    /// Additional URLs that serve only the metrics and health endpoints, comma-separated
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub(crate) listen_metrics_urls: Vec<String>,
-    /// The server's certificate, for https
+    /// TLS certificate for https client URLs
     #[arg(long, value_name = "FILE", requires = "key_file")]
     pub(crate) cert_file: Option<PathBuf>,
-    /// The certificate's key
+    /// Private key for --cert-file
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub(crate) key_file: Option<PathBuf>,
-    /// Let in only clients with a certificate of this authority
+    /// Require client certificates signed by this CA
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub(crate) trusted_ca_file: Option<PathBuf>,
-    /// Ask clients for a certificate, as --trusted-ca-file alone does
+    /// Require client certificates; implied by --trusted-ca-file
     #[arg(long, requires_if("true", "trusted_ca_file"), value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) client_cert_auth: Option<bool>,
-    /// Bytes of a request, up to 16 MiB
+    /// Maximum size of a request, at most 16 MiB
     #[arg(long, value_name = "BYTES", default_value_t = 1_572_864, value_parser = RangedU64ValueParser::<usize>::new().range(1..=16 << 20))]
     pub(crate) max_request_bytes: usize,
-    /// Bytes of history beyond which its older half is compacted
+    /// History size above which the older half is compacted
     #[arg(long, value_name = "BYTES", default_value_t = Limits::default().history)]
     pub(crate) max_history_bytes: u64,
-    /// Operations of a transaction
+    /// Maximum number of operations in a transaction
     #[arg(long, value_name = "N", default_value_t = 128)]
     pub(crate) max_txn_ops: usize,
-    /// How often a watch that asked for it hears that nothing happened
+    /// Interval between progress notifications on idle watches that request them
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
     pub(crate) watch_progress_notify_interval: Duration,
     #[command(flatten)]
@@ -58,7 +58,8 @@ pub(crate) struct Etcd {
 
 #[derive(Args, Debug)]
 pub(crate) struct Quota {
-    /// Bytes of the state, history included, beyond which the NOSPACE alarm is raised; 0 is 2 GiB, a negative number no bound
+    /// Store size, including history, above which the NOSPACE alarm is raised; 0 means 2 GiB and a
+    /// negative value disables the quota
     #[arg(
         long,
         value_name = "BYTES",
@@ -79,15 +80,18 @@ impl Quota {
 }
 
 #[derive(Args, Debug)]
-#[command(next_help_heading = "Several members")]
+#[command(next_help_heading = "Clustering")]
 pub(crate) struct EtcdPeers {
-    /// Where to listen for other members, as https://ip:port. Without it this member stays alone, as it does with http://
+    /// URL to listen on for peer traffic (https://ip:port). If it is unset or http://, the member
+    /// runs standalone
     #[arg(long, value_name = "URL")]
     pub(crate) listen_peer_urls: Option<String>,
-    /// Where other members reach this one; as --initial-cluster says, or where it listens, if not given
+    /// Peer URL to advertise [default: this member's URL in --initial-cluster, otherwise
+    /// --listen-peer-urls]
     #[arg(long, value_name = "URL", requires = "listen_peer_urls")]
     pub(crate) initial_advertise_peer_urls: Option<String>,
-    /// All members, this one too, as name=https://host:port, separated by commas. For the first start
+    /// All members including this one, as name=https://host:port, comma-separated. Used at the
+    /// first start
     #[arg(
         long,
         value_name = "MEMBERS",
@@ -95,65 +99,66 @@ pub(crate) struct EtcdPeers {
         requires = "listen_peer_urls"
     )]
     pub(crate) initial_cluster: Vec<String>,
-    /// Has no effect: every new cluster draws an id of its own
+    /// Ignored: every new cluster generates a random ID
     #[arg(long, value_name = "TOKEN")]
     pub(crate) initial_cluster_token: Option<String>,
-    /// Whether those members have a cluster already
+    /// Whether to bootstrap a new cluster or join an existing one
     #[arg(long, value_enum, value_name = "STATE", default_value_t = ClusterState::New, requires = "initial_cluster")]
     pub(crate) initial_cluster_state: ClusterState,
-    /// The certificate to show other members, made out to the host of the peer URL
+    /// TLS certificate for peer traffic, valid for the host of the peer URL
     #[arg(long, value_name = "FILE")]
     pub(crate) peer_cert_file: Option<PathBuf>,
-    /// The certificate's key
+    /// Private key for --peer-cert-file
     #[arg(long, value_name = "FILE")]
     pub(crate) peer_key_file: Option<PathBuf>,
-    /// The certificate to show when calling other members, if --peer-cert-file is for servers only
+    /// TLS client certificate for outgoing peer connections [default: --peer-cert-file]
     #[arg(long, value_name = "FILE", requires = "peer_client_key_file")]
     pub(crate) peer_client_cert_file: Option<PathBuf>,
-    /// That certificate's key
+    /// Private key for --peer-client-cert-file
     #[arg(long, value_name = "FILE", requires = "peer_client_cert_file")]
     pub(crate) peer_client_key_file: Option<PathBuf>,
-    /// The authority of the members: whoever has a certificate of it can become one
+    /// CA for peer certificates. Any holder of a certificate that it signed can become a member
     #[arg(long, value_name = "FILE")]
     pub(crate) peer_trusted_ca_file: Option<PathBuf>,
-    /// Ask other members for a certificate, which is always done
+    /// Accepted for compatibility: peer certificates are always required
     #[arg(long, requires_if("true", "peer_trusted_ca_file"), value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) peer_client_cert_auth: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ClusterState {
-    /// They form one, once all of them have started
+    /// Bootstrap a cluster once all initial members have started
     New,
-    /// The others have one, which this member joins
+    /// Join the cluster that the other members already form
     Existing,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Write the state of a master or of `luthier etcd` on this machine to a file, whether it runs or not
+    /// Save a snapshot of a running or stopped server, or `luthier etcd`, on this machine
     Save {
-        /// Where to; a file that is there is replaced once the new one is whole
+        /// Output file. An existing file is replaced only once the snapshot is complete
         file: PathBuf,
         #[command(flatten)]
         data: DataDir,
     },
-    /// Make a data directory the only member of a new cluster that has the state of a file
+    /// Restore a snapshot into a data directory, as the only member of a new cluster
     Restore(Restore),
-    /// Verify a file and say what it holds
+    /// Verify a snapshot and print its revision, key count and size
     Status {
-        /// What `snapshot save` wrote
+        /// File written by `luthier snapshot save`
         file: PathBuf,
     },
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
-    /// What `snapshot save` wrote
+    /// File written by `luthier snapshot save`
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// Skip so many revisions and compact all before, so that clients of the old cluster list again; 0 keeps revisions and history
+    /// Advance the revision by N and compact all earlier ones, so that clients of the old cluster
+    /// relist; 0 keeps the revision and history
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) bump_revision: u64,
 }

@@ -1,4 +1,4 @@
-//! How the members of `luthier etcd` reach each other.
+//! Peer networking for `luthier etcd`.
 
 use crate::{
     Outcome,
@@ -13,16 +13,16 @@ use luthier_store_etcd::peer_address;
 use luthier_store_raft::{Network, TcpTransport, Tls};
 use std::{net::SocketAddr, sync::Arc};
 
-/// Listens for other members; `None` if this one is to stay alone.
+/// Binds the peer listener. Returns `None` for a standalone member.
 pub(super) async fn network(env: &Env, name: &str, args: &EtcdPeers) -> Outcome<Option<Network>> {
     let Some(url) = &args.listen_peer_urls else {
         return Ok(None);
     };
-    // as scripts start a single etcd, to keep it off the usual port
+    // Scripts pass an http:// peer URL to a single etcd only to move it off the default port.
     let single =
         args.initial_cluster.len() <= 1 && matches!(args.initial_cluster_state, ClusterState::New);
     if single && url.starts_with("http://") {
-        println!("this member stays alone, and nothing listens at {url}: members always use TLS");
+        println!("running standalone, not listening at {url}: members always use TLS");
         return Ok(None);
     }
     let listen = address("--listen-peer-urls", url)?;
@@ -42,12 +42,12 @@ pub(super) async fn network(env: &Env, name: &str, args: &EtcdPeers) -> Outcome<
 fn address<'a>(flag: &str, url: &'a str) -> Outcome<&'a str> {
     peer_address(url.trim()).ok_or_else(|| {
         format!(
-            "{flag}: `{url}` is not one URL such as https://10.0.0.1:2380; members always use TLS"
+            "{flag}: expected one URL, such as https://10.0.0.1:2380, not `{url}`; members always use TLS"
         )
     })
 }
 
-/// The address of this member, and those of the initial cluster.
+/// Returns this member's peer address and the addresses of the initial cluster.
 fn members<'a>(
     name: &str,
     listen: &'a str,
@@ -57,10 +57,12 @@ fn members<'a>(
     let (mut listed, mut all) = (None, vec![]);
     for member in &args.initial_cluster {
         let parts = member.split_once('=');
-        let (called, url) =
-            parts.ok_or_else(|| format!("--initial-cluster: `{member}` is no name=URL"))?;
+        let (member_name, url) = parts.ok_or_else(|| {
+            format!("invalid value `{member}` for --initial-cluster: expected name=URL")
+        })?;
         let address = address("--initial-cluster", url)?;
-        if all.contains(&address) || called.trim() == name && listed.replace(address).is_some() {
+        if all.contains(&address) || member_name.trim() == name && listed.replace(address).is_some()
+        {
             return Err(format!(
                 "--initial-cluster: `{member}` repeats a name or a URL"
             ));
@@ -75,7 +77,9 @@ fn members<'a>(
         .parse()
         .is_ok_and(|a: SocketAddr| a.ip().is_unspecified() || a.port() == 0)
     {
-        return Err(format!("{ADVERTISE}: other members cannot call {own}"));
+        return Err(format!(
+            "{ADVERTISE}: other members cannot connect to {own}; set a specific IP and port"
+        ));
     }
     if !all.is_empty() && listed != Some(own) {
         return Err(format!(
@@ -93,20 +97,21 @@ fn tls(env: &Env, args: &EtcdPeers) -> Outcome<Tls> {
     );
     let (Some(certificate), Some(key), Some(trusted)) = files else {
         return Err(
-            "--listen-peer-urls needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+            "--listen-peer-urls requires --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
                 .to_owned(),
         );
     };
-    let serves = credentials("--peer-cert-file", certificate, key)?;
-    let identity = ServerIdentity::new(&serves).map_err(|e| format!("--peer-cert-file: {e}"))?;
-    let calls = match (&args.peer_client_cert_file, &args.peer_client_key_file) {
+    let server_credentials = credentials("--peer-cert-file", certificate, key)?;
+    let identity =
+        ServerIdentity::new(&server_credentials).map_err(|e| format!("--peer-cert-file: {e}"))?;
+    let client_credentials = match (&args.peer_client_cert_file, &args.peer_client_key_file) {
         (Some(certificate), Some(key)) => credentials("--peer-client-cert-file", certificate, key)?,
-        _ => serves,
+        _ => server_credentials,
     };
     let authority = read(trusted)?;
     let failed = |e| format!("--peer-trusted-ca-file: {}: {e}", trusted.display());
     let server = pki::server_config(env, &identity, &authority).map_err(failed)?;
-    let client = pki::client_config(env, &authority, Some(&calls)).map_err(failed)?;
-    // the transport turns away whoever shows no certificate
+    let client = pki::client_config(env, &authority, Some(&client_credentials)).map_err(failed)?;
+    // The transport rejects peers without a certificate, so any verified one is accepted.
     Ok(Tls::new(server, Arc::new(client), None, |_| true))
 }

@@ -1,4 +1,4 @@
-//! Keeps the node's DNS server bound to the gateway address, and the DNS address led to it.
+//! Runs the node's DNS server on the gateway address and redirects the cluster DNS address to it.
 
 use super::PodNetwork;
 use luthier::{
@@ -25,7 +25,7 @@ pub(super) async fn serve(
     let resolv_conf = resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into());
     let start = async |gateway: Ipv4Addr| -> Result<Server, Error> {
         let address = match pods.nft {
-            // A port of the kernel's choice leaves port 53 to a resolver on this machine.
+            // An ephemeral port leaves port 53 free for a resolver on the host.
             Some(_) => (gateway, 0),
             None => (pods.dns_address, DNS_PORT),
         };

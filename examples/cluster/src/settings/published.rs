@@ -1,10 +1,10 @@
-//! The recorded settings as a ConfigMap, for agents and for control loops that run alone. Masters
+//! Publishes the recorded settings as a ConfigMap for agents and standalone controllers. Servers
 //! write it and never read it.
 
 use super::{DEFAULT_DOMAIN, Setting, Settings, Values, first_address};
 use crate::{
     Outcome,
-    data_dir::{DataDir, write_whole},
+    data_dir::{DataDir, write_atomically},
     keys,
 };
 use k8s_openapi::api::{
@@ -22,9 +22,9 @@ use std::time::Duration;
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "luthier-settings";
-/// An agent must start its pods while the API is away.
+/// Time limit for reading the ConfigMap: an agent must start its pods even if the API is down.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The file in which an agent remembers the cluster's domain.
+/// Name of the file in which an agent caches the cluster domain.
 const DOMAIN_FILE: &str = "cluster-domain";
 
 /// Writes the ConfigMap, and lets every authenticated user read it.
@@ -54,8 +54,8 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
     Ok(())
 }
 
-/// Deletes the ServiceCIDR and the Service `kubernetes` if they are of an earlier service range.
-/// The API server creates them again.
+/// Deletes the `kubernetes` ServiceCIDR and Service if they belong to a previous Service range. The
+/// API server recreates them.
 pub(crate) async fn retire_service_range(admin: Client, settings: &Settings) -> kube::Result<()> {
     let (range, params) = (settings.services[0], DeleteParams::default());
     let services = Api::<Service>::namespaced(admin.clone(), "default");
@@ -67,13 +67,13 @@ pub(crate) async fn retire_service_range(admin: Client, settings: &Settings) -> 
         && old.first() != Some(&range.to_string())
     {
         ranges.delete("kubernetes", &params).await?;
-        // Its finalizer would hold it for as long as a Service has an address in it.
-        let (params, free) = (
+        // The finalizer would block deletion while any Service has an address in the range.
+        let (params, clear_finalizers) = (
             PatchParams::default(),
             json!({ "metadata": { "finalizers": null } }),
         );
         match ranges
-            .patch("kubernetes", &params, &Patch::Merge(free))
+            .patch("kubernetes", &params, &Patch::Merge(clear_finalizers))
             .await
         {
             Err(e) if !e.is_not_found() => return Err(e),
@@ -114,11 +114,11 @@ pub(crate) async fn agent_domain(
         _ => std::fs::read_to_string(&file).ok(),
     };
     if let Some(recorded) = &recorded {
-        write_whole(&file, recorded)?;
+        write_atomically(&file, recorded)?;
         if let Some(flag) = flag.filter(|flag| flag != recorded) {
             tracing::warn!(
                 "--cluster-domain is {flag}, but the cluster has recorded {recorded}: pods on this \
-                 node resolve other names than those elsewhere"
+                 node use a different DNS domain from the rest of the cluster"
             );
         }
     }

@@ -9,21 +9,18 @@ const SECRET: &str = "/registry/core/secrets/default/a";
 struct Cluster {
     env: Env,
     store: MemoryStore,
-    folders: TempDir,
+    dirs: TempDir,
 }
 
 impl Cluster {
     fn new() -> Self {
         let env = Env::real();
-        let (store, folders) = (MemoryStore::new(&env), tempfile::tempdir().unwrap());
-        Self {
-            env,
-            store,
-            folders,
-        }
+        let (store, dirs) = (MemoryStore::new(&env), tempfile::tempdir().unwrap());
+        Self { env, store, dirs }
     }
 
-    /// Returns a cluster as a release without a record left it, with the keys of the master `a`.
+    /// Returns a cluster written by a release that recorded no settings, with the keys of server
+    /// `a`.
     async fn of_earlier_release(api_address: &str) -> Self {
         let cluster = Self::new();
         cluster.put("/registry/core/namespaces/default", "{}").await;
@@ -31,9 +28,9 @@ impl Cluster {
         cluster
             .put("/registry/core/services/default/kubernetes", &service)
             .await;
-        let pki = Directory::open(cluster.env.clone(), cluster.folders.path().join("a")).unwrap();
+        let pki = PkiDir::open(cluster.env.clone(), cluster.dirs.path().join("a")).unwrap();
         let sealed =
-            Sealer::new(cluster.env.clone(), pki.sealing_key()).seal(SECRET.as_bytes(), b"{}");
+            Encryptor::new(cluster.env.clone(), pki.sealing_key()).seal(SECRET.as_bytes(), b"{}");
         cluster.store.put(SECRET, sealed).await.unwrap();
         cluster
     }
@@ -42,19 +39,21 @@ impl Cluster {
         self.store.put(key, value.to_owned()).await.unwrap();
     }
 
-    /// Starts the master whose keys are in the folder `master`.
-    async fn start(&self, master: &str, flags: &str) -> Outcome<Settings> {
+    /// Starts the server whose keys are in the directory named `server`.
+    async fn start(&self, server: &str, flags: &str) -> Outcome<Settings> {
         let args = Cli::parse_from(
             ["luthier", "up"]
                 .into_iter()
                 .chain(flags.split_whitespace()),
         );
-        let folder = self.folders.path().join(master);
+        let pki_dir = self.dirs.path().join(server);
         let mut request = Request::of(&args.up().server)?;
-        (request.missing_keys, request.has_peers) = (keys::missing(&folder), true);
-        let generated = keys::Generated::in_folder(&folder);
-        let pki = Directory::open(self.env.clone(), &folder).unwrap();
-        let settings = request.agree(&self.env, &self.store, &pki, &folder).await?;
+        (request.missing_keys, request.has_peers) = (keys::missing(&pki_dir), true);
+        let generated = keys::Generated::in_dir(&pki_dir);
+        let pki = PkiDir::open(self.env.clone(), &pki_dir).unwrap();
+        let settings = request
+            .reconcile(&self.env, &self.store, &pki, &pki_dir)
+            .await?;
         generated.keep();
         self.put("/registry/core/namespaces/default", "{}").await;
         Ok(settings)
@@ -71,17 +70,17 @@ async fn recorded_flag_is_adopted_if_unset_refused_if_different_and_changed_on_r
     ] {
         let cluster = Cluster::new();
         let start = async |flags: &str| cluster.start("a", flags).await.map(|s| format!("{s:?}"));
-        let begun = start(&format!("--{name} {first}")).await.unwrap();
-        assert_eq!(start("").await.unwrap(), begun);
+        let initial = start(&format!("--{name} {first}")).await.unwrap();
+        assert_eq!(start("").await.unwrap(), initial);
         let refusal = start(&format!("--{name} {second}")).await.unwrap_err();
         let remedy = format!("--change-setting {name}");
         assert!(
             refusal.contains(first) && refusal.contains(&remedy),
             "{refusal}"
         );
-        assert!(start(&remedy).await.unwrap_err().contains("needs"));
+        assert!(start(&remedy).await.unwrap_err().contains("requires"));
         let changed = start(&format!("--{name} {second} {remedy}")).await.unwrap();
-        assert_ne!(changed, begun);
+        assert_ne!(changed, initial);
         assert_eq!(start("").await.unwrap(), changed);
     }
 }
@@ -98,9 +97,9 @@ async fn master_with_any_other_key_is_refused_and_leaves_no_generated_key() {
                 .unwrap_err()
                 .contains("keys are not in")
         );
-        assert!(!cluster.folders.path().join("b").exists());
-        let folder = cluster.folders.path().join("a");
-        std::fs::remove_file(folder.join(file)).unwrap();
+        assert!(!cluster.dirs.path().join("b").exists());
+        let pki_dir = cluster.dirs.path().join("a");
+        std::fs::remove_file(pki_dir.join(file)).unwrap();
         assert!(
             cluster
                 .start("a", "")
@@ -108,18 +107,18 @@ async fn master_with_any_other_key_is_refused_and_leaves_no_generated_key() {
                 .unwrap_err()
                 .contains(&format!("({file})"))
         );
-        assert_eq!(keys::missing(&folder), [file]);
+        assert_eq!(keys::missing(&pki_dir), [file]);
     }
 }
 
 #[tokio::test]
 async fn cluster_without_a_record_opens_only_with_its_own_keys() {
     let cluster = Cluster::of_earlier_release("10.43.0.1").await;
-    Directory::open(cluster.env.clone(), cluster.folders.path().join("foreign")).unwrap();
-    for master in ["empty", "foreign"] {
+    PkiDir::open(cluster.env.clone(), cluster.dirs.path().join("foreign")).unwrap();
+    for server in ["empty", "foreign"] {
         assert!(
             cluster
-                .start(master, "")
+                .start(server, "")
                 .await
                 .unwrap_err()
                 .contains("keys are not in")
@@ -135,7 +134,7 @@ async fn cluster_without_a_record_opens_only_with_its_own_keys() {
 }
 
 #[tokio::test]
-async fn master_without_flags_does_not_record_defaults_over_an_earlier_clusters_ranges() {
+async fn server_without_flags_does_not_record_defaults_over_existing_ranges() {
     let cluster = Cluster::of_earlier_release("10.50.0.1").await;
     cluster.start("a", "").await.unwrap();
     let flags = "--service-cidr 10.50.0.0/16 --service-node-port-range 20000-20019";
@@ -146,7 +145,7 @@ async fn master_without_flags_does_not_record_defaults_over_an_earlier_clusters_
 }
 
 #[tokio::test]
-async fn change_of_keys_sets_secrets_aside_and_the_old_keys_bring_them_back() {
+async fn key_change_hides_secrets_and_old_keys_restore_them() {
     let cluster = Cluster::of_earlier_release("10.43.0.1").await;
     cluster.start("b", "--change-setting keys").await.unwrap();
     assert!(cluster.store.get(SECRET).await.unwrap().is_none());

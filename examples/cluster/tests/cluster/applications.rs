@@ -1,6 +1,6 @@
 //! Applications that were not written for Luthier: Helm's starter chart, nginx and Redis.
 
-use crate::site::Site;
+use crate::testbed::Testbed;
 use luthier_lab::{Image, find_program};
 use std::fs;
 
@@ -19,40 +19,41 @@ fn nginx(page: &str) -> Image {
 
 #[test]
 fn first_commands_of_the_readme_get_an_answer_from_nginx() {
-    let Some(mut site) = Site::new(1, &["nginx", "curl"]) else {
+    let Some(mut testbed) = Testbed::new(1, &["nginx", "curl"]) else {
         return;
     };
-    site.push("nginx:latest", &nginx("Welcome"));
-    site.cluster.start_all(&[]).unwrap();
+    testbed.push("nginx:latest", &nginx("Welcome"));
+    testbed.cluster.start_all(&[]).unwrap();
     let mut blocks = include_str!("../../../../README.md").split("```");
     let commands = blocks
         .find(|block| block.contains("--image=nginx"))
         .unwrap();
     let commands = commands.strip_prefix("sh").unwrap();
     let script = format!("ln -s data luthier-data; export no_proxy='*'{commands}");
-    assert!(site.on_host(0, &script).ends_with("Welcome"));
+    assert!(testbed.on_host(0, &script).ends_with("Welcome"));
 }
 
 #[test]
 fn helm_starter_chart_installs_tests_upgrades_and_rolls_back() {
-    let Some(mut site) = Site::new(1, &["nginx"]) else {
+    let Some(mut testbed) = Testbed::new(1, &["nginx"]) else {
         return;
     };
-    site.push("nginx:one", &nginx("one"));
-    site.push("nginx:two", &nginx("two"));
-    site.cluster.start_all(&[]).unwrap();
+    testbed.push("nginx:one", &nginx("one"));
+    testbed.push("nginx:two", &nginx("two"));
+    testbed.cluster.start_all(&[]).unwrap();
     let page = || {
-        // `--wait` returns while the pods of the previous revision still end.
-        site.sh("until [ $(kubectl get pods -l pod-template-hash -o name | wc -l) = 1 ]; do sleep 0.2; done");
-        site.sh("kubectl exec deployment/web-chart -- wget -qO- http://web-chart")
+        // `--wait` returns while the pods of the previous revision are still terminating.
+        testbed.sh("until [ $(kubectl get pods -l pod-template-hash -o name | wc -l) = 1 ]; do sleep 0.2; done");
+        testbed.sh("kubectl exec deployment/web-chart -- wget -qO- http://web-chart")
     };
 
-    site.sh("helm create chart && helm install web chart --set image.tag=one --wait --timeout 2m");
-    assert!(site.sh("helm test web").contains("Succeeded"));
+    testbed
+        .sh("helm create chart && helm install web chart --set image.tag=one --wait --timeout 2m");
+    assert!(testbed.sh("helm test web").contains("Succeeded"));
     assert_eq!(page(), "one");
-    site.sh("helm upgrade web chart --set image.tag=two --wait --timeout 2m");
+    testbed.sh("helm upgrade web chart --set image.tag=two --wait --timeout 2m");
     assert_eq!(page(), "two");
-    site.sh("helm rollback web 1 --wait --timeout 2m");
+    testbed.sh("helm rollback web 1 --wait --timeout 2m");
     assert_eq!(page(), "one");
 }
 
@@ -103,32 +104,32 @@ spec:
 
 #[test]
 fn nginx_and_redis_find_each_other_by_name_and_redis_keeps_its_data() {
-    let Some(mut site) = Site::new(2, &["nginx", "redis-cli", "redis-check-rdb"]) else {
+    let Some(mut testbed) = Testbed::new(2, &["nginx", "redis-cli", "redis-check-rdb"]) else {
         return;
     };
     // Debian's redis-server is this program under another name.
     let server = fs::read(find_program("redis-check-rdb").unwrap()).unwrap();
     let redis = Image::busybox().unwrap().with_program("redis-check-rdb");
     let redis = redis.unwrap().with_file("/bin/redis-server", server);
-    site.push("redis:7", &redis);
-    site.push(
+    testbed.push("redis:7", &redis);
+    testbed.push(
         "nginx:1",
         &nginx("hello").with_program("redis-cli").unwrap(),
     );
-    site.cluster.start_all(&[]).unwrap();
+    testbed.cluster.start_all(&[]).unwrap();
     let redis = |command: &str| {
-        site.sh("kubectl wait --for=create pod/redis-0 && kubectl wait --for=condition=Ready pod/redis-0 --timeout 2m");
+        testbed.sh("kubectl wait --for=create pod/redis-0 && kubectl wait --for=condition=Ready pod/redis-0 --timeout 2m");
         let cli = "kubectl exec deployment/web -- redis-cli -h redis-0.redis";
         // The name appears once the endpoint has reached the node.
-        site.sh(&format!("until {cli} ping; do sleep 0.2; done"));
-        site.sh(&format!("{cli} {command}"))
+        testbed.sh(&format!("until {cli} ping; do sleep 0.2; done"));
+        testbed.sh(&format!("{cli} {command}"))
     };
 
-    site.apply(WEB_AND_REDIS);
-    site.sh("kubectl rollout status deployment/web --timeout 2m");
+    testbed.apply(WEB_AND_REDIS);
+    testbed.sh("kubectl rollout status deployment/web --timeout 2m");
     assert_eq!(redis("set greeting kept"), "OK\n");
     let fetch = "kubectl exec redis-0 -- wget -qO- http://web.default.svc.cluster.local";
-    assert_eq!(site.sh(fetch), "hello");
-    site.sh("kubectl delete pod redis-0");
+    assert_eq!(testbed.sh(fetch), "hello");
+    testbed.sh("kubectl delete pod redis-0");
     assert_eq!(redis("get greeting"), "kept\n");
 }

@@ -1,23 +1,23 @@
-//! Real containers, from an image in a tar file. As root; otherwise it is told that nothing was tested.
+//! OCI containers from an image archive. These tests need root and report a skip otherwise.
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 use luthier_lab::Image;
 use std::path::Path;
 
-/// An image with one program that is many.
+/// The busybox image that the tests import.
 pub(crate) const IMAGE: &str = "busybox:test";
 
-/// A place that has the image; `None` where containers cannot be run, which is told.
-pub(crate) fn place() -> Option<Place> {
-    let place = Place::new()?;
+/// Returns a sandbox with the image, or reports the skip if containers cannot run.
+pub(crate) fn sandbox() -> Option<Sandbox> {
+    let sandbox = Sandbox::new()?;
     let (Ok(image), true) = (Image::busybox(), nix::unistd::geteuid().is_root()) else {
         eprintln!("SKIPPED a test of containers: it needs root and /bin/busybox");
         return None;
     };
     let image = image.with_file("/in-the-image", "yes\n");
     let archive = image.archive(&format!("docker.io/library/{IMAGE}"));
-    place.file("data/images/busybox.tar", archive.unwrap());
-    Some(place)
+    sandbox.file("data/images/busybox.tar", archive.unwrap());
+    Some(sandbox)
 }
 
 fn pod(name: &str, script: &str, more: &str) -> String {
@@ -39,10 +39,10 @@ spec:
 }
 
 #[test]
-fn a_container_sees_its_own_world_and_has_its_limits() {
-    let Some(place) = place() else { return };
-    let _up = place.up(&[]);
-    place.file(
+fn container_is_isolated_and_its_memory_limit_is_enforced() {
+    let Some(sandbox) = sandbox() else { return };
+    let _up = sandbox.up(&[]);
+    sandbox.file(
         "pods.yaml",
         [
             pod(
@@ -59,10 +59,10 @@ fn a_container_sees_its_own_world_and_has_its_limits() {
         ]
         .concat(),
     );
-    place.sh(
+    sandbox.sh(
         "kubectl apply -f pods.yaml; kubectl wait --for=condition=Ready pod/calm --timeout 120s",
     );
-    let inside = |script: &str| place.sh(&format!("kubectl exec calm -- {script}"));
+    let inside = |script: &str| sandbox.sh(&format!("kubectl exec calm -- {script}"));
     assert_eq!(inside("cat /in-the-image"), "yes\n");
     assert_eq!(inside("hostname"), "calm\n");
     let processes = inside("ps");
@@ -70,29 +70,32 @@ fn a_container_sees_its_own_world_and_has_its_limits() {
         processes.lines().count() < 6 && !processes.contains("luthier up"),
         "{processes}"
     );
-    assert!(!inside("ls /").contains("home"), "the host's root");
+    assert!(
+        !inside("ls /").contains("home"),
+        "the host's root must not be visible"
+    );
     assert!(
         Path::new("/home").exists(),
-        "what the line above says nothing without"
+        "the previous assertion requires /home on the host"
     );
     let reason = "{.status.containerStatuses[0].lastState.terminated.reason}{.status.containerStatuses[0].state.terminated.reason}";
-    place.sh(&format!(
+    sandbox.sh(&format!(
         "until kubectl get pod hungry -o jsonpath='{reason}' | grep OOMKilled; do sleep 0.1; done"
     ));
     let waits = "{.status.containerStatuses[0].state.waiting.reason}";
-    place.sh(&format!(
+    sandbox.sh(&format!(
         "until kubectl get pod broken -o jsonpath='{waits}' | grep CrashLoopBackOff; do sleep 0.1; done"
     ));
 }
 
 #[test]
-fn probes_graces_and_killed_programs() {
-    let Some(place) = place() else { return };
-    let _up = place.up(&[]);
+fn probes_restarts_and_grace_periods_take_effect() {
+    let Some(sandbox) = sandbox() else { return };
+    let _up = sandbox.up(&[]);
     let probe = "{ exec: { command: [test, -e, /FILE] }, periodSeconds: 1, failureThreshold: 1 }";
     let ready = format!("readinessProbe: {}", probe.replace("FILE", "ready"));
     let alive = format!("livenessProbe: {}", probe.replace("FILE", "alive"));
-    place.file(
+    sandbox.file(
         "pods.yaml",
         [
             pod("ready", "touch /ready; while sleep 1; do :; done", &ready),
@@ -101,23 +104,23 @@ fn probes_graces_and_killed_programs() {
         ]
         .concat(),
     );
-    place.sh(
+    sandbox.sh(
         "kubectl apply -f pods.yaml; kubectl wait --for=condition=Ready pod --all --timeout 120s",
     );
 
-    place.sh("kubectl expose pod ready --port 80; kubectl wait --for=jsonpath={.endpoints[0].conditions.ready}=true endpointslices -l kubernetes.io/service-name=ready --timeout 60s");
-    place.sh("kubectl exec ready -- busybox rm /ready; kubectl wait --for=condition=Ready=false pod/ready --timeout 60s");
-    place.sh("kubectl wait --for=jsonpath={.endpoints[0].conditions.ready}=false endpointslices -l kubernetes.io/service-name=ready --timeout 60s");
+    sandbox.sh("kubectl expose pod ready --port 80; kubectl wait --for=jsonpath={.endpoints[0].conditions.ready}=true endpointslices -l kubernetes.io/service-name=ready --timeout 60s");
+    sandbox.sh("kubectl exec ready -- busybox rm /ready; kubectl wait --for=condition=Ready=false pod/ready --timeout 60s");
+    sandbox.sh("kubectl wait --for=jsonpath={.endpoints[0].conditions.ready}=false endpointslices -l kubernetes.io/service-name=ready --timeout 60s");
 
     let restarted = "--for=jsonpath={.status.containerStatuses[0].restartCount}=1 --timeout 120s";
-    place.sh(&format!(
+    sandbox.sh(&format!(
         "kubectl exec alive -- busybox rm /alive; kubectl wait {restarted} pod/alive"
     ));
-    place.sh(&format!(
+    sandbox.sh(&format!(
         "kubectl exec killed -- sh -c 'kill -9 -1' || true; kubectl wait {restarted} pod/killed"
     ));
 
-    // Twenty pods that do not want to end hold up nobody
+    // Twenty pods that ignore SIGTERM do not delay the start of a new pod.
     let stubborn = |n: usize| {
         pod(
             &format!("stubborn{n}"),
@@ -126,11 +129,15 @@ fn probes_graces_and_killed_programs() {
         )
         .replace("Seconds: 1", "Seconds: 30")
     };
-    place.file("stubborn.yaml", (0..20).map(stubborn).collect::<String>());
-    place.sh("kubectl apply -f stubborn.yaml; kubectl wait --for=condition=Ready pod --all -l 'app notin (ready)' --timeout 170s");
-    place.sh("kubectl delete -f stubborn.yaml --wait=false");
-    place.file("new.yaml", pod("new", "while sleep 1; do :; done", ""));
-    place.sh("kubectl apply -f new.yaml; kubectl wait --for=condition=Ready pod/new --timeout 25s");
-    let ending = place.sh("kubectl get pods --no-headers | grep -c Terminating");
-    assert_eq!(ending, "20\n", "their grace is not over");
+    sandbox.file("stubborn.yaml", (0..20).map(stubborn).collect::<String>());
+    sandbox.sh("kubectl apply -f stubborn.yaml; kubectl wait --for=condition=Ready pod --all -l 'app notin (ready)' --timeout 170s");
+    sandbox.sh("kubectl delete -f stubborn.yaml --wait=false");
+    sandbox.file("new.yaml", pod("new", "while sleep 1; do :; done", ""));
+    sandbox
+        .sh("kubectl apply -f new.yaml; kubectl wait --for=condition=Ready pod/new --timeout 25s");
+    let terminating = sandbox.sh("kubectl get pods --no-headers | grep -c Terminating");
+    assert_eq!(
+        terminating, "20\n",
+        "the pods must still be in their grace period"
+    );
 }

@@ -1,10 +1,10 @@
-//! The whole process killed at its worst moment, and what is left of a cluster that was taken down.
+//! Recovery from SIGKILL during writes, and cleanup by `luthier down`.
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 use std::{collections::BTreeSet, fs, process::Command};
 
-/// What a cluster may leave behind on a machine, by name.
-fn traces(mark: &str) -> BTreeSet<String> {
+/// Returns the command lines of all processes that contain `mark`.
+fn processes_with(mark: &str) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
         if let Ok(command) = fs::read(entry.path().join("cmdline")) {
@@ -18,16 +18,16 @@ fn traces(mark: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_kill_and_pods_run_on() {
-    if let Some(place) = Place::new() {
-        kill_and_restart(&place);
+fn acknowledged_writes_and_pods_survive_sigkill() {
+    if let Some(sandbox) = Sandbox::new() {
+        kill_and_restart(&sandbox);
     }
 }
 
-pub(crate) fn kill_and_restart(place: &Place) {
-    let mark = format!("marked-at-{};", place.address);
-    let mut up = place.up(&["--keep"]);
-    place.file(
+pub(crate) fn kill_and_restart(sandbox: &Sandbox) {
+    let mark = format!("marked-at-{};", sandbox.address);
+    let mut up = sandbox.up(&["--keep"]);
+    sandbox.file(
         "pod.yaml",
         "
 apiVersion: v1
@@ -38,11 +38,11 @@ spec:
   containers: [{ name: main, image: 'host:/bin/sh', command: [/bin/sh, -c, ': MARK while sleep 0.1; do :; done'] }]
 ".replace("MARK", &mark),
     );
-    place.sh(
+    sandbox.sh(
         "kubectl apply -f pod.yaml; kubectl wait --for=condition=Ready pod/steady --timeout 120s",
     );
     let id = "kubectl get pod steady -o jsonpath='{.status.containerStatuses[0].containerID} {.status.containerStatuses[0].restartCount}'";
-    let before = place.sh(id);
+    let before = sandbox.sh(id);
 
     let write = "kubectl create --raw /api/v1/namespaces/default/configmaps -f";
     let many = format!(
@@ -54,13 +54,13 @@ spec:
          kill -9 {pid}; wait",
         pid = up.id()
     );
-    place.sh(&many);
-    assert!(!up.wait(), "it was killed");
-    let left = traces(&mark);
-    assert_eq!(left.len(), 1, "the pod runs on: {left:?}");
+    sandbox.sh(&many);
+    assert!(!up.wait(), "the killed process must not exit successfully");
+    let left = processes_with(&mark);
+    assert_eq!(left.len(), 1, "the pod must keep running: {left:?}");
 
-    let _up = place.up(&["--keep"]);
-    place.sh(
+    let _up = sandbox.up(&["--keep"]);
+    sandbox.sh(
         "kubectl get configmaps -o json > now.json
          cat acknowledged.* | while read -r object; do
            [ -n \"$object\" ] || continue
@@ -68,14 +68,20 @@ spec:
            grep -q \"$(echo $version | sed 's/:/: /')\" now.json || { echo lost $object >&2; exit 1; }
          done",
     );
-    assert_eq!(place.sh(id), before, "the same container, never restarted");
+    assert_eq!(
+        sandbox.sh(id),
+        before,
+        "the container must not be restarted"
+    );
 }
 
 #[test]
-fn nothing_is_left_of_a_cluster_that_was_taken_down() {
-    let Some(place) = Place::new() else { return };
-    let _up = place.up(&["--keep"]);
-    place.file(
+fn down_leaves_no_mounts_cgroups_or_processes() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    let _up = sandbox.up(&["--keep"]);
+    sandbox.file(
         "pod.yaml",
         "
 apiVersion: v1
@@ -91,14 +97,14 @@ spec:
   volumes: [{ name: scratch, emptyDir: { medium: Memory } }]
 ",
     );
-    place.sh(
+    sandbox.sh(
         "kubectl apply -f pod.yaml; kubectl wait --for=condition=Ready pod/held --timeout 120s",
     );
-    let data = place.data().display().to_string();
-    place.sh(&format!("luthier down --data-dir {data}"));
-    let id = fs::read_to_string(place.data().join("id")).unwrap();
-    let left = |what: &str| {
-        let out = Command::new("sh").args(["-c", what]).output().unwrap();
+    let data = sandbox.data().display().to_string();
+    sandbox.sh(&format!("luthier down --data-dir {data}"));
+    let id = fs::read_to_string(sandbox.data().join("id")).unwrap();
+    let left = |script: &str| {
+        let out = Command::new("sh").args(["-c", script]).output().unwrap();
         String::from_utf8(out.stdout).unwrap()
     };
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();

@@ -1,6 +1,7 @@
-//! Kubernetes' own scheduler and controller manager in place of ours, speaking protobuf.
+//! The upstream kube-scheduler and kube-controller-manager, which use protobuf, replacing
+//! Luthier's.
 
-use crate::site::Site;
+use crate::testbed::Testbed;
 use luthier_lab::{Daemon, Image, find_program};
 use std::process::Command;
 
@@ -45,51 +46,53 @@ spec:
     volumeMounts: [{ name: config, mountPath: /config }]
 ";
 
-fn controller_manager(site: &Site) -> Daemon {
-    site.sh("kubectl config view --raw -o 'jsonpath={..certificate-authority-data}' | base64 -d >ca.crt");
+fn controller_manager(testbed: &Testbed) -> Daemon {
+    testbed.sh("kubectl config view --raw -o 'jsonpath={..certificate-authority-data}' | base64 -d >ca.crt");
     let mut command = Command::new(find_program("kube-controller-manager").unwrap());
-    command.arg("--kubeconfig").arg(site.cluster.kubeconfig());
+    command
+        .arg("--kubeconfig")
+        .arg(testbed.cluster.kubeconfig());
     command.args(["--root-ca-file=ca.crt", "--secure-port=0"]);
     command.args(["--allocate-node-cidrs", "--cluster-cidr=10.42.0.0/16"]);
     command.arg("--flex-volume-plugin-dir=plugins");
-    command.current_dir(site.path());
-    let log = site.path().join("kube-controller-manager.log");
+    command.current_dir(testbed.path());
+    let log = testbed.path().join("kube-controller-manager.log");
     Daemon::start(command, &log, "acquired lease").unwrap()
 }
 
 #[test]
 fn upstream_scheduler_in_a_pod_and_controller_manager_run_the_cluster() {
-    let Some(mut site) = Site::new(1, &["kube-scheduler", "kube-controller-manager"]) else {
+    let Some(mut testbed) = Testbed::new(1, &["kube-scheduler", "kube-controller-manager"]) else {
         return;
     };
     let scheduler = Image::busybox().unwrap().with_program("kube-scheduler");
-    site.push("kube-scheduler:1", &scheduler.unwrap());
+    testbed.push("kube-scheduler:1", &scheduler.unwrap());
     let without_ours = ["--disable-controller-manager", "--disable-scheduler"];
-    site.cluster.start(0, &without_ours).unwrap();
-    let manager = controller_manager(&site);
-    site.sh("kubectl wait --for=create serviceaccount/default --timeout 1m");
-    site.sh("kubectl wait --for=create configmap/kube-root-ca.crt --timeout 1m");
-    site.apply(SCHEDULER);
+    testbed.cluster.start(0, &without_ours).unwrap();
+    let manager = controller_manager(&testbed);
+    testbed.sh("kubectl wait --for=create serviceaccount/default --timeout 1m");
+    testbed.sh("kubectl wait --for=create configmap/kube-root-ca.crt --timeout 1m");
+    testbed.apply(SCHEDULER);
 
-    site.sh("kubectl create deployment web --image=busybox --replicas=3 -- sh -c 'trap exit TERM; httpd -h /etc; sleep 1000 & wait'");
-    site.sh("kubectl expose deployment web --port 80");
-    site.sh("kubectl rollout status deployment/web --timeout 2m");
+    testbed.sh("kubectl create deployment web --image=busybox --replicas=3 -- sh -c 'trap exit TERM; httpd -h /etc; sleep 1000 & wait'");
+    testbed.sh("kubectl expose deployment web --port 80");
+    testbed.sh("kubectl rollout status deployment/web --timeout 2m");
     let schedulers =
         "kubectl get events --field-selector reason=Scheduled -o 'jsonpath={..reportingInstance}'";
-    site.sh(&format!(
+    testbed.sh(&format!(
         "until {schedulers} | grep default-scheduler-scheduler; do sleep 0.2; done"
     ));
-    site.sh("until kubectl exec scheduler -- wget -qO- http://web/group | grep nogroup; do sleep 0.2; done");
+    testbed.sh("until kubectl exec scheduler -- wget -qO- http://web/group | grep nogroup; do sleep 0.2; done");
 
     // Garbage collection, in the background and in the foreground
-    site.sh("kubectl create job once --image=busybox -- true");
-    site.sh("kubectl wait --for=condition=Complete job/once --timeout 2m");
-    site.sh("kubectl delete job once --cascade=foreground --timeout 2m");
-    assert_eq!(site.sh("kubectl get pods -l job-name=once -o name"), "");
-    site.sh("kubectl delete deployment web");
-    site.sh("kubectl wait --for=delete replicasets,pods -l app=web --timeout 2m");
+    testbed.sh("kubectl create job once --image=busybox -- true");
+    testbed.sh("kubectl wait --for=condition=Complete job/once --timeout 2m");
+    testbed.sh("kubectl delete job once --cascade=foreground --timeout 2m");
+    assert_eq!(testbed.sh("kubectl get pods -l job-name=once -o name"), "");
+    testbed.sh("kubectl delete deployment web");
+    testbed.sh("kubectl wait --for=delete replicasets,pods -l app=web --timeout 2m");
 
-    for log in [manager.log(), site.sh("kubectl logs scheduler")] {
+    for log in [manager.log(), testbed.sh("kubectl logs scheduler")] {
         let failed = log.lines().filter(|line| line.contains("Failed to watch"));
         assert_eq!(failed.collect::<Vec<_>>(), [""; 0]);
     }

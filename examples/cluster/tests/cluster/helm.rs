@@ -1,18 +1,18 @@
-//! A chart with a bit of everything.
+//! Helm's lifecycle on a chart with a CRD, a hook and the common built-in kinds.
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 
 #[test]
 fn helm_installs_upgrades_rolls_back_and_removes() {
-    if let Some(place) = Place::new() {
-        drive(&place);
+    if let Some(sandbox) = Sandbox::new() {
+        drive(&sandbox);
     }
 }
 
-pub(crate) fn drive(place: &Place) {
-    place.sh("helm create chart > /dev/null; rm -r chart/templates/* chart/values.yaml; mkdir chart/crds");
-    place.file("chart/values.yaml", "word: one\n");
-    place.file(
+pub(crate) fn drive(sandbox: &Sandbox) {
+    sandbox.sh("helm create chart > /dev/null; rm -r chart/templates/* chart/values.yaml; mkdir chart/crds");
+    sandbox.file("chart/values.yaml", "word: one\n");
+    sandbox.file(
         "chart/crds/tune.yaml",
         "
 apiVersion: apiextensions.k8s.io/v1
@@ -32,7 +32,7 @@ spec:
         properties: { spec: { type: object, properties: { key: { type: string } } } }
 ",
     );
-    place.file(
+    sandbox.file(
         "chart/templates/all.yaml",
         "
 apiVersion: v1
@@ -82,20 +82,20 @@ spec:
       containers: [{ name: main, image: 'host:/bin/true' }]
 ",
     );
-    let _up = place.up(&[]);
-    place.sh("helm install song chart --wait --timeout 2m");
+    let _up = sandbox.up(&[]);
+    sandbox.sh("helm install song chart --wait --timeout 2m");
     let word = "kubectl get configmap song -o jsonpath={.data.word}";
-    assert_eq!(place.sh(word), "one");
+    assert_eq!(sandbox.sh(word), "one");
     assert_eq!(
-        place.sh("kubectl get tune song -o jsonpath={.spec.key}"),
+        sandbox.sh("kubectl get tune song -o jsonpath={.spec.key}"),
         "one"
     );
-    place.sh("helm upgrade song chart --set word=two --wait --timeout 2m");
-    assert_eq!(place.sh(word), "two");
-    place.sh("helm rollback song 1 --wait --timeout 2m");
-    assert_eq!(place.sh(word), "one");
-    let list = place.sh("helm history song");
+    sandbox.sh("helm upgrade song chart --set word=two --wait --timeout 2m");
+    assert_eq!(sandbox.sh(word), "two");
+    sandbox.sh("helm rollback song 1 --wait --timeout 2m");
+    assert_eq!(sandbox.sh(word), "one");
+    let list = sandbox.sh("helm history song");
     assert!(list.contains("Rollback to 1"), "{list}");
-    place.sh("helm uninstall song --wait --timeout 2m");
-    assert!(place.fails(word).contains("NotFound"));
+    sandbox.sh("helm uninstall song --wait --timeout 2m");
+    assert!(sandbox.fails(word).contains("NotFound"));
 }

@@ -1,6 +1,6 @@
-//! Images from a private registry and from `luthier image`, as pods see them.
+//! Pods that use images from a private registry and from `luthier image import`.
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 use luthier_lab::{Daemon, Image, Registry, find_program};
 use std::process::Command;
 
@@ -8,13 +8,13 @@ const PRIVATE: &str = "127.0.0.1:5001/app:1";
 /// The user `u` with the password `secret`.
 const HTPASSWD: &str = "u:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\n";
 
-fn place() -> Option<Place> {
+fn sandbox() -> Option<Sandbox> {
     let programs = ["busybox", "docker-registry"].map(find_program);
     if !nix::unistd::geteuid().is_root() || programs.contains(&None) {
         eprintln!("SKIPPED a test of images: it needs root, busybox and docker-registry");
         return None;
     }
-    Place::new()
+    Sandbox::new()
 }
 
 /// Returns an archive of an image that prints `text`.
@@ -24,13 +24,13 @@ fn archive(name: &str, text: &str) -> Vec<u8> {
 }
 
 /// Runs a pod, and returns its log or the reason why its image cannot be used.
-fn outcome(place: &Place, pod: &str, image: &str, policy: &str, secrets: &[&str]) -> String {
+fn outcome(sandbox: &Sandbox, pod: &str, image: &str, policy: &str, secrets: &[&str]) -> String {
     let secrets: Vec<_> = secrets
         .iter()
         .map(|s| format!(r#"{{"name":"{s}"}}"#))
         .collect();
     let secrets = secrets.join(",");
-    let output = place.sh(&format!(
+    let output = sandbox.sh(&format!(
         r#"kubectl wait --for=create serviceaccount/default >&2
         kubectl run {pod} --image={image} --image-pull-policy={policy} --restart=Never \
             --overrides='{{"spec":{{"imagePullSecrets":[{secrets}]}}}}' >&2
@@ -47,25 +47,28 @@ fn outcome(place: &Place, pod: &str, image: &str, policy: &str, secrets: &[&str]
 
 #[test]
 fn private_image_runs_only_in_pods_whose_secret_the_registry_accepts() {
-    let Some(place) = place() else { return };
-    let directory = place.path().join("registry");
+    let Some(sandbox) = sandbox() else { return };
+    let directory = sandbox.path().join("registry");
     let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
     open.push(&archive(PRIVATE, "first")).unwrap();
-    place.file("htpasswd", HTPASSWD);
+    sandbox.file("htpasswd", HTPASSWD);
     let mut command = Command::new(find_program("docker-registry").unwrap());
     command.arg("serve").arg(directory.join("config.json"));
     command.env("REGISTRY_HTTP_ADDR", "127.0.0.1:5001");
     command.env("REGISTRY_AUTH_HTPASSWD_REALM", "test");
-    command.env("REGISTRY_AUTH_HTPASSWD_PATH", place.path().join("htpasswd"));
+    command.env(
+        "REGISTRY_AUTH_HTPASSWD_PATH",
+        sandbox.path().join("htpasswd"),
+    );
     let _private = Daemon::start(command, &directory.join("private.log"), "listening on").unwrap();
-    let _cluster = place.up(&[]);
-    place.sh("for password in secret wrong; do
+    let _cluster = sandbox.up(&[]);
+    sandbox.sh("for password in secret wrong; do
         kubectl create secret docker-registry $password --docker-server=127.0.0.1:5001 \
             --docker-username=u --docker-password=$password
     done");
-    let run = |pod, policy, secrets| outcome(&place, pod, PRIVATE, policy, secrets);
+    let run = |pod, policy, secrets| outcome(&sandbox, pod, PRIVATE, policy, secrets);
     assert_eq!(run("a", "IfNotPresent", &["wrong", "secret"]), "first");
-    let id = place.sh("kubectl get pod a -o jsonpath='{.status.containerStatuses[0].imageID}'");
+    let id = sandbox.sh("kubectl get pod a -o jsonpath='{.status.containerStatuses[0].imageID}'");
     assert!(id.starts_with("127.0.0.1:5001/app@sha256:"), "{id}");
     assert_eq!(run("b", "Never", &["secret"]), "first");
     for (pod, policy, secrets, reason) in [
@@ -83,23 +86,23 @@ fn private_image_runs_only_in_pods_whose_secret_the_registry_accepts() {
 
 #[test]
 fn image_command_works_before_and_while_the_node_runs() {
-    let Some(place) = place() else { return };
-    place.file("before.tar", archive("r.test/app:before", "before"));
-    place.file("while.tar", archive("r.test/app:while", "while"));
-    place.sh("luthier image import before.tar --data-dir data");
-    let _cluster = place.up(&[]);
-    place.sh("gzip -1 < while.tar | luthier image import - --data-dir data");
-    let run = |pod, tag| outcome(&place, pod, &format!("r.test/app:{tag}"), "Never", &[]);
+    let Some(sandbox) = sandbox() else { return };
+    sandbox.file("before.tar", archive("r.test/app:before", "before"));
+    sandbox.file("while.tar", archive("r.test/app:while", "while"));
+    sandbox.sh("luthier image import before.tar --data-dir data");
+    let _cluster = sandbox.up(&[]);
+    sandbox.sh("gzip -1 < while.tar | luthier image import - --data-dir data");
+    let run = |pod, tag| outcome(&sandbox, pod, &format!("r.test/app:{tag}"), "Never", &[]);
     assert_eq!(run("a", "before"), "before");
     assert_eq!(run("b", "while"), "while");
-    place.sh("luthier image rm r.test/app:before --data-dir data");
+    sandbox.sh("luthier image rm r.test/app:before --data-dir data");
     assert!(run("c", "before").contains("ErrImageNeverPull"));
-    let list = place.sh("luthier image list --data-dir data");
+    let list = sandbox.sh("luthier image list --data-dir data");
     let [_, name, id, ..] = Vec::from_iter(list.split_whitespace().skip(2))[..] else {
         panic!("{list}");
     };
     assert_eq!((name, list.lines().count()), ("r.test/app:while", 2));
     let remove = format!("luthier image rm {id} --data-dir data");
-    place.sh(&remove);
-    assert!(place.fails(&remove).contains("no image"));
+    sandbox.sh(&remove);
+    assert!(sandbox.fails(&remove).contains("no image"));
 }

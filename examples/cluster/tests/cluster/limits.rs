@@ -1,9 +1,9 @@
-//! The program under a memory cap of 1 GB, with input that is past each limit.
+//! Sends input that exceeds each limit to a server with a 1 GB memory cap.
 
 #[path = "../../../../core/apiserver/src/api/oversized_inputs_tests.rs"]
 mod inputs;
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 use futures::{StreamExt, future::join_all, stream};
 use kube::{Client, Config, config::Kubeconfig};
 use luthier::env::Env;
@@ -84,7 +84,7 @@ async fn create(client: &Client, path: &str, object: serde_json::Value) -> (u16,
 }
 
 /// Checks that a write and a health check succeed.
-async fn goes_on(client: &Client, after: &str) {
+async fn assert_still_serving(client: &Client, after: &str) {
     let (code, text) = create(client, MAPS, json!({"metadata": {"generateName": "a"}})).await;
     assert_eq!(code, 201, "after {after}: {text}");
     assert_eq!(
@@ -98,10 +98,11 @@ async fn send_oversized(env: &Env, client: &Client) {
     for input in inputs::all() {
         let start = env.now();
         let rejected = async {
-            let answer = send(client, input.method, &input.path, input.media, input.body).await;
-            (answer, env.now() - start)
+            let response = send(client, input.method, &input.path, input.media, input.body).await;
+            (response, env.now() - start)
         };
-        let (((code, text), took), ()) = futures::join!(rejected, goes_on(client, input.name));
+        let (((code, text), took), ()) =
+            futures::join!(rejected, assert_still_serving(client, input.name));
         eprintln!("{:>6} ms  {code}  {}", took.as_millis(), input.name);
         assert_eq!(code, input.code, "{}: {text:.400}", input.name);
         assert!(text.contains(input.message), "{}: {text:.400}", input.name);
@@ -125,7 +126,10 @@ async fn flood_with_bodies(env: &Env, client: &Client) {
         .map(one)
         .buffer_unordered(200)
         .map(|(code, _)| code);
-    let (codes, ()) = futures::join!(codes.collect::<Vec<_>>(), goes_on(client, "a flood"));
+    let (codes, ()) = futures::join!(
+        codes.collect::<Vec<_>>(),
+        assert_still_serving(client, "a flood")
+    );
     let rejected = codes.iter().filter(|code| **code == 429).count();
     eprintln!(
         "{:>6} ms  {rejected} of 600 got 429  large bodies",
@@ -137,8 +141,8 @@ async fn flood_with_bodies(env: &Env, client: &Client) {
     );
 }
 
-/// Changes an object of 0.9 MB 150 times, beside 200 watches that are not read.
-async fn churn_beside_slow_watchers(env: &Env, client: &Client, slow: &Client) {
+/// Updates a 0.9 MB object 150 times while 200 watches are open and unread.
+async fn churn_with_slow_watchers(env: &Env, client: &Client, slow: &Client) {
     let large = json!({"metadata": {"name": "large"}, "data": {"text": "x".repeat(900_000)}});
     let watch = |_| {
         let request = hyper::Request::get(format!("{MAPS}?watch=1"));
@@ -163,10 +167,10 @@ async fn churn_beside_slow_watchers(env: &Env, client: &Client, slow: &Client) {
 
 #[test]
 fn oversized_inputs_are_rejected_under_a_memory_cap_and_other_requests_go_on() {
-    let Some((cap, place)) = Cap::new().zip(Place::new()) else {
+    let Some((cap, sandbox)) = Cap::new().zip(Sandbox::new()) else {
         return;
     };
-    let server = place.master(&[]);
+    let server = sandbox.server(&[]);
     fs::write(cap.0.join("cgroup.procs"), server.id().to_string()).unwrap();
     let version = json!({
         "name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": inputs::schema()},
@@ -177,8 +181,8 @@ fn oversized_inputs_are_rejected_under_a_memory_cap_and_other_requests_go_on() {
         "metadata": {"name": "foos.example.com"},
         "spec": {"group": "example.com", "scope": "Namespaced", "names": names, "versions": [version]},
     });
-    place.file("definition.json", definition.to_string());
-    place.sh("kubectl create -f definition.json
+    sandbox.file("definition.json", definition.to_string());
+    sandbox.sh("kubectl create -f definition.json
         kubectl wait --for=condition=Established crd/foos.example.com --timeout=60s
         kubectl create clusterrolebinding slow --clusterrole=cluster-admin --user=slow");
 
@@ -188,7 +192,7 @@ fn oversized_inputs_are_rejected_under_a_memory_cap_and_other_requests_go_on() {
         .build();
     runtime.unwrap().block_on(async {
         let env = Env::real();
-        let kubeconfig = Kubeconfig::read_from(place.data().join("kubeconfig")).unwrap();
+        let kubeconfig = Kubeconfig::read_from(sandbox.data().join("kubeconfig")).unwrap();
         let config = Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await;
         let mut config = config.unwrap();
         config.default_retry = false;
@@ -201,11 +205,11 @@ fn oversized_inputs_are_rejected_under_a_memory_cap_and_other_requests_go_on() {
         }
         send_oversized(&env, &client).await;
         flood_with_bodies(&env, &client).await;
-        churn_beside_slow_watchers(&env, &client, &slow).await;
-        goes_on(&client, "all inputs").await;
+        churn_with_slow_watchers(&env, &client, &slow).await;
+        assert_still_serving(&client, "all inputs").await;
     });
 
-    // the cgroup does not count what the server had before it was moved there
+    // Read the process's own peak: the cgroup does not count memory allocated before the move.
     let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
     let peak = status
         .lines()

@@ -1,9 +1,11 @@
-//! Clusters as people have them: the built program, driven by kubectl and helm.
-//! As root each test has network namespaces of its own; otherwise it stays on loopback.
+//! End-to-end tests that run the `luthier` binary and drive it with kubectl and helm.
+//!
+//! As root, each test has its own network namespace. Otherwise tests use only loopback addresses.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod agent_crashes;
 mod applications;
+mod components;
 mod containers;
 mod crash;
 mod etcd;
@@ -12,11 +14,10 @@ mod helm;
 mod images;
 mod kubectl;
 mod limits;
-mod masters;
-mod parts;
-mod place;
+mod sandbox;
 mod scheduling;
+mod servers;
 mod settings;
-mod site;
 mod store;
+mod testbed;
 mod traffic;

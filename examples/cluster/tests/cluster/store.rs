@@ -1,8 +1,8 @@
-//! Operating a store: its members, its quota, its metrics, its disk, its snapshots.
+//! Store operations: membership, quota, metrics, disk failures and snapshots.
 
 use crate::{
     etcd::{certificates, tool},
-    place::Place,
+    sandbox::Sandbox,
 };
 use luthier_lab::Daemon;
 use std::{
@@ -10,39 +10,39 @@ use std::{
     net::TcpStream,
 };
 
-const SERVES: &str = "clients of etcd are served";
-/// `ctl N ..` is etcdctl at member N, and `id N` the id of that member.
+const READY_TEXT: &str = "clients of etcd are served";
+/// Shell functions: `ctl N ARGS` runs etcdctl against member N, and `id N` prints its ID.
 const CTL: &str = r#"
     ctl() { etcdctl-3.5 --endpoints http://$IP:237$1 --dial-timeout 60s --command-timeout 60s "${@:2}"; }
     id() { ctl 1 member list | grep ":238$1," | cut -d, -f1; }
 "#;
 
-fn place() -> Option<Place> {
-    Place::new().filter(|_| tool("etcdctl-3.5").is_some())
+fn sandbox() -> Option<Sandbox> {
+    Sandbox::new().filter(|_| tool("etcdctl-3.5").is_some())
 }
 
-fn sh(place: &Place, script: &str) -> String {
-    place.sh(&format!("{CTL}{script}"))
+fn sh(sandbox: &Sandbox, script: &str) -> String {
+    sandbox.sh(&format!("{CTL}{script}"))
 }
 
 #[track_caller]
-fn refused(place: &Place, script: &str, why: &str) {
-    let said = place.fails(&format!("{CTL}{script}"));
-    assert!(said.contains(why), "{script}: {said}");
+fn assert_fails(sandbox: &Sandbox, script: &str, why: &str) {
+    let stderr = sandbox.fails(&format!("{CTL}{script}"));
+    assert!(stderr.contains(why), "{script}: {stderr}");
 }
 
-/// Starts member `n`, and waits for `sign`.
-fn start(place: &Place, n: u8, flags: &str, sign: &str) -> Daemon {
+/// Starts member `n` and waits until its output contains `ready_text`.
+fn start(sandbox: &Sandbox, n: u8, flags: &str, ready_text: &str) -> Daemon {
     let line =
         format!("etcd --name m{n} --data-dir m{n} --listen-client-urls http://$IP:237{n} {flags}");
-    let line = line.replace("$IP", &place.address);
+    let line = line.replace("$IP", &sandbox.address);
     let args: Vec<_> = line.split_whitespace().collect();
-    place.run(&format!("m{n}"), &args, sign)
+    sandbox.run(&format!("m{n}"), &args, ready_text)
 }
 
-/// The flags of member `n` among `all`.
-fn among(n: u8, all: u8, state: &str) -> String {
-    let cluster: Vec<_> = (1..=all)
+/// Returns the peer flags of member `n` in a cluster of `size` members.
+fn peer_flags(n: u8, size: u8, state: &str) -> String {
+    let cluster: Vec<_> = (1..=size)
         .map(|n| format!("m{n}=https://$IP:238{n}"))
         .collect();
     format!(
@@ -54,16 +54,16 @@ fn among(n: u8, all: u8, state: &str) -> String {
     )
 }
 
-fn get(place: &Place, n: u8, path: &str) -> String {
-    let mut stream = TcpStream::connect(format!("{}:237{n}", place.address)).unwrap();
+fn get(sandbox: &Sandbox, n: u8, path: &str) -> String {
+    let mut stream = TcpStream::connect(format!("{}:237{n}", sandbox.address)).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
-fn metric(place: &Place, n: u8, name: &str) -> u64 {
-    let all = get(place, n, "/metrics");
+fn metric(sandbox: &Sandbox, n: u8, name: &str) -> u64 {
+    let all = get(sandbox, n, "/metrics");
     let found = all
         .lines()
         .find_map(|l| l.strip_prefix(name)?.trim().parse().ok());
@@ -72,9 +72,9 @@ fn metric(place: &Place, n: u8, name: &str) -> u64 {
 
 #[test]
 fn etcdctl_changes_the_members_and_moves_the_leader() {
-    let Some(p) = place() else { return };
+    let Some(p) = sandbox() else { return };
     certificates(&p);
-    let mut members = [1, 2, 3].map(|n| start(&p, n, &among(n, 3, "new"), "waiting"));
+    let mut members = [1, 2, 3].map(|n| start(&p, n, &peer_flags(n, 3, "new"), "waiting"));
     sh(
         &p,
         "until [ $(ctl 3 member list | grep -c ', started, .*false') = 3 ]; do sleep 0.1; done
@@ -83,10 +83,10 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
 
     let add = "ctl 2 member add m4 --learner --peer-urls https://$IP:2384";
     assert!(sh(&p, add).contains("ETCD_INITIAL_CLUSTER="));
-    refused(&p, add, "Peer URLs already exists");
+    assert_fails(&p, add, "Peer URLs already exists");
     let promote = format!("ctl 3 member promote {}", sh(&p, "id 4"));
-    refused(&p, &promote, "in sync with leader");
-    let _fourth = start(&p, 4, &among(4, 4, "existing"), SERVES);
+    assert_fails(&p, &promote, "in sync with leader");
+    let _fourth = start(&p, 4, &peer_flags(4, 4, "existing"), READY_TEXT);
     assert_eq!(sh(&p, "ctl 4 get k"), "k\nv\n");
     assert_eq!(metric(&p, 4, "etcd_server_is_learner"), 1);
     sh(
@@ -103,7 +103,10 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
     assert!(metric(&p, 4, "etcd_server_leader_changes_seen_total") >= 2);
 
     sh(&p, "ctl 2 member remove $(id 2)");
-    assert!(!members[1].wait(), "it has no more use");
+    assert!(
+        !members[1].wait(),
+        "a removed member must exit with an error"
+    );
     let third = sh(&p, "id 3");
     sh(
         &p,
@@ -111,7 +114,7 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
     );
     assert_eq!(sh(&p, "id 5"), third);
 
-    // one that is left alone still says how it stands
+    // A member without quorum still reports its status.
     drop(members);
     sh(
         &p,
@@ -121,39 +124,39 @@ fn etcdctl_changes_the_members_and_moves_the_leader() {
 }
 
 #[test]
-fn wrong_flags_for_members_are_named() {
-    let Some(p) = place() else { return };
+fn invalid_peer_flags_are_rejected_with_the_reason() {
+    let Some(p) = sandbox() else { return };
     for (flags, why) in [
         (
             "http://$IP:2380 --initial-cluster a=http://a:1,b=http://b:1",
             "always use TLS",
         ),
-        ("https://$IP:2380", "needs --peer-cert-file"),
+        ("https://$IP:2380", "requires --peer-cert-file"),
         ("https://0.0.0.0:2380", "--initial-advertise-peer-urls"),
-        ("https://$IP:2380 --initial-cluster a", "no name=URL"),
+        ("https://$IP:2380 --initial-cluster a", "expected name=URL"),
         (
             "https://$IP:2380 --initial-cluster a=https://a:1",
             "this member is missing",
         ),
     ] {
         let etcd = "luthier etcd --listen-client-urls http://$IP:0 --listen-peer-urls";
-        refused(&p, &format!("{etcd} {flags}"), why);
+        assert_fails(&p, &format!("{etcd} {flags}"), why);
     }
 }
 
 #[test]
-fn the_quota_raises_an_alarm_that_survives_a_kill_until_etcdctl_disarms_it() {
+fn quota_alarm_survives_sigkill_until_disarmed() {
     const FULL: &str = "mvcc: database space exceeded";
-    let Some(p) = place() else { return };
-    let start = || start(&p, 1, "--quota-backend-bytes 100000", SERVES);
+    let Some(p) = sandbox() else { return };
+    let start = || start(&p, 1, "--quota-backend-bytes 100000", READY_TEXT);
     let killed = start();
     p.file("large", [b'x'; 60_000]);
     assert_eq!(sh(&p, "ctl 1 put a < large; ctl 1 alarm list"), "OK\n");
-    refused(&p, "ctl 1 put b < large", FULL);
+    assert_fails(&p, "ctl 1 put b < large", FULL);
     drop(killed);
 
     let _served = start();
-    refused(&p, "ctl 1 put small v", FULL);
+    assert_fails(&p, "ctl 1 put small v", FULL);
     assert!(get(&p, 1, "/health").contains("ALARM NOSPACE"));
     assert!(get(&p, 1, "/health?exclude=NOSPACE&serializable=true").contains(" 200 "));
     assert_eq!(metric(&p, 1, "etcd_server_quota_backend_bytes"), 100_000);
@@ -168,44 +171,44 @@ fn the_quota_raises_an_alarm_that_survives_a_kill_until_etcdctl_disarms_it() {
     let before = syncs();
     sh(&p, "ctl 1 del a; ctl 1 compact 3");
     assert_eq!(syncs(), before + 2);
-    let told = sh(
+    let output = sh(
         &p,
         "ctl 1 alarm list; ctl 1 endpoint status; ctl 1 alarm disarm",
     );
-    assert_eq!(told.matches("alarm:NOSPACE").count(), 3, "{told}");
+    assert_eq!(output.matches("alarm:NOSPACE").count(), 3, "{output}");
     assert_eq!(sh(&p, "ctl 1 put b < large; ctl 1 alarm list"), "OK\n");
 }
 
 #[test]
-fn the_metrics_url_serves_probes_and_no_keys() {
-    let Some(p) = place() else { return };
-    let _served = start(&p, 1, "--listen-metrics-urls http://$IP:2372", SERVES);
+fn metrics_url_serves_probes_but_not_keys() {
+    let Some(p) = sandbox() else { return };
+    let _served = start(&p, 1, "--listen-metrics-urls http://$IP:2372", READY_TEXT);
     sh(&p, "ctl 1 put k v");
     assert_eq!(metric(&p, 2, "etcd_debugging_mvcc_keys_total"), 1);
     assert!(metric(&p, 2, "process_resident_memory_bytes") > 1 << 20);
     assert!(get(&p, 2, "/readyz").ends_with("ok\n"));
-    refused(&p, "ctl 2 get k", "404");
+    assert_fails(&p, "ctl 2 get k", "404");
 }
 
 #[test]
-fn a_master_beyond_its_quota_restarts_reads_and_deletes() {
-    let Some(p) = place() else { return };
-    let start = || p.master(&["--quota-backend-bytes", "2000000"]);
+fn server_over_quota_restarts_and_allows_reads_and_deletes() {
+    let Some(p) = sandbox() else { return };
+    let start = || p.server(&["--quota-backend-bytes", "2000000"]);
     let killed = start();
     p.file("large", vec![b'x'; 200_000]);
-    // history alone does not fill it
+    // History alone does not exceed the quota.
     p.sh("kubectl create configmap c0 --from-file large
           for i in $(seq 12); do kubectl label configmap c0 n=$i --overwrite; done");
     let full = "etcdserver: mvcc: database space exceeded";
-    refused(
+    assert_fails(
         &p,
         "for i in $(seq 10); do kubectl create configmap c$i --from-file large; done",
         full,
     );
     drop(killed);
 
-    let _master = start();
-    refused(&p, "kubectl create configmap small", full);
+    let _server = start();
+    assert_fails(&p, "kubectl create configmap small", full);
     p.sh(
         r#"kubectl get configmap c0; kubectl delete configmap c0 c1 c2
         ctl() { etcdctl-3.5 --endpoints unix://$PWD/data/admin/etcd.sock "$@"; }
@@ -214,11 +217,11 @@ fn a_master_beyond_its_quota_restarts_reads_and_deletes() {
     );
 }
 
-/// On a small tmpfs, in namespaces that take the mount and the processes with them.
+/// Runs on a small tmpfs, in mount and PID namespaces that clean up when the script exits.
 #[test]
-fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
+fn full_or_read_only_disk_is_reported_and_loses_no_data() {
     const UNSHARE: &str = "unshare --map-root-user --mount-proc --pid --kill-child";
-    let Some(p) = place() else { return };
+    let Some(p) = sandbox() else { return };
     if p.sh(&format!(
         "mkdir disk; {UNSHARE} mount -t tmpfs none disk || echo no"
     )) == "no\n"
@@ -245,7 +248,7 @@ fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
         ctl 1 put again < large
         kill -9 $!; wait $! || true
 
-        # on a disk smaller than the log may grow, a small state makes its own room
+        # If the disk fills before the WAL reaches its limit, a small store frees space itself.
         mount -t tmpfs -o size=24m none disk
         exec 3< <(exec $etcd --max-history-bytes 1); read -u 3
         n=0; SECONDS=0
@@ -255,9 +258,9 @@ fn a_full_or_read_only_file_system_is_named_and_loses_nothing() {
 }
 
 #[test]
-fn a_snapshot_is_restored_with_its_revisions_kept_or_bumped() {
-    let Some(p) = place() else { return };
-    let first = start(&p, 1, "", SERVES);
+fn snapshot_restore_keeps_or_bumps_revisions() {
+    let Some(p) = sandbox() else { return };
+    let first = start(&p, 1, "", READY_TEXT);
     sh(
         &p,
         "ctl 1 put a 1; ctl 1 put a 2; luthier snapshot save running.db -d m1
@@ -271,37 +274,37 @@ fn a_snapshot_is_restored_with_its_revisions_kept_or_bumped() {
         "{status}"
     );
     let restore = "luthier snapshot restore running.db";
-    refused(&p, &format!("{restore} -d m1"), "move it away");
-    refused(
+    assert_fails(&p, &format!("{restore} -d m1"), "move it away");
+    assert_fails(
         &p,
         &format!("{restore} --bump-revision {}", u64::MAX),
         "at most",
     );
-    refused(
+    assert_fails(
         &p,
         "head -c 520 running.db > cut.db; luthier snapshot restore cut.db",
-        "cut.db is no whole snapshot",
+        "cut.db is truncated or corrupt",
     );
 
     p.sh(&format!(
         "{restore} -d m2; {restore} -d m3 --bump-revision 1000"
     ));
-    let _restored = [2, 3].map(|n| start(&p, n, "", SERVES));
+    let _restored = [2, 3].map(|n| start(&p, n, "", READY_TEXT));
     assert_eq!(sh(&p, "ctl 2 get a --rev 2"), "a\n1\n");
     assert_eq!(sh(&p, "ctl 3 get a --rev 1003"), "a\n2\n");
-    refused(&p, "ctl 3 get a --rev 3", "has been compacted");
+    assert_fails(&p, "ctl 3 get a --rev 3", "has been compacted");
 }
 
 #[test]
-fn the_store_or_the_folder_of_another_cluster_is_refused() {
-    let (Some(a), Some(b)) = (Place::new(), Place::new()) else {
+fn store_or_keys_of_another_cluster_are_rejected() {
+    let (Some(a), Some(b)) = (Sandbox::new(), Sandbox::new()) else {
         return;
     };
-    let _ours = a.master(&[]);
-    drop(b.master(&[]));
+    let _ours = a.server(&[]);
+    drop(b.server(&[]));
     let join = a.sh("luthier member add -d data | grep -o -- '--server.*'");
     let server = "luthier server --disable-agent --bind-address $IP -d data";
-    refused(&b, &format!("{server} {join}"), "keys of another cluster");
+    assert_fails(&b, &format!("{server} {join}"), "keys of another cluster");
     let foreign = a.data().join("store");
     b.sh(&format!(
         "rm -r data/store; cp -a {} data/",
@@ -312,28 +315,25 @@ fn the_store_or_the_folder_of_another_cluster_is_refused() {
         "luthier check data",
         "luthier snapshot save backup.db -d data",
     ] {
-        refused(&b, command, "another cluster");
+        assert_fails(&b, command, "another cluster");
     }
 }
 
 #[test]
-fn a_master_comes_back_from_a_snapshot_and_its_keys() {
-    let Some(p) = Place::new() else { return };
-    let lost = p.master(&["--cluster-init"]);
+fn server_is_restored_from_snapshot_and_keys() {
+    let Some(p) = Sandbox::new() else { return };
+    let lost = p.server(&["--cluster-init"]);
     p.sh("kubectl create secret generic saved --from-literal=k=v
           luthier snapshot save backup.db -d data; cp -a data/pki pki
           kubectl create secret generic later");
     drop(lost);
-    let told = p.sh("rm -r data; luthier snapshot restore backup.db -d data --bump-revision 1000000000; cp -a pki data/");
-    assert!(told.contains("copy the old cluster's keys"), "{told}");
-    let _restored = p.master(&[]);
+    let output = p.sh("rm -r data; luthier snapshot restore backup.db -d data --bump-revision 1000000000; cp -a pki data/");
+    assert!(output.contains("copy the old cluster's keys"), "{output}");
+    let _restored = p.server(&[]);
     assert_eq!(
         p.sh("kubectl get secret saved -o jsonpath={.data.k} | base64 -d"),
         "v"
     );
-    refused(&p, "kubectl get secret later", "NotFound");
-    assert!(
-        p.sh("luthier member list 2>&1")
-            .contains("no list of masters")
-    );
+    assert_fails(&p, "kubectl get secret later", "NotFound");
+    assert!(p.sh("luthier member list 2>&1").contains("no member list"));
 }

@@ -1,6 +1,6 @@
-//! Packets between the pods of two nodes, and through a Service.
+//! Traffic between pods on two nodes, directly and through a Service.
 
-use crate::site::Site;
+use crate::testbed::Testbed;
 use luthier_lab::Image;
 use nix::sched::{CloneFlags, setns};
 use std::{
@@ -38,26 +38,26 @@ spec: { selector: { app: web }, ports: [{ port: 80 }] }
 ";
 
 /// Starts two nodes with ten web servers behind a Service.
-fn site() -> Option<Site> {
-    let mut site = Site::new(2, &[])?;
+fn testbed() -> Option<Testbed> {
+    let mut testbed = Testbed::new(2, &[])?;
     for version in ["one", "two"] {
         let peer = "#!/bin/sh\nprintf 'Content-Type: text/plain\\n\\n%s' $REMOTE_ADDR";
         let image = (Image::busybox().unwrap())
             .with_file("/www/index.html", version)
             .with_file("/www/cgi-bin/peer", peer)
             .with_command(&["httpd", "-f", "-p", "0.0.0.0:80", "-h", "/www"]);
-        site.push(&format!("web:{version}"), &image);
+        testbed.push(&format!("web:{version}"), &image);
     }
-    site.cluster.start_all(&[]).unwrap();
-    site.apply(WEB);
-    site.sh("kubectl rollout status deployment/web --timeout 2m");
-    Some(site)
+    testbed.cluster.start_all(&[]).unwrap();
+    testbed.apply(WEB);
+    testbed.sh("kubectl rollout status deployment/web --timeout 2m");
+    Some(testbed)
 }
 
 /// Starts a pod on a node, and returns its address and its network namespace.
-fn client(site: &Site, node: &str) -> (String, File) {
-    let mark = format!("{}/{node}", site.path().display());
-    site.apply(&format!(
+fn client(testbed: &Testbed, node: &str) -> (String, File) {
+    let mark = format!("{}/{node}", testbed.path().display());
+    testbed.apply(&format!(
         "
 apiVersion: v1
 kind: Pod
@@ -66,10 +66,10 @@ spec:
   nodeName: {node}
   containers: [{{ name: main, image: busybox, command: [sh, -c, 'sleep 1000; :', '{mark}'] }}]"
     ));
-    site.sh(&format!(
+    testbed.sh(&format!(
         "kubectl wait --for=condition=Ready pod/{node} --timeout 2m"
     ));
-    let address = site.sh(&format!(
+    let address = testbed.sh(&format!(
         "kubectl get pod {node} -o jsonpath={{.status.podIP}}"
     ));
     let mut processes = fs::read_dir("/proc").unwrap().flatten().map(|e| e.path());
@@ -93,30 +93,30 @@ fn get(server: SocketAddr, path: &str) -> io::Result<String> {
     Ok(response.lines().last().unwrap_or("").to_owned())
 }
 
-fn http_addresses(site: &Site, query: &str) -> BTreeSet<SocketAddr> {
-    let addresses = site.sh(&format!("kubectl get {query}"));
+fn http_addresses(testbed: &Testbed, query: &str) -> BTreeSet<SocketAddr> {
+    let addresses = testbed.sh(&format!("kubectl get {query}"));
     let parse = |address| format!("{address}:80").parse().unwrap();
     addresses.split_whitespace().map(parse).collect()
 }
 
-fn service(site: &Site) -> SocketAddr {
-    let mut addresses = http_addresses(site, "service web -o jsonpath={.spec.clusterIP}");
+fn service(testbed: &Testbed) -> SocketAddr {
+    let mut addresses = http_addresses(testbed, "service web -o jsonpath={.spec.clusterIP}");
     addresses.pop_first().unwrap()
 }
 
 #[test]
 fn pods_on_two_nodes_have_own_addresses_and_reach_each_other_without_nat() {
-    let Some(site) = site() else { return };
-    let nodes = site.sh("kubectl get pods -o 'jsonpath={..nodeName}'");
+    let Some(testbed) = testbed() else { return };
+    let nodes = testbed.sh("kubectl get pods -o 'jsonpath={..nodeName}'");
     assert!(
         nodes.contains("node-0") && nodes.contains("node-1"),
         "{nodes}"
     );
-    let pods = http_addresses(&site, "pods -o 'jsonpath={.items[*].status.podIP}'");
+    let pods = http_addresses(&testbed, "pods -o 'jsonpath={.items[*].status.podIP}'");
     assert_eq!(pods.len(), 10, "{pods:?}");
     for node in ["node-0", "node-1"] {
-        let (address, namespace) = client(&site, node);
-        let servers = pods.iter().copied().chain([service(&site); 20]);
+        let (address, namespace) = client(&testbed, node);
+        let servers = pods.iter().copied().chain([service(&testbed); 20]);
         thread::scope(|scope| {
             scope.spawn(|| {
                 setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
@@ -149,15 +149,15 @@ fn load(server: SocketAddr, stop: &AtomicBool) -> Vec<io::Result<String>> {
 
 #[test]
 fn rolling_update_under_load_refuses_no_connection() {
-    let Some(site) = site() else { return };
-    let (_, namespace) = client(&site, "node-1");
-    let (service, stop) = (service(&site), AtomicBool::new(false));
+    let Some(testbed) = testbed() else { return };
+    let (_, namespace) = client(&testbed, "node-1");
+    let (service, stop) = (service(&testbed), AtomicBool::new(false));
     let results = thread::scope(|scope| {
         let load = scope.spawn(|| {
             setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
             load(service, &stop)
         });
-        site.sh("
+        testbed.sh("
             old=$(kubectl get pods -l app=web -o name)
             kubectl set image deployment/web web=web:two
             kubectl rollout status deployment/web --timeout 2m

@@ -1,17 +1,18 @@
-//! Clusters with a pod network: nodes on hosts of their own, and a registry.
+//! Clusters with a pod network: each node in its own network namespace, plus an image registry.
 
-use crate::place::Place;
+use crate::sandbox::Sandbox;
 use luthier_lab::{Cluster, Image, find_program};
 use std::{ops::Deref, os::unix::fs::symlink, path::Path};
 
-/// A cluster, and a shell on its switch. The registry has `busybox:latest`.
+/// A cluster, and a sandbox whose scripts run on the network that connects its nodes. The registry
+/// contains `busybox:latest`.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
-    place: Place,
+    sandbox: Sandbox,
 }
 
-impl Site {
+impl Testbed {
     /// Starts no node. Returns `None`, and reports the skip, without root or one of `programs`.
     pub(crate) fn new(hosts: usize, programs: &[&str]) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
@@ -23,13 +24,13 @@ impl Site {
             eprintln!("SKIPPED a test of pod networks: {missing} is not installed");
             return None;
         }
-        let place = Place::new()?;
+        let sandbox = Sandbox::new()?;
         let luthier = Path::new(env!("CARGO_BIN_EXE_luthier"));
-        let cluster = Cluster::new(luthier, place.path(), hosts).unwrap();
-        symlink(cluster.data_dir(0), place.data()).unwrap();
-        let site = Self { cluster, place };
-        site.push("busybox:latest", &Image::busybox().unwrap());
-        Some(site)
+        let cluster = Cluster::new(luthier, sandbox.path(), hosts).unwrap();
+        symlink(cluster.data_dir(0), sandbox.data()).unwrap();
+        let testbed = Self { cluster, sandbox };
+        testbed.push("busybox:latest", &Image::busybox().unwrap());
+        Some(testbed)
     }
 
     /// Makes an image available as `docker.io/library/NAME`.
@@ -53,10 +54,10 @@ impl Site {
     }
 }
 
-impl Deref for Site {
-    type Target = Place;
+impl Deref for Testbed {
+    type Target = Sandbox;
 
-    fn deref(&self) -> &Place {
-        &self.place
+    fn deref(&self) -> &Sandbox {
+        &self.sandbox
     }
 }

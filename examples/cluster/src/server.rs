@@ -1,13 +1,15 @@
-//! A master: the store, the API over HTTPS, the control loops and the scheduler.
+//! The control plane of a server: store, HTTPS API server, controllers and scheduler.
 
 use crate::{
     Outcome,
-    args::{LoopOptions, Quota, Server},
-    data_dir::{CLUSTER, DataDir, recorded_cluster, write_whole},
+    args::{ControllerOptions, Quota, Server},
+    components,
+    data_dir::{CLUSTER_ID_FILE, DataDir, recorded_cluster, write_atomically},
     datastore::{self, Choice},
-    keys, kubeconfig, parts, peers,
+    keys, kubeconfig,
+    node::Identity,
+    peers,
     settings::{self, Setting, Settings, published},
-    worker::Identity,
 };
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::{
@@ -16,10 +18,12 @@ use kube::{
 };
 use luthier::{
     ControlPlane,
-    apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer, sealing::Sealer},
+    apiserver::{
+        ApiServer, authentication::Authenticator, encryption::Encryptor, nodes::TlsDialer,
+    },
     env::{Cancel, Env, RealDisk, Task},
-    kubelet::API_SERVER,
-    pki::{self, Directory, Template},
+    kubelet::API_SERVER_USER,
+    pki::{self, CertificateTemplate, PkiDir},
     store::{Limits, MemoryStore, Store},
 };
 use luthier_store_raft::{Network, Options, RaftStore};
@@ -34,18 +38,19 @@ use std::{
 };
 use tokio::net::TcpListener;
 
-/// How long a term as leader lasts without renewal.
-const TERM: Duration = Duration::from_secs(15);
+/// Duration of the leader-election Lease.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
 
-/// Bytes of history among several masters: the watchers of one that was away go on only if the history reaches back that far.
-const SHARED_HISTORY: u64 = 128 << 20;
+/// History limit in a cluster with several servers. Watches on a server that was disconnected
+/// resume only if the history still covers the gap.
+const REPLICATED_HISTORY_BYTES: u64 = 128 << 20;
 
-/// A master that runs.
+/// A running control plane.
 #[derive(Debug)]
-pub(crate) struct Master {
+pub(crate) struct RunningServer {
     pub(crate) cluster: ControlPlane,
-    pub(crate) pki: Directory,
-    /// Where it is reached from this machine.
+    pub(crate) pki: PkiDir,
+    /// The address of the API server for clients on this machine.
     pub(crate) address: SocketAddr,
     pub(crate) kubeconfig: PathBuf,
     pub(crate) settings: Settings,
@@ -55,7 +60,8 @@ pub(crate) struct Master {
     raft: Option<Arc<RaftStore>>,
 }
 
-impl Master {
+impl RunningServer {
+    /// Opens the store, checks the shared settings, and starts serving the API.
     pub(crate) async fn start(env: &Env, args: &Server, data: &DataDir) -> Outcome<Self> {
         let mut request = settings::Request::of(args)?;
         let choice = Choice::of(args, data)?;
@@ -63,33 +69,34 @@ impl Master {
             .disable
             .contains(&crate::storage::Component::LocalStorage);
         let controllers = controllers(&args.loops).with_local_storage(local_storage);
-        let (_, profiles) = parts::scheduler_config(args.scheduler_config.as_deref())?;
+        let (_, profiles) = components::scheduler_config(args.scheduler_config.as_deref())?;
         let pod_groups = args.enable_pod_groups;
         let listener = listen(args.bind_address, args.https_listen_port).await?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
-        let join = peers::join(env, &args.masters, data).await?;
-        let folder = data.join("pki");
-        request.missing_keys = keys::missing(&folder);
+        let join = peers::join(env, &args.clustering, data).await?;
+        let pki_dir = data.join("pki");
+        request.missing_keys = keys::missing(&pki_dir);
         let has_members = data.has_store() && peers::address(&data.join("")).is_some();
         request.has_peers = has_members || !join.is_empty() || matches!(choice, Choice::Etcd(_));
         let keeps_keys = !args.change_setting.contains(&Setting::Keys);
         if has_members && keeps_keys && !request.missing_keys.is_empty() {
-            // With new keys the store would wait for ever for members that reject it.
-            return Err(keys::refusal(&folder, &request.missing_keys));
+            // With newly generated keys, the other members would reject this one and the store
+            // would never open.
+            return Err(keys::refusal(&pki_dir, &request.missing_keys));
         }
-        let generated = keys::Generated::in_folder(&folder);
-        let pki = Directory::open(env.clone(), &folder).map_err(|e| e.to_string())?;
+        let generated = keys::Generated::in_dir(&pki_dir);
+        let pki = PkiDir::open(env.clone(), &pki_dir).map_err(|e| e.to_string())?;
         let node = Identity::of(&args.node);
-        let mut peer_port = peers::Port::new(env, args, data, &pki, &node);
+        let mut peer_port = peers::PeerPort::new(env, args, data, &pki, &node);
         let (name, node_ip) = (node.name, node.address);
 
         let raft = match choice {
             Choice::Memory | Choice::Etcd(_) if args.quota.quota_backend_bytes > 0 => {
-                return Err("--quota-backend-bytes needs --store raft".to_owned());
+                return Err("--quota-backend-bytes requires --store raft".to_owned());
             }
             Choice::Memory | Choice::Etcd(_) => None,
             Choice::Raft => {
-                let network = peer_port.at_start(&args.masters, join).await?;
+                let network = peer_port.at_start(&args.clustering, join).await?;
                 let limits = limits(&args.quota, network.is_some());
                 let options = Options::default().with_limits(limits);
                 Some(open_store(env, data, options, network).await?)
@@ -104,14 +111,18 @@ impl Master {
             (None, _) => Arc::new(MemoryStore::new(env)),
         };
         choice.check_content(args, data, &*store).await?;
-        let settings = request.agree(env, &*store, &pki, &folder).await?;
+        let settings = request.reconcile(env, &*store, &pki, &pki_dir).await?;
         generated.keep();
 
-        let tls = tls(env, &pki, &names(args, &name, node_ip, &settings))?;
+        let tls = tls(
+            env,
+            &pki,
+            &subject_alt_names(args, &name, node_ip, &settings),
+        )?;
         let dialer = dialer(env, &pki)?;
         let authenticator = Authenticator::new(pki.token_key().clone())
             .with_issuer("https://kubernetes.default.svc.cluster.local");
-        let sealer = Sealer::new(env.clone(), pki.sealing_key());
+        let encryptor = Encryptor::new(env.clone(), pki.sealing_key());
         let (service_range, ports) = (settings.services[0], settings.node_ports.clone());
         let controllers = controllers.with_cluster_cidrs(settings.pods.clone());
         let (not_ready, unreachable) = (
@@ -124,12 +135,12 @@ impl Master {
             .with_scheduler(profiles.with_pod_groups(pod_groups))
             .with_api(move |mut api| {
                 if pod_groups {
-                    api = api.with_pod_groups(); // for a scheduler elsewhere too
+                    api = api.with_pod_groups(); // an external scheduler needs them too
                 }
                 api.with_authenticator(authenticator)
                     .with_default_toleration_seconds(not_ready, unreachable)
                     .with_loopback_endpoints(node_ip.is_loopback())
-                    .with_sealer(sealer)
+                    .with_encryptor(encryptor)
                     .with_service_ranges(service_range, ports)
                     .with_dialer(dialer)
                     .with_port(port)
@@ -137,8 +148,9 @@ impl Master {
             })
             .with_controllers(controllers.with_root_ca(pki.authority().certificate_pem()))
             .with_authority(pki.authority().clone())
-            // The data directory has one user at a time: whoever held the lease under this name before is dead.
-            .with_election(format!("{name}_{}", data.id()), TERM);
+            // The data directory is locked, so any earlier holder of the Lease with this identity
+            // has exited.
+            .with_election(format!("{name}_{}", data.id()), LEASE_DURATION);
         if args.disable_controller_manager {
             builder = builder.without_controllers();
         }
@@ -147,7 +159,7 @@ impl Master {
         }
         let cluster = builder.start().await.map_err(|e| e.to_string())?;
         if let Err(why) = choice.record(data) {
-            tracing::warn!("the datastore is not remembered for the next start: {why}");
+            tracing::warn!("cannot save the datastore choice for the next start: {why}");
         }
         let interval = args.etcd_compaction_interval;
         let compaction = (matches!(choice, Choice::Etcd(_)) && !interval.is_zero()).then(|| {
@@ -157,7 +169,7 @@ impl Master {
             )
         });
         if let Err(error) = published::publish(cluster.admin(), &settings).await {
-            tracing::warn!("agents cannot read the cluster's settings: {error}");
+            tracing::warn!("cannot publish the cluster's settings for agents: {error}");
         }
         if args.change_setting.contains(&Setting::ServiceCidr) {
             let retired = published::retire_service_range(cluster.admin(), &settings).await;
@@ -187,7 +199,7 @@ impl Master {
             kubeconfig::write_admin(&pki, address, copy)?;
             kubeconfig = std::path::absolute(copy).unwrap_or_else(|_| copy.clone());
         }
-        let_nodes_join(&cluster).await?;
+        apply_node_bindings(&cluster).await?;
         Ok(Self {
             cluster,
             pki,
@@ -201,21 +213,25 @@ impl Master {
         })
     }
 
-    /// Waits until the store has stopped, by itself or because the other masters removed this one, and says why.
-    pub(crate) async fn lost(&self) -> String {
+    /// Waits until the store stops, because it failed or this member was removed, and returns the
+    /// reason.
+    pub(crate) async fn store_stopped(&self) -> String {
         match &self.raft {
             Some(raft) => format!("the store has stopped: {}", raft.stopped().await),
             None => std::future::pending().await,
         }
     }
 
-    /// Ends the loops, then answers what is under way, then closes the store.
+    /// Stops the controllers and the scheduler, drains in-flight requests, then closes the store.
     pub(crate) async fn stop(self) {
         self.compaction.iter().for_each(Task::abort);
         self.cluster.api().withdraw().await;
         let report = self.cluster.stop().await;
         if !report.stragglers.is_empty() {
-            tracing::warn!("these did not end in time: {:?}", report.stragglers);
+            tracing::warn!(
+                "tasks did not stop before the shutdown deadline: {:?}",
+                report.stragglers
+            );
         }
         self.stop.cancel();
         let _ = self.serving.await;
@@ -225,28 +241,31 @@ impl Master {
     }
 }
 
-/// No client compacts the store of a master, so history is kept to a quarter of the quota: it never raises the alarm alone.
-fn limits(quota: &Quota, several: bool) -> Limits {
+/// Returns the store's limits. No client compacts a server's store, so history is capped at a
+/// quarter of the quota and cannot raise the NOSPACE alarm by itself.
+fn limits(quota: &Quota, replicated: bool) -> Limits {
     let limits = quota.limits();
-    let history = if several {
-        SHARED_HISTORY
+    let history = if replicated {
+        REPLICATED_HISTORY_BYTES
     } else {
         limits.history
     };
     limits.with_history(limits.quota.map_or(history, |bytes| history.min(bytes / 4)))
 }
 
+/// Opens the Raft store in `data`, checks its cluster ID and serves it on the admin socket.
 pub(crate) async fn open_store(
     env: &Env,
     data: &DataDir,
     mut options: Options,
     network: Option<Network>,
 ) -> Outcome<Arc<RaftStore>> {
-    let (dir, record) = (data.join("store"), data.join(CLUSTER));
+    let (dir, record) = (data.join("store"), data.join(CLUSTER_ID_FILE));
     if data.has_store() {
         options.cluster = recorded_cluster(&record);
     } else {
-        let _ = std::fs::remove_file(&record); // a new store is of a new cluster, or of the one that it joins
+        // A new store gets a new cluster ID, or that of the cluster it joins.
+        let _ = std::fs::remove_file(&record);
     }
     let opened = match network {
         None => RaftStore::open(env, dir, options).await,
@@ -257,22 +276,24 @@ pub(crate) async fn open_store(
     };
     let store = Arc::new(opened.map_err(|e| match e.kind() {
         luthier::store::ErrorKind::Foreign if options.cluster.is_some() => format!(
-            "the store cannot be opened: {e}. If all of it was put there on purpose, remove {}",
+            "cannot open the store: {e}. If the whole store was replaced on purpose, remove {}",
             record.display()
         ),
         luthier::store::ErrorKind::Member(luthier::store::MemberRefusal::Removed) => format!(
-            "the store cannot be opened: {e}. To join again, move {} away and start as `luthier member add` or `etcdctl member add` says: else it begins a cluster of its own",
+            "cannot open the store: {e}. To rejoin, move {} away and start with the flags that \
+             `luthier member add` or `etcdctl member add` prints; without them, this member \
+             starts a new cluster",
             data.join("store").display()
         ),
-        _ => format!("the store cannot be opened: {e}"),
+        _ => format!("cannot open the store: {e}"),
     })?);
-    if let Err(why) = write_whole(&record, &format!("{:x}\n", store.cluster())) {
-        // a full disk, on which only a running store can make room
-        tracing::error!("a store of another cluster would not be noticed here: {why}");
+    if let Err(why) = write_atomically(&record, &format!("{:x}\n", store.cluster())) {
+        // Not fatal: on a full disk, only a running store can free space.
+        tracing::error!("cannot save the cluster ID, which detects a swapped store: {why}");
     }
     if let Err(why) = crate::admin_socket::serve(env, data, store.clone()) {
-        // some file systems hold no sockets
-        tracing::error!("no snapshot can be saved while the store runs: {why}");
+        // Not fatal: some file systems do not support Unix sockets.
+        tracing::error!("no admin socket, so snapshots require a stopped store: {why}");
     }
     Ok(store)
 }
@@ -282,13 +303,13 @@ async fn listen(address: IpAddr, port: u16) -> Outcome<TcpListener> {
         .await
         .map_err(|e| match e.kind() {
             ErrorKind::AddrInUse => format!(
-                "port {port} is in use: choose another with --https-listen-port, or end what has it"
+                "port {port} is in use: choose another with --https-listen-port, or stop its listener"
             ),
             ErrorKind::PermissionDenied => {
-                format!("port {port} is for root: choose one above 1023 with --https-listen-port")
+                format!("port {port} requires root: choose one above 1023 with --https-listen-port")
             }
             ErrorKind::AddrNotAvailable => format!(
-                "{address} is no address of this machine: choose another with --bind-address"
+                "{address} is not an address of this machine: choose another with --bind-address"
             ),
             _ => format!("cannot listen on {address} port {port}: {e}"),
         })
@@ -307,8 +328,13 @@ fn advertise_address(args: &Server, node_ip: IpAddr) -> IpAddr {
     address
 }
 
-/// Every name under which someone may call this server.
-fn names(args: &Server, node: &str, node_ip: IpAddr, settings: &Settings) -> Vec<String> {
+/// Returns the subject alternative names of the API server's certificate.
+fn subject_alt_names(
+    args: &Server,
+    node: &str,
+    node_ip: IpAddr,
+    settings: &Settings,
+) -> Vec<String> {
     let mut names: Vec<String> = ["localhost", "127.0.0.1", "::1", node]
         .map(str::to_owned)
         .to_vec();
@@ -333,28 +359,32 @@ fn names(args: &Server, node: &str, node_ip: IpAddr, settings: &Settings) -> Vec
     names
 }
 
-fn tls(env: &Env, pki: &Directory, names: &[String]) -> Outcome<Arc<rustls::ServerConfig>> {
+fn tls(env: &Env, pki: &PkiDir, names: &[String]) -> Outcome<Arc<rustls::ServerConfig>> {
     let server = || {
-        let template = Template::server("kube-apiserver", names.iter().cloned());
-        let shown = pki.identity("kube-apiserver", &template)?;
-        pki::server_config(env, &shown, pki.authority().certificate_pem())
+        let template = CertificateTemplate::server("kube-apiserver", names.iter().cloned());
+        let identity = pki.identity("kube-apiserver", &template)?;
+        pki::server_config(env, &identity, pki.authority().certificate_pem())
     };
-    server().map_err(|e| format!("no certificate for the server (is a --tls-san no name?): {e}"))
+    server().map_err(|e| format!("cannot issue the server's certificate (check --tls-san): {e}"))
 }
 
-/// How the API reaches the agents of nodes.
-fn dialer(env: &Env, pki: &Directory) -> Outcome<TlsDialer> {
+/// Returns the TLS dialer with which the API server connects to kubelets.
+fn dialer(env: &Env, pki: &PkiDir) -> Outcome<TlsDialer> {
     let client = || {
         let mut config = pki::client_config(env, pki.authority().certificate_pem(), None)?;
-        let shown = pki.identity(API_SERVER, &Template::client(API_SERVER))?;
-        config.client_auth_cert_resolver = Arc::new(shown);
+        let identity = pki.identity(
+            API_SERVER_USER,
+            &CertificateTemplate::client(API_SERVER_USER),
+        )?;
+        config.client_auth_cert_resolver = Arc::new(identity);
         Ok::<_, pki::Error>(config)
     };
     client().map(TlsDialer::new).map_err(|e| e.to_string())
 }
 
-/// What nodes need beside what every Kubernetes cluster begins with: to ask for their certificates, and to read where services lead.
-async fn let_nodes_join(cluster: &ControlPlane) -> Outcome {
+/// Adds the ClusterRoleBindings that nodes need beyond the Kubernetes defaults: to request and
+/// renew their certificates, and to read Services and their endpoints.
+async fn apply_node_bindings(cluster: &ControlPlane) -> Outcome {
     let bindings = Api::<ClusterRoleBinding>::all(cluster.admin());
     for (name, group, role) in [
         (
@@ -385,20 +415,20 @@ async fn let_nodes_join(cluster: &ControlPlane) -> Outcome {
             "subjects": [{ "kind": "Group", "apiGroup": "rbac.authorization.k8s.io", "name": group }],
             "roleRef": { "kind": "ClusterRole", "apiGroup": "rbac.authorization.k8s.io", "name": role },
         });
-        let made = bindings
+        let applied = bindings
             .patch(
                 name,
                 &PatchParams::apply("luthier").force(),
                 &Patch::Apply(binding),
             )
             .await;
-        made.map_err(|e| format!("nodes cannot be let in: {e}"))?;
+        applied.map_err(|e| format!("cannot apply the ClusterRoleBinding {name}: {e}"))?;
     }
     Ok(())
 }
 
-/// Returns the options of the control loops, without the cluster's ranges.
-pub(crate) fn controllers(loops: &LoopOptions) -> luthier::controllers::Options {
+/// Returns the controller options, without the cluster's CIDRs.
+pub(crate) fn controllers(loops: &ControllerOptions) -> luthier::controllers::Options {
     luthier::controllers::Options::default()
         .with_node_monitor_grace_period(loops.node_monitor_grace_period)
 }

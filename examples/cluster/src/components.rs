@@ -1,21 +1,21 @@
-//! `luthier controllers` and `luthier scheduler`: one part alone, against any API server.
+//! `luthier controllers` and `luthier scheduler`: one component against any API server.
 
 use crate::{
     Outcome,
-    args::{Controllers, Kubeconfig, Part, Scheduler},
+    args::{ComponentOptions, Controllers, Kubeconfig, Scheduler},
     keys,
-    machine::{self, asked_to_end},
-    master, monitoring,
+    machine::{self, shutdown_signal},
+    monitoring, server,
     settings::{self, DEFAULT_CLUSTER_CIDR, Setting, published},
     token,
 };
 use kube::Client;
 use luthier::{
-    Leading, Role,
+    ComponentRunner, ControlPlaneComponent,
     core::{self, Metrics, Observer},
     env::{Check, Env, Impact},
     kube::{Informers, ObjectKey},
-    pki::Authority,
+    pki::CertificateAuthority,
     sched_kube::{Configuration, Profiles},
 };
 use std::{
@@ -26,27 +26,27 @@ use std::{
 
 pub(crate) async fn controllers(args: Controllers) -> Outcome {
     let env = Env::real();
-    let mut options = master::controllers(&args.loops).with_controllers(args.controllers);
+    let mut options = server::controllers(&args.loops).with_controllers(args.controllers);
     options
         .validate()
         .map_err(|e| format!("--controllers: {e}"))?;
     let given = settings::canonical_cidrs("--cluster-cidr", &args.loops.cluster_cidr)?;
     let dir = args.signing_data_dir.as_deref();
     let authority = dir.map(signing_authority).transpose()?;
-    let (client, is_ours) = connect(&env, &args.api).await?;
+    let (client, is_luthier) = connect(&env, &args.api).await?;
     let recorded = published::read(&client).await;
     let recorded = recorded.map_err(|e| format!("cannot read the cluster's settings: {e}"))?;
     let pods = match (given, recorded.get(&Setting::ClusterCidr.name())) {
         (Some(given), Some(recorded)) if given != *recorded => {
             return Err(format!(
-                "--cluster-cidr is {given}, but the cluster has recorded {recorded}: leave the \
-                 flag out"
+                "--cluster-cidr is {given}, but the cluster has recorded {recorded}: remove \
+                 the flag"
             ));
         }
-        // Another API server's nodes get pod networks only when that is asked for.
+        // With another API server, pod CIDRs are allocated only if the flag is set.
         (given, recorded) => given
             .or(recorded.cloned())
-            .or(is_ours.then(|| DEFAULT_CLUSTER_CIDR.to_owned())),
+            .or(is_luthier.then(|| DEFAULT_CLUSTER_CIDR.to_owned())),
     };
     let pods = pods.iter().flat_map(|pods| pods.split(','));
     options = options.with_cluster_cidrs(settings::cidrs("--cluster-cidr", pods)?);
@@ -55,7 +55,7 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
         if recorded.is_some_and(|hash| *hash != authority.public_key_hash()) {
             let dir = dir.display();
             return Err(format!(
-                "--signing-data-dir: {dir} has the authority of another cluster"
+                "--signing-data-dir: {dir} contains the CA of another cluster"
             ));
         }
         options = options.with_root_ca(authority.certificate_pem());
@@ -63,40 +63,41 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
         // As kube-controller-manager does without --root-ca-file.
         options = options.with_root_ca(pem);
     }
-    let role = Role::Controllers(options, authority);
+    let role = ControlPlaneComponent::Controllers(options, authority);
     let lease = ObjectKey::new("kube-system", role.name());
-    run(env, role, Some(lease), client, &args.part).await
+    run(env, role, Some(lease), client, &args.component).await
 }
 
-/// Reads the authority of a master's data directory. It never generates one.
-fn signing_authority(dir: &Path) -> Outcome<Arc<Authority>> {
+/// Reads the CA from a server's data directory. Never generates one.
+fn signing_authority(dir: &Path) -> Outcome<Arc<CertificateAuthority>> {
     let file = dir.join("pki").join(keys::AUTHORITY);
-    let wrong = |why: &dyn std::fmt::Display| {
+    let invalid = |why: &dyn std::fmt::Display| {
         let file = file.display();
-        format!("--signing-data-dir: {file}: {why}; expected the data directory of a master")
+        format!("--signing-data-dir: {file}: {why}; expected the data directory of a server")
     };
-    let pem = std::fs::read_to_string(&file).map_err(|e| wrong(&e))?;
-    let authority = Authority::from_pem(&pem, &pem).map_err(|e| wrong(&e))?;
+    let pem = std::fs::read_to_string(&file).map_err(|e| invalid(&e))?;
+    let authority = CertificateAuthority::from_pem(&pem, &pem).map_err(|e| invalid(&e))?;
     Ok(Arc::new(authority))
 }
 
-/// Returns a client whose server answers, and whether that server is Luthier's.
+/// Connects to the API server. Returns the client and whether the server is Luthier.
 async fn connect(env: &Env, api: &Kubeconfig) -> Outcome<(Client, bool)> {
     let client = api.client(env)?;
     let version = client.apiserver_version().await;
-    let version = version.map_err(|e| format!("the API does not answer: {e}"))?;
+    let version = version.map_err(|e| format!("cannot reach the API server: {e}"))?;
     Ok((client, version.compiler == "rustc"))
 }
 
-/// Fails the health check `authorization` while RBAC denies the reconciles of some key. Unlike
-/// other failures of a reconcile, that is a fault of this process's user and not of one object.
+/// Returns an observer that fails the `authorization` health check while RBAC denies the reconciles
+/// of any key. Unlike other reconcile errors, a denial is a problem with this process's credentials
+/// and not with one object.
 fn report_denials(env: Env) -> Observer {
     let denied = Mutex::<BTreeMap<String, Check>>::default();
     Arc::new(move |reconciled| {
         let mut denied = denied.lock().unwrap_or_else(PoisonError::into_inner);
         let subject = || format!("{} {:?}", reconciled.name, reconciled.key);
         match reconciled.outcome {
-            core::Outcome::Error(why) if why.contains(" is forbidden: User \"") => {
+            core::ReconcileOutcome::Error(why) if why.contains(" is forbidden: User \"") => {
                 let new = || env.check("authorization", subject(), Impact::Unhealthy);
                 denied.entry(subject()).or_insert_with(new).failed(why);
             }
@@ -111,13 +112,13 @@ pub(crate) async fn scheduler(mut args: Scheduler) -> Outcome {
     if let Some(path) = configuration.kubeconfig() {
         args.api = Kubeconfig::at(path);
     }
-    let role = Role::Scheduler(profiles.with_pod_groups(args.enable_pod_groups));
+    let role = ControlPlaneComponent::Scheduler(profiles.with_pod_groups(args.enable_pod_groups));
     let env = Env::real();
     let (client, _) = connect(&env, &args.api).await?;
-    run(env, role, configuration.lease(), client, &args.part).await
+    run(env, role, configuration.lease(), client, &args.component).await
 }
 
-/// What a KubeSchedulerConfiguration says; the default without one.
+/// Loads a KubeSchedulerConfiguration file, or returns the defaults if `path` is `None`.
 pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, Profiles)> {
     let Some(path) = path else {
         return Ok(Default::default());
@@ -125,24 +126,24 @@ pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, P
     let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let read = Configuration::parse(&text)
         .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
-    read.map_err(|mistakes| {
-        let mistakes = Vec::from_iter(mistakes.iter()).join("\n  ");
+    read.map_err(|errors| {
+        let errors = Vec::from_iter(errors.iter()).join("\n  ");
         format!(
-            "{} is not a valid scheduler configuration:\n  {mistakes}",
+            "{} is not a valid scheduler configuration:\n  {errors}",
             path.display()
         )
     })
 }
 
-/// Without a `lease` there is no election.
+/// Runs `role` until a shutdown signal arrives, with leader election if `lease` is set.
 async fn run(
     env: Env,
-    role: Role,
+    role: ControlPlaneComponent,
     lease: Option<ObjectKey>,
     client: Client,
-    args: &Part,
+    args: &ComponentOptions,
 ) -> Outcome {
-    if matches!(&role, Role::Scheduler(profiles) if profiles.pod_groups()) {
+    if matches!(&role, ControlPlaneComponent::Scheduler(profiles) if profiles.pod_groups()) {
         let served = client
             .list_api_group_resources("scheduling.k8s.io/v1alpha2")
             .await;
@@ -154,29 +155,29 @@ async fn run(
     if let Some(address) = args.metrics_bind_address {
         let (role, loops) = (role.clone(), metrics.clone());
         let text = move || match &role {
-            Role::Scheduler(profiles) => format!("{loops}{}", profiles.metrics()),
+            ControlPlaneComponent::Scheduler(profiles) => format!("{loops}{}", profiles.metrics()),
             _ => loops.to_string(),
         };
         monitoring::serve(&env, address, text).await?;
     }
     let informers = Informers::new(env.clone(), client.clone());
-    let mut part = Leading::new(env.clone(), role, client, informers)
+    let mut runner = ComponentRunner::new(env.clone(), role, client, informers)
         .with_metrics(metrics)
         .with_observer(Some(report_denials(env.clone())));
-    let mut doing = "runs without an election".to_owned();
+    let mut status = "is running without leader election".to_owned();
     if let Some(lease) = lease {
-        doing = format!("stands for election by the Lease {lease}");
+        status = format!("is running with leader election on the Lease {lease}");
         let holder = format!("{}_{}", machine::name(), env.rng("holder").uuid());
-        part = part
+        runner = runner
             .with_lease(lease)
             .with_election(holder, args.leader_elect_lease_duration);
     }
-    let end = env.spawn(name, part.run(asked_to_end(&env)));
-    eprintln!("{name} {doing}; Ctrl-C ends it");
+    let end = env.spawn(name, runner.run(shutdown_signal(&env)));
+    eprintln!("{name} {status}; Ctrl-C stops it");
     end.await.map(drop).map_err(|e| e.to_string())
 }
 
-/// A client for what a kubeconfig says.
+/// Builds a client from the kubeconfig.
 pub(crate) fn client(api: &Kubeconfig) -> Outcome<Client> {
     api.client(&Env::real())
 }

@@ -1,4 +1,4 @@
-//! A worker: what runs containers, the node agent over it, and its network.
+//! The node components of an agent: container runtime, kubelet, network and local storage.
 
 use crate::{
     Outcome,
@@ -27,10 +27,10 @@ use std::{
 };
 use tokio::net::TcpListener;
 
-/// How long containers have to end when the cluster is taken down.
-const GRACE: Duration = Duration::from_secs(10);
+/// Grace period for containers when the cluster is shut down.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// How a node is known to the cluster and reaches it.
+/// The name and IP address of a node.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) name: String,
@@ -46,27 +46,27 @@ impl Identity {
     }
 }
 
-/// How a node speaks to the API, and how it is spoken to.
+/// The credentials and cluster settings that a node runs with.
 pub(crate) struct Access {
     pub(crate) client: Client,
     pub(crate) authority_pem: String,
-    /// What the node's own server shows.
+    /// The kubelet's serving certificate.
     pub(crate) serving: ServerIdentity,
-    /// Where pods without a service network find the API.
+    /// The API server address for pods on a node without ClusterIPs.
     pub(crate) api: Option<SocketAddr>,
     pub(crate) ranges: KnownRanges,
-    /// The domain of the cluster's names.
+    /// The cluster DNS domain.
     pub(crate) domain: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct Worker {
+pub(crate) struct RunningNode {
     kubelet: Kubelet,
     network: Network,
     _storage: LocalStorage,
 }
 
-impl Worker {
+impl RunningNode {
     pub(crate) async fn start(
         env: &Env,
         args: &Node,
@@ -106,7 +106,7 @@ impl Worker {
             };
             let listener = TcpListener::bind((any, 0))
                 .await
-                .map_err(|e| format!("the node's server cannot listen: {e}"))?;
+                .map_err(|e| format!("cannot bind the kubelet's port: {e}"))?;
             let tls = pki::server_config(env, &access.serving, &access.authority_pem)
                 .map_err(|e| e.to_string())?;
             let builder = Kubelet::builder(env.clone(), access.client.clone(), runtime)
@@ -139,14 +139,14 @@ impl Worker {
         self.network.attaches_pods()
     }
 
-    /// Ends the agent; with `pods` also what it runs.
-    pub(crate) async fn stop(self, pods: bool) {
-        if pods {
-            self.kubelet.drain(GRACE).await;
+    /// Stops the node components, and also the pods if `stop_pods` is set.
+    pub(crate) async fn stop(self, stop_pods: bool) {
+        if stop_pods {
+            self.kubelet.drain(SHUTDOWN_GRACE_PERIOD).await;
         } else {
             self.kubelet.stop().await;
         }
-        self.network.stop(pods).await;
+        self.network.stop(stop_pods).await;
     }
 }
 
@@ -162,7 +162,7 @@ async fn runtime(
     let process = ProcessOptions::new(data.run_dir()?)
         .with_pod_network(network.attaches_pods())
         .with_deny_host_programs(!args.host_programs);
-    let failed = |e: luthier_runtime::Error| format!("containers cannot be run: {e}");
+    let failed = |e: luthier_runtime::Error| format!("cannot start the container runtime: {e}");
     let kind = args.runtime.unwrap_or(if root {
         RuntimeKind::Oci
     } else {
@@ -182,35 +182,39 @@ async fn runtime(
         }
     };
     if !root {
-        progress.note("not root: container images cannot run. Pods run programs of this machine (image: host:/path), and limits are per process");
+        progress.note(
+            "not root: container images cannot run. Pods run host programs (image: host:/path), \
+             and limits apply per process",
+        );
     }
     Ok(Arc::new(opened))
 }
 
 fn labels(texts: &[String]) -> Outcome<Vec<(String, String)>> {
-    let read = |text: &String| {
-        let (key, value) = text
-            .split_once('=')
-            .ok_or_else(|| format!("--node-label: `{text}` is not key=value"))?;
+    let parse = |text: &String| {
+        let (key, value) = text.split_once('=').ok_or_else(|| {
+            format!("invalid value `{text}` for --node-label: expected key=value")
+        })?;
         Ok((key.to_owned(), value.to_owned()))
     };
-    texts.iter().map(read).collect()
+    texts.iter().map(parse).collect()
 }
 
 fn taints(texts: &[String]) -> Outcome<Vec<Taint>> {
-    let read = |text: &String| {
-        let wrong = || {
+    let parse = |text: &String| {
+        let invalid = || {
             format!(
-                "--node-taint: `{text}` is not key=value:effect, with NoSchedule, PreferNoSchedule or NoExecute as effect"
+                "invalid value `{text}` for --node-taint: expected key=value:effect, where effect \
+                 is NoSchedule, PreferNoSchedule or NoExecute"
             )
         };
-        let (what, effect) = text.rsplit_once(':').ok_or_else(wrong)?;
+        let (pair, effect) = text.rsplit_once(':').ok_or_else(invalid)?;
         if !matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute") {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let (key, value) = what
+        let (key, value) = pair
             .split_once('=')
-            .map_or((what, None), |(k, v)| (k, Some(v.to_owned())));
+            .map_or((pair, None), |(k, v)| (k, Some(v.to_owned())));
         Ok(Taint {
             key: key.to_owned(),
             value,
@@ -218,5 +222,5 @@ fn taints(texts: &[String]) -> Outcome<Vec<Taint>> {
             time_added: None,
         })
     };
-    texts.iter().map(read).collect()
+    texts.iter().map(parse).collect()
 }

@@ -1,4 +1,4 @@
-//! Clusters in folders of their own, and what is typed at them.
+//! A temporary directory and loopback address in which a test runs daemons and shell scripts.
 
 use luthier_lab::Daemon;
 use std::{
@@ -20,52 +20,53 @@ fn isolate_once() {
     }
 }
 
-/// A folder, an address of loopback's own, and the programs that use them.
+/// A temporary directory and a unique loopback address. Dropping it runs `luthier down` for every
+/// data directory inside.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Sandbox {
     dir: TempDir,
-    /// Other places have others, so that all may use the same ports
+    /// A loopback address unique to this sandbox, so that all sandboxes can use the same ports.
     pub(crate) address: String,
-    own: u8,
-    /// Where masters keep their state, if not in their own folder: what serves it, and how they are told.
+    index: u8,
+    /// An external datastore, and the flags that make servers use it.
     datastore: Option<(Daemon, Vec<String>)>,
 }
 
-impl Place {
-    /// `None` without kubectl and helm, which is told.
+impl Sandbox {
+    /// Returns `None`, and reports the skip, if kubectl or helm is missing.
     pub(crate) fn new() -> Option<Self> {
         static NEXT: AtomicU8 = AtomicU8::new(1);
         let tools = env::var_os("LUTHIER_TOOLS").map(PathBuf::from);
         if !tools.is_some_and(|t| t.join("kubectl").exists() && t.join("helm").exists()) {
-            eprintln!("SKIPPED a test of whole clusters: no kubectl and helm in $LUTHIER_TOOLS");
+            eprintln!("SKIPPED an end-to-end test: no kubectl and helm in $LUTHIER_TOOLS");
             return None;
         }
         isolate_once();
-        let (pid, own) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let address = format!("127.{}.{}.{own}", 1 + pid / 256 % 254, pid % 256);
+        let (pid, index) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let address = format!("127.{}.{}.{index}", 1 + pid / 256 % 254, pid % 256);
         let dir = tempfile::Builder::new().prefix("luthier-").tempdir();
         Some(Self {
             dir: dir.unwrap(),
             address,
-            own,
+            index,
             datastore: None,
         })
     }
 
-    /// Has masters keep their state in what `store` serves, which `flags` tell them.
-    pub(crate) fn over(mut self, store: Daemon, flags: &[&str]) -> Self {
+    /// Makes servers use the external datastore `store`, by passing them `flags`.
+    pub(crate) fn with_datastore(mut self, store: Daemon, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|&f| f.to_owned()).collect();
         self.datastore = Some((store, flags));
         self
     }
 
-    /// The `n`th port, of ten, for a program that listens on all addresses.
+    /// Returns the `n`th of ten ports reserved for programs that listen on all addresses.
     pub(crate) fn port(&self, n: u16) -> u16 {
         // Under nextest each test is a process, and no two that run at once share a slot.
         let slot = env::var("NEXTEST_TEST_GLOBAL_SLOT").map(|slot| slot.parse().unwrap());
         10_000
             + (slot.unwrap_or(std::process::id()) % 100) as u16 * 200
-            + u16::from(self.own) * 10
+            + u16::from(self.index) * 10
             + n
     }
 
@@ -73,57 +74,58 @@ impl Place {
         self.dir.path()
     }
 
-    /// The folder of the cluster.
+    /// Returns the cluster's data directory.
     pub(crate) fn data(&self) -> PathBuf {
         self.path().join("data")
     }
 
-    /// `luthier up` until the node is ready.
-    pub(crate) fn up(&self, more: &[&str]) -> Daemon {
-        self.start("up", more, "The cluster is ready")
+    /// Starts `luthier up` and waits until the node is ready.
+    pub(crate) fn up(&self, flags: &[&str]) -> Daemon {
+        self.start("up", flags, "The cluster is ready")
     }
 
-    /// A master without a worker, until its API answers.
-    pub(crate) fn master(&self, more: &[&str]) -> Daemon {
+    /// Starts a server without an agent and waits until its API is up.
+    pub(crate) fn server(&self, flags: &[&str]) -> Daemon {
         self.start(
             "server",
-            &[&["--disable-agent"], more].concat(),
-            "an administrator's way in",
+            &[&["--disable-agent"], flags].concat(),
+            "the administrator's kubeconfig",
         )
     }
 
-    fn start(&self, command: &str, more: &[&str], sign: &str) -> Daemon {
+    fn start(&self, command: &str, flags: &[&str], ready_text: &str) -> Daemon {
         let (data, address) = (self.data(), self.address.as_str());
-        let own = ["--data-dir", data.to_str().unwrap(), "--node-ip", address];
+        let common = ["--data-dir", data.to_str().unwrap(), "--node-ip", address];
         let datastore = self.datastore.iter().flat_map(|(_, flags)| flags);
         let datastore: Vec<&str> = datastore.map(String::as_str).collect();
         let bind = ["--bind-address", address];
-        let args = [&[command], &own[..], &bind, &datastore, more].concat();
-        self.run(command, &args, sign)
+        let args = [&[command], &common[..], &bind, &datastore, flags].concat();
+        self.run(command, &args, ready_text)
     }
 
-    /// Starts the program, and waits until it has said `sign`.
-    pub(crate) fn run(&self, name: &str, args: &[&str], sign: &str) -> Daemon {
+    /// Starts `luthier` and waits until its output contains `ready_text`.
+    pub(crate) fn run(&self, name: &str, args: &[&str], ready_text: &str) -> Daemon {
         let luthier = Path::new(env!("CARGO_BIN_EXE_luthier"));
-        self.run_other(luthier, name, args, sign)
+        self.run_other(luthier, name, args, ready_text)
     }
 
-    /// The same with another program.
+    /// Starts `program` and waits until its output contains `ready_text`.
     pub(crate) fn run_other(
         &self,
         program: &Path,
         name: &str,
         args: &[&str],
-        sign: &str,
+        ready_text: &str,
     ) -> Daemon {
         let log = self.path().join(format!("{name}.log"));
         let mut command = Command::new(program);
         command.args(args).current_dir(self.path());
         command.env("LUTHIER_NETWORK", "none");
-        Daemon::start(command, &log, sign).unwrap()
+        Daemon::start(command, &log, ready_text).unwrap()
     }
 
-    /// What a shell prints that has kubectl, helm and the way into the cluster. It must end well.
+    /// Runs a bash script with kubectl, helm and the admin kubeconfig, and returns its standard
+    /// output. Panics if it fails.
     pub(crate) fn sh(&self, script: &str) -> String {
         let output = self.shell(script);
         let out = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -137,7 +139,7 @@ impl Place {
         out
     }
 
-    /// The same for what must fail: what it complains of.
+    /// Runs a script that must fail, and returns its standard error.
     pub(crate) fn fails(&self, script: &str) -> String {
         let output = self.shell(script);
         let out = String::from_utf8_lossy(&output.stdout);
@@ -163,7 +165,7 @@ impl Place {
             .unwrap()
     }
 
-    /// `kubectl` means this one of the tools from now on.
+    /// Makes `kubectl` in later scripts run the tool `name`.
     pub(crate) fn use_kubectl(&self, name: &str) {
         let tools = PathBuf::from(env::var_os("LUTHIER_TOOLS").unwrap());
         let bin = self.path().join("bin");
@@ -180,9 +182,9 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Sandbox {
     fn drop(&mut self) {
-        self.datastore = None; // its folder is free then
+        self.datastore = None; // unlocks its data directory
         for data in fs::read_dir(self.path()).unwrap().flatten() {
             if data.path().join("id").exists() {
                 let down = Command::new(env!("CARGO_BIN_EXE_luthier"))

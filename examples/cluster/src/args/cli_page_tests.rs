@@ -1,0 +1,150 @@
+//! Generates `docs/cli.md` from the clap definitions and checks that the page is up to date.
+
+use super::Cli;
+use crate::DEFAULT_LOG_FILTER;
+use clap::{Arg, Command, CommandFactory, builder::StyledStr};
+use std::{env, fs, path::Path};
+
+const UPDATE_COMMAND: &str =
+    "LUTHIER_UPDATE_DOCS=1 cargo test -p luthier-cli --bin luthier cli_page_matches_the_flags";
+
+#[test]
+fn cli_page_matches_the_flags() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
+    let page = render_page();
+    if env::var_os("LUTHIER_UPDATE_DOCS").is_some_and(|value| value == "1") {
+        fs::write(&path, &page).unwrap();
+    }
+    assert!(
+        fs::read_to_string(&path).unwrap() == page,
+        "docs/cli.md is out of date: run `{UPDATE_COMMAND}`"
+    );
+}
+
+/// Renders the page from the definitions. Clap's own help output is not used, because it includes
+/// the current values of environment variables.
+fn render_page() -> String {
+    let mut root = Cli::command();
+    root.build();
+    let commands = leaf_commands(&root, "luthier");
+    let mut page = format!(
+        "# Command-line reference
+
+<!-- Generated from the flag definitions. To update: {UPDATE_COMMAND} -->
+
+Without a command, `luthier` runs `luthier up`. Every command accepts `--help`, and
+`luthier --version` prints the version. A `TIME` is a duration such as `500ms`, `90s`, `1h30m` or
+`7d`; a number without a unit is in seconds.
+
+| Command | Description |
+|---|---|
+"
+    );
+    for (name, command) in &commands {
+        let (anchor, about) = (name.replace(' ', "-"), markdown(command.get_about()));
+        page += &format!("| [`{name}`](#{anchor}) | {about} |\n");
+    }
+    page += &format!(
+        "
+## Environment variables
+
+A variable that sets a flag is listed with that flag, and the flag takes precedence. These have no
+flag of their own:
+
+| Variable | Description |
+|---|---|
+| `LUTHIER_LOG` | Log filter in the syntax of `tracing-subscriber`, such as `info` or \
+`luthier_kube=debug`. Logs go to standard error. Default: `{DEFAULT_LOG_FILTER}` |
+| `NO_COLOR` | Disables colors in logs if it is set and not empty |
+| `KUBECONFIG` | Kubeconfig files, separated by colons, for commands that accept `--kubeconfig` |
+| `XDG_RUNTIME_DIR` | Where a non-root user's sockets are kept, under `luthier`. If it is unset, \
+they are in `luthier-UID` under `TMPDIR` or `/tmp`. Root uses `/run/luthier` |
+
+[Images](images.md) describes the variables for registry proxies and CA certificates.
+"
+    );
+    for (name, command) in commands {
+        page += &render_command(&name, command);
+    }
+    page
+}
+
+/// Returns the commands that have no subcommands, with their full names.
+fn leaf_commands<'a>(command: &'a Command, name: &str) -> Vec<(String, &'a Command)> {
+    if !command.has_subcommands() {
+        return vec![(name.to_owned(), command)];
+    }
+    command
+        .get_subcommands()
+        .filter(|sub| sub.get_name() != "help" && !sub.is_hide_set())
+        .flat_map(|sub| leaf_commands(sub, &format!("{name} {}", sub.get_name())))
+        .collect()
+}
+
+fn render_command(name: &str, command: &Command) -> String {
+    let mut text = format!("\n## {name}\n\n{}.\n", markdown(command.get_about()));
+    for alias in command.get_visible_aliases() {
+        text += &format!("Alias: `{alias}`.\n");
+    }
+    text += "\n| Argument | Default | Variable | Description |\n|---|---|---|---|\n";
+    let args = command.get_arguments();
+    text.extend(
+        args.filter(|arg| arg.get_id() != "help" && !arg.is_hide_set())
+            .map(render_row),
+    );
+    text
+}
+
+fn render_row(arg: &Arg) -> String {
+    let takes_value = arg.get_action().takes_values();
+    let mut usage = Vec::from_iter(arg.get_short().map(|short| format!("-{short},")));
+    usage.extend(arg.get_long().map(|long| format!("--{long}")));
+    let mut description = markdown(arg.get_help());
+    let mut default = if arg.is_required_set() {
+        "required"
+    } else {
+        ""
+    }
+    .to_owned();
+    if takes_value {
+        let name = arg.get_value_names().and_then(|names| names.first());
+        usage.push(name.map_or_else(|| arg.get_id().as_str().to_uppercase(), ToString::to_string));
+        let values = arg
+            .get_default_values()
+            .iter()
+            .map(|value| value.to_string_lossy());
+        default.extend(
+            values
+                .filter(|value| !value.is_empty())
+                .map(|value| format!("`{value}`")),
+        );
+        // A default that is computed at run time is described at the end of the help text.
+        if let Some((help, computed)) = description.split_once(" [default") {
+            default = match computed.trim_end_matches(']').split_once(": ") {
+                Some(("", value)) => value.to_owned(),
+                Some((condition, value)) => format!("{value}{condition}"),
+                None => panic!("expected `[default: VALUE]` in the help of {arg}"),
+            };
+            description = help.to_owned();
+        }
+        for value in arg.get_possible_values() {
+            if value.get_help().is_some() {
+                description +=
+                    &format!("<br>`{}`: {}", value.get_name(), markdown(value.get_help()));
+            }
+        }
+    }
+    let mut usage = usage.join(" ");
+    if arg.is_require_equals_set() {
+        usage = usage.replace(" BOOL", "[=BOOL]");
+    }
+    let variable = arg.get_env().map(|name| format!("`{}`", name.display()));
+    let variable = variable.unwrap_or_default();
+    format!("| `{usage}` | {default} | {variable} | {description} |\n")
+}
+
+/// Returns a help text in a form that fits in a table cell.
+fn markdown(help: Option<&StyledStr>) -> String {
+    let help = help.expect("every command and argument has a help text");
+    help.to_string().replace('|', "\\|").replace('\n', " ")
+}
